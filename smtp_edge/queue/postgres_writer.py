@@ -50,7 +50,7 @@ SLOW_S = 1.0
 """While a commit takes longer, no attempt begins: its end could not be recorded either."""
 BY_INDEX = (
     "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;"
-    " SET jit = off; SET plan_cache_mode = force_generic_plan"
+    " SET enable_material = off; SET jit = off; SET plan_cache_mode = force_generic_plan"
 )
 """Changes find their rows by an index, as in SQLite. A queue grows far faster than the server's statistics follow: with
 the plan for a small table each commit would read all of a large one."""

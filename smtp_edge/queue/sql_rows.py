@@ -92,9 +92,16 @@ def split_rows(rows: Sequence[T]) -> Iterator[Sequence[T]]:
 
 
 def match_keys(keys: Sequence[Key]) -> tuple[str, list[Any]]:
-    """A condition for deliveries with these keys that uses the primary key, and its values."""
-    condition = " OR ".join(["(queue_id = ? AND copy = ?)"] * len(keys))
-    return f"({condition})", [value for key in keys for value in key]
+    """A condition for deliveries with these keys that uses the primary key, and its values.
+
+    The two lists are for the index: with the alternatives alone, PostgreSQL reads all of it.
+    """
+    queue_ids, copies = list({key[0] for key in keys}), list({key[1] for key in keys})
+    condition = f"queue_id IN ({', '.join('?' * len(queue_ids))}) AND copy IN ({', '.join('?' * len(copies))})"
+    if len(queue_ids) == 1 or len(copies) == 1:
+        return condition, [*queue_ids, *copies]
+    pairs = " OR ".join(["(queue_id = ? AND copy = ?)"] * len(keys))
+    return f"{condition} AND ({pairs})", [*queue_ids, *copies, *(value for key in keys for value in key)]
 
 
 class CorruptRow(Exception):

@@ -144,6 +144,23 @@ async def test_a_commit_reads_no_more_rows_because_the_queue_has_grown(
     assert int(read) < 5 * 1000
 
 
+@pytest.mark.parametrize("known", [0, 60], ids=lambda count: f"the planner knows of {count}")
+async def test_a_claim_reads_no_more_rows_because_the_queue_has_grown(
+    store: PostgresStore, server: PostgreSQL, name: str, known: int
+) -> None:
+    await asyncio.gather(*(store.put(build_new(), claim=False) for _ in range(known)))
+    server.query("VACUUM ANALYZE")
+    await asyncio.gather(*(store.put(build_new(), claim=False) for _ in range(1000 - known)))
+    for _ in range(20):
+        assert len(await store.claim(50, AT)) == 50
+    await store.close()
+    table = f"FROM pg_stat_user_tables WHERE schemaname = '{name}' AND relname = 'delivery'"
+    await until(lambda: server.query(f"SELECT n_tup_upd {table}") == [("1000",)])
+    index = f"FROM pg_stat_user_indexes WHERE schemaname = '{name}' AND indexrelname = 'delivery_pkey'"
+    ((read,),) = server.query(f"SELECT idx_tup_read {index}")
+    assert int(read) < 5 * 1000
+
+
 async def test_repeated_transfers_in_one_set_store_one(store: PostgresStore) -> None:
     answers = await asyncio.gather(*(store.put(build_new(), accept_token=f"t{number % 3}") for number in range(30)))
     assert sum(not answer.duplicate_of for answer in answers) == store.entries_count == 3
