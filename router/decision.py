@@ -82,7 +82,7 @@ class OutcomeKind(enum.StrEnum):
     IN_DOUBT = "in-doubt"
     """The connection was lost between the final dot and its reply: the hop may have the message."""
     CANCELLED = "cancelled"
-    """Abandoned by ourselves (shutdown): says nothing about the hop."""
+    """Abandoned by ourselves (shutdown, takeover): says nothing about the hop."""
 
 
 class Standing(enum.StrEnum):

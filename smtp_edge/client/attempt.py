@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -60,6 +60,8 @@ class DeliveryJob:
     """No other hop takes the message as it is: it may be converted for this one."""
     converted: str = ""
     """Not empty for a converted message; says so, and what that breaks."""
+    is_own: Callable[[], bool] = field(default=lambda: True, compare=False, repr=False)
+    """Asked before the end of the message is sent. False: another relay may have taken it over meanwhile."""
 
 
 @value

@@ -26,6 +26,10 @@ from smtp_edge.smtp.dot_stuffing import Unstuff, unstuff
 CHUNK_BYTES = 256 * 1024
 
 
+class Withheld(ConnectionLost):
+    """The end of the message was not sent, because it may be another relay's by now."""
+
+
 async def send_stuffed(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable[[], None]) -> Reply | None:
     """The mail data after a 354. `on_doubt` is called when the final dot is written.
 
@@ -35,7 +39,7 @@ async def send_stuffed(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable
     if data.path is None and data.size_bytes <= CHUNK_BYTES:
         if stream.waiting:
             return await _read_early(stream)
-        stream.write(job.prefix, data.inline or b"", b".\r\n")
+        send_end(stream, job, job.prefix, data.inline or b"", b".\r\n")
         on_doubt()
         if stream.full:
             await _drain_end(stream)
@@ -50,7 +54,7 @@ async def send_stuffed(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable
                 await stream.drain()
         if stream.waiting:
             return await _read_early(stream)
-        stream.write(b".\r\n")
+        send_end(stream, job, b".\r\n")
     except ConnectionLost:
         if stream.waiting:  # it sent a reason
             return await _read_early(stream)
@@ -74,11 +78,18 @@ async def send_chunks(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable[
             waiting += chunk
     if stream.waiting:
         return await _read_early(stream)
-    stream.write(f"BDAT {len(waiting)} LAST\r\n".encode(), waiting)
+    send_end(stream, job, f"BDAT {len(waiting)} LAST\r\n".encode(), waiting)
     on_doubt()
     if stream.full:
         await _drain_end(stream)
     return None
+
+
+def send_end(stream: ReplyStream, job: DeliveryJob, *parts: bytes) -> None:
+    """Write what completes the message. Withheld, ConnectionLost."""
+    if not job.is_own():
+        raise Withheld("another relay may have taken over the message")
+    stream.write(*parts)
 
 
 async def _send_chunk(stream: ReplyStream, chunk: bytes) -> Reply | None:

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from router.decision import HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.client.connector import SmtpConnection
-from smtp_edge.client.mail_data import CHUNK_BYTES
+from smtp_edge.client.mail_data import CHUNK_BYTES, send_end
 from smtp_edge.client.parameters import build_mail, build_rcpt, size_of
 from smtp_edge.client.reply_stream import ConnectionLost
 from smtp_edge.client.transaction import OutboundTransaction
@@ -87,7 +87,7 @@ class QuickTransaction:
         commands = build_mail(connection, job)
         for recipient in recipients:
             commands += build_rcpt(connection, job, recipient)
-        if takes_all_at_once(connection, self.began):
+        if takes_all_at_once(connection, self.began) and job.is_own():
             data = job.prefix + unstuff(job.data.inline or b"")
             connection.stream.write(f"{commands}BDAT {len(data)} LAST\r\n".encode() + data)
             self.dot_sent, self.dot_at = True, self.began
@@ -134,7 +134,7 @@ class QuickTransaction:
     def _send_data(self) -> bool:
         data = self.job.data.inline or b""
         try:
-            self.connection.stream.write(self.job.prefix, data, b".\r\n")
+            send_end(self.connection.stream, self.job, self.job.prefix, data, b".\r\n")
         except ConnectionLost:
             return False
         self.dot_sent, self.dot_at = True, time.monotonic()

@@ -10,6 +10,7 @@ from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.client.connector import SmtpConnection
 from smtp_edge.client.fault import find_fault
+from smtp_edge.client.mail_data import Withheld
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import parse_backlogs
@@ -122,6 +123,8 @@ def broken(
     kind = OutcomeKind.TIMEOUT if timed_out else OutcomeKind.DISCONNECTED
     if progress.dot_sent:
         kind = OutcomeKind.IN_DOUBT
+    elif isinstance(error, Withheld):
+        kind = OutcomeKind.CANCELLED
     replies: tuple[Reply | None, ...] = ()
     if progress.finals:
         replies, _ = _spread(job, progress, _final_answers(progress))

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from datetime import datetime
 
-from router.decision import Hop, HopKind
+from router.decision import Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.dispatch.attempts import AttemptObserver
 from smtp_edge.dispatch.class_queues import WaitingDelivery
@@ -42,7 +42,9 @@ class AfterAttempt:
 
     async def act(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult) -> None:
         """Act on the result."""
-        if result.unclear:
+        if result.kind is OutcomeKind.CANCELLED:  # it waits until the store knows whose it is
+            self._requeue(waiting)
+        elif result.unclear:
             await self._weigh_refusal(waiting, hop, result)
         else:
             await self.end(waiting, hop, result)

@@ -25,7 +25,7 @@ from smtp_edge.smtp.missing_fields import find_message_id
 
 log = structlog.get_logger()
 
-MAY_HAVE_IT = frozenset({OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT, OutcomeKind.CANCELLED})
+MAY_HAVE_IT = frozenset({OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT})
 """Results after which the hop may have the message; the settlement says more."""
 ABANDONED = AttemptResult(OutcomeKind.CANCELLED, reason="abandoned")
 
@@ -204,7 +204,7 @@ class Attempts:
             return
         if hop.kind is HopKind.PEER and result.kind not in MAY_HAVE_IT:
             self._store.withdraw_offer(*waiting.key)
-        waiting.tries += 1
+        waiting.tries += result.kind is not OutcomeKind.CANCELLED
         self._log(waiting, hop, result, self._now() - began)
 
     def _job(self, waiting: WaitingDelivery, target: DeliveryTarget) -> DeliveryJob:
@@ -214,7 +214,15 @@ class Attempts:
         if envelope.recipients != delivery.recipients:
             envelope = replace(envelope, recipients=delivery.recipients)
         last_resort = target.hop.kind is HopKind.MX or target.hop.id in waiting.avoid
-        return DeliveryJob(delivery.queue_id, envelope, entry.data, entry.received_field, transfer, last_resort)
+        return DeliveryJob(
+            delivery.queue_id,
+            envelope,
+            entry.data,
+            entry.received_field,
+            transfer,
+            last_resort,
+            is_own=lambda: not waiting.lost and self._store.owns(delivery.queue_id),
+        )
 
     def _transfer(self, waiting: WaitingDelivery) -> Transfer:
         entry, delivery, at = waiting.claim.entry, waiting.claim.delivery, self._clock()

@@ -172,7 +172,7 @@ class Dispatcher:
         return taken
 
     def forget(self, lost: Callable[[Claim], bool]) -> None:
-        """Other relays have taken over these deliveries. Attempts under way continue; their ends change nothing."""
+        """Other relays have taken over these deliveries. Attempts under way send no final dot."""
         self.forget_doubts(self.take_out(lost))
         for waiting in self._places:
             waiting.lost = lost(waiting.claim)

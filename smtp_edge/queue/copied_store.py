@@ -35,8 +35,13 @@ class CopyFeed(Protocol):
         """True if no mail may be accepted that this relay alone would have."""
         ...
 
+    @property
+    def asks(self) -> bool:
+        """True while another relay may have taken over."""
+        ...
+
     def may_send(self) -> bool:
-        """True if the stored mail is certainly this relay's."""
+        """True if the stored mail is certainly this relay's, and the keeper is not far behind."""
         ...
 
 
@@ -93,8 +98,11 @@ class CopiedStore(SQLiteStore):
             raise StoreError("no other relay is there to keep a copy (queue.copies_missing)")
         return await super()._keep(new, accept_token=accept_token, claim=claim)
 
+    def owns(self, queue_id: str) -> bool:
+        return not self.feed.asks or self._is_passing(queue_id)
+
     def may_attempt(self, queue_id: str) -> bool:
-        return self.feed.may_send() or (self._cut is not None and queue_id in self._cut)
+        return self.feed.may_send() or self._is_passing(queue_id)
 
     async def copy_again(self, after: str, limit: int) -> str:
         """Pass on some waiting messages once more, after a queue id; the last one, or empty if there are no more."""

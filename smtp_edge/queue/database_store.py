@@ -313,9 +313,16 @@ class DatabaseStore(MessageStore):
         if self._cut is None or not self._cut.offer(queue_id, ""):
             self._offers.withdraw((queue_id, copy))
 
-    def may_attempt(self, queue_id: str) -> bool:
-        """See MessageStore. Nobody else can have the mail, unless a subclass shares its database."""
+    def owns(self, queue_id: str) -> bool:
+        """See MessageStore. Nobody else can have the mail, unless a subclass shares it."""
         return True
+
+    def may_attempt(self, queue_id: str) -> bool:
+        return True
+
+    def _is_passing(self, queue_id: str) -> bool:
+        """What passes without being stored is nobody else's."""
+        return self._cut is not None and queue_id in self._cut
 
     def suspect(self, relay: str) -> None:
         """Gossip has lost a relay, whose mail may be in the same database."""

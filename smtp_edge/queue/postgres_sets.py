@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-import structlog
 from psycopg.types.json import Jsonb
 
 from smtp_edge.queue.changes import Put, RecordHistory, Settle
@@ -31,9 +30,8 @@ from smtp_edge.queue.sql_insert import (
     build_note_row,
 )
 from smtp_edge.queue.sql_rows import CLAIMED, FINAL_STATES, Row, clean_text, encode_body, to_us
+from smtp_edge.queue.sql_settle import log_stale
 from smtp_edge.queue.totals import TotalsChanges
-
-log = structlog.get_logger()
 
 CHUNK_BYTES = 256 * 1024
 """Large mail data is stored in rows of this size, so that neither side needs memory for all of it."""
@@ -217,7 +215,7 @@ def _settle(connection: PostgresConnection, jobs: Ends, done: Done) -> None:
     over = [end.queue_id for end in current if end.state.final]
     entries = _execute(connection, _FINISH, notes=notes, ids=over, at=to_us(first.at))
     finished = {queue_id: rest for queue_id, *rest in entries.fetchall()}
-    for key, (job, _, _) in jobs.items():
+    for key, (job, _, end) in jobs.items():
         totals = TotalsChanges()
         if key in known:
             class_id, received_us, state = known[key]
@@ -225,5 +223,5 @@ def _settle(connection: PostgresConnection, jobs: Ends, done: Done) -> None:
             if key[0] in finished:
                 totals.finish_entry(*finished.pop(key[0]))
         else:
-            log.warning("queue.stale_settlement", queue_id=key[0], copy=key[1])
+            log_stale(end)
         done[job] = JobResult(job, None, totals)

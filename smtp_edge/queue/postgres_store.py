@@ -245,12 +245,17 @@ class PostgresStore(DatabaseStore):
 
     # -- whose mail it is ----------------------------------------------------------------------------------------------
 
+    def owns(self, queue_id: str) -> bool:
+        writer = self._writer
+        if isinstance(writer, PostgresWriter) and self._lease.is_sure() and not writer.stale:
+            return True
+        return self._is_passing(queue_id)
+
     def may_attempt(self, queue_id: str) -> bool:
-        """See MessageStore. What passes without being stored is nobody else's."""
         writer = self._writer
         if isinstance(writer, PostgresWriter) and self._lease.is_sure() and writer.is_ready():
             return True
-        return self._cut is not None and queue_id in self._cut
+        return self._is_passing(queue_id)
 
     def suspect(self, relay: str) -> None:
         self._lease.suspect(relay)

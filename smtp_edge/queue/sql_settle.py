@@ -42,7 +42,7 @@ def settle(
         (settlement.queue_id, settlement.copy, settlement.token, incarnation),
     ).fetchone()
     if row is None:
-        log.warning("queue.stale_settlement", queue_id=settlement.queue_id, copy=settlement.copy)
+        log_stale(settlement)
         return
     if settlement.state is DeliveryState.QUEUED:
         after = DEFERRED if row[2] is not None and row[2] > to_us(at) else QUEUED
@@ -64,6 +64,12 @@ def settle(
         insert(connection, totals, report, key=None, incarnation="", at=at)
     if settlement.state.final:
         finish_if_done(connection, totals, settlement.queue_id, at)
+
+
+def log_stale(settlement: Settlement) -> None:
+    """A settlement has come too late. That is worth a warning only if the message may now arrive twice."""
+    write = log.warning if settlement.state is DeliveryState.RELAYED else log.debug
+    write("queue.stale_settlement", queue_id=settlement.queue_id, copy=settlement.copy)
 
 
 def _move(

@@ -104,8 +104,12 @@ class MessageStore(Protocol):
         """Record that the peer has not accepted it."""
         ...
 
-    def may_attempt(self, queue_id: str) -> bool:
+    def owns(self, queue_id: str) -> bool:
         """False while this process cannot be sure that a claimed message is still its own."""
+        ...
+
+    def may_attempt(self, queue_id: str) -> bool:
+        """True if it `owns` the message, and the end of an attempt could be recorded soon."""
         ...
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:

@@ -13,6 +13,7 @@ from smtp_edge.client import quick_transaction
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.transaction import OutboundTransaction
+from smtp_edge.envelope import BodyType
 from tests.unit.smtp_edge.client.servers import DROP, HANG, KEYWORDS, SLOW, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, HOST, PREFIX, job, some, target
 from tests.unit.smtp_edge.dispatch.fakes import until
@@ -151,3 +152,17 @@ async def test_a_peer_that_answers_nothing_may_have_only_what_was_sent(client, p
     monkeypatch.setattr(quick_transaction, "JUST_ANSWERED_S", just_s)
     peer.script.mail = DROP
     assert (await quickly(client, target(peer, hop=PEER), job())).kind is kind
+
+
+@pytest.mark.parametrize("way", ["quick", "peer", "task", "large", "binary"])
+async def test_a_message_that_may_be_another_relays_is_not_completed(client: DeliveryClient, way: str) -> None:
+    async with smtp_server(Script(keywords=(*KEYWORDS, "CHUNKING", "BINARYMIME"))) as server:
+        there = replace(target(server), hop=PEER if way == "peer" else HOST)
+        await client.attempt(there, job())
+        jobs = {"large": job(body=BODY + b"line\r\n" * 50_000), "binary": job(body_type=BodyType.BINARY_MIME)}
+        taken = replace(jobs.get(way, job()), is_own=lambda: False)
+        result = await (quickly(client, there, taken) if way in ("quick", "peer") else client.attempt(there, taken))
+        assert result.kind is OutcomeKind.CANCELLED
+        assert result.reason.endswith("another relay may have taken over the message")
+        await client.attempt(there, job())
+        assert server.seen.bodies == [PREFIX + BODY] * 2

@@ -148,10 +148,12 @@ async def test_a_relay_that_was_cut_off_sends_nothing_and_keeps_what_is_left(
     cut, other = await start("mx1"), await start("mx2")
     claims = [(await cut.put(build_new())).claims[0] for _ in range(10)]
     assert cut.may_attempt(claims[0].entry.queue_id)
+    assert cut.owns(claims[0].entry.queue_id)
     cut._lease.stop()  # its counter stands still, as if the network were down
     other._settings = other._settings.model_copy(update={"entries_max": 5})
     await until(lambda: other.entries_count == 5)
     assert not cut.may_attempt(claims[9].entry.queue_id)
+    assert not cut.owns(claims[9].entry.queue_id)
     await cut.settle([build_end(claim) for claim in (claims[0], claims[9])])
     assert isinstance(cut.on_ownership, Observer)
     assert cut.on_ownership.lost is not None
