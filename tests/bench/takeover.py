@@ -137,6 +137,7 @@ def run(words: argparse.Namespace, server: PostgreSQL, folder: Path) -> tuple[li
     """All of it."""
     rng, faults, rows = random.Random(words.seed), words.faults.split(","), list[Row]()
     scene = Scene(server, folder, clocks=words.clocks, snapshot=words.snapshot)
+    began = time.monotonic()
     with scene.cluster as cluster:
         cluster.start()
         calls = admin_calls(cluster)
@@ -169,6 +170,8 @@ def run(words: argparse.Namespace, server: PostgreSQL, folder: Path) -> tuple[li
         ledger = account(cluster, *submitters, load)
         print(tell_doubles(cluster, ledger))
     scene.close()
+    if words.snapshot:
+        print(f"the snapshot was held for {(time.monotonic() - began) / 60:.1f} minutes")
     for fault, times in took.items():
         print(f"under load, {len(times)} times {fault}: the mail had a new owner after {spread(times, 's')}")
     return rows, ledger
