@@ -29,7 +29,7 @@ from smtp_edge.queue.sql_insert import (
     build_history_rows,
     build_note_row,
 )
-from smtp_edge.queue.sql_rows import CLAIMED, FINAL_STATES, Row, clean_text, encode_body, to_us
+from smtp_edge.queue.sql_rows import CLAIMED, FINAL_STATES, Row, clean_text, encode_body, to_json, to_us
 from smtp_edge.queue.sql_settle import log_stale
 from smtp_edge.queue.totals import TotalsChanges
 
@@ -126,7 +126,7 @@ def _copy_chunks(connection: PostgresConnection, rows: Iterable[Row]) -> None:
 
 def _execute(connection: PostgresConnection, statement: str, **values: object) -> Result:
     """Lists become JSON."""
-    sent = {name: Jsonb(value) if isinstance(value, list) else value for name, value in values.items()}
+    sent = {name: Jsonb(value, to_json) if isinstance(value, list) else value for name, value in values.items()}
     return psycopg.Cursor(connection.raw).execute(statement, sent, prepare=True)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import chain
 
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.cut_through import CutThroughResult
@@ -98,17 +99,22 @@ def insert_all(connection: Connection, insert: str, rows: Sequence[Row]) -> None
     together = f"{into} VALUES {', '.join([values] * ROWS_TOGETHER)}"
     whole = len(rows) - len(rows) % ROWS_TOGETHER
     for start in range(0, whole, ROWS_TOGETHER):
-        connection.execute(together, [value for row in rows[start : start + ROWS_TOGETHER] for value in row])
+        connection.execute(together, list(chain.from_iterable(rows[start : start + ROWS_TOGETHER])))
     connection.executemany(insert, rows[whole:])
 
 
 def _end_in_memory(delivery: QueuedDelivery, settlement: Settlement) -> QueuedDelivery:
-    return delivery.but(
-        class_id=settlement.class_id or delivery.class_id,
-        state=settlement.state,
+    return QueuedDelivery(
+        delivery.queue_id,
+        delivery.copy,
+        settlement.class_id or delivery.class_id,
+        delivery.recipients,
+        settlement.state,
         attempts=delivery.attempts + int(settlement.attempted),
         last_hop=settlement.hop,
         last_reply=settlement.reply[:NOTE_CHARACTERS_MAX],
+        delay_notified=delivery.delay_notified,
+        transfer_token=delivery.transfer_token,
     )
 
 
@@ -192,5 +198,5 @@ def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, 
 
 
 def build_note_row(queue_id: str, note: HistoryNote) -> Row:
-    texts = (clean_text(text)[:NOTE_CHARACTERS_MAX] for text in (note.event, note.hop, note.reply, note.detail))
+    texts = [clean_text(text)[:NOTE_CHARACTERS_MAX] for text in (note.event, note.hop, note.reply, note.detail)]
     return (queue_id, to_us(note.at), *texts)

@@ -17,6 +17,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
+import pydantic_core
+
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
 from smtp_edge.queue.entry import DeliveryState, Key, QueuedDelivery, QueueEntry
 from smtp_edge.smtp.missing_fields import find_message_id
@@ -77,7 +79,7 @@ GIVEN_BACK = f"state = {_NOT_DUE} '{DEFERRED}' ELSE '{QUEUED}' END, due_at = {_N
 _EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
-_to_json = json.JSONEncoder(separators=(",", ":")).encode
+_encode_escaped = json.JSONEncoder(separators=(",", ":")).encode
 
 T = TypeVar("T")
 Row = Sequence[Any]
@@ -126,10 +128,19 @@ def clean_text(text: str) -> str:
     return text if text.isprintable() else text.encode("utf-8", "replace").decode().replace("\0", "?")
 
 
+def to_json(value: object) -> str:
+    """JSON in printable ASCII, as searches expect it. pydantic's encoder is the faster one, but escapes less."""
+    try:
+        text = pydantic_core.to_json(value).decode("ascii")
+    except (pydantic_core.PydanticSerializationError, UnicodeError):
+        return _encode_escaped(value)
+    return text.replace("\x7f", "\\u007f")
+
+
 def encode_entry(entry: QueueEntry) -> str:
     """The document of an entry."""
     envelope = entry.envelope
-    return _to_json(
+    return to_json(
         {
             "sender": envelope.sender,
             "recipients": _pack_recipients(envelope.recipients),
@@ -151,7 +162,7 @@ def encode_entry(entry: QueueEntry) -> str:
 
 def encode_recipients(recipients: Sequence[Recipient]) -> str:
     """The recipients of a delivery."""
-    return _to_json(_pack_recipients(recipients))
+    return to_json(_pack_recipients(recipients))
 
 
 def decode_recipients(text: str) -> tuple[Recipient, ...]:
