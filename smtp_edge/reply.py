@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 _STATUS = re.compile(r"^[245]\.\d{1,3}\.\d{1,3}$")
 
@@ -27,24 +28,34 @@ class Reply:
     """The reply as a server sends it."""
 
     def __post_init__(self) -> None:
-        code, status = self.code, self.status
-        if not 200 <= code <= 599:
-            raise ValueError(f"not an SMTP reply code: {code}")
-        if status and (not _STATUS.match(status) or status[0] != str(code)[0]):
-            raise ValueError(f"enhanced status {status!r} does not fit code {code}")
-        *firsts, last = [f"{status} {text}".strip() if status else text for text in self.text.split("\n")]
-        wire = ""
-        for text in firsts:
-            wire += f"{code}-{text}\r\n"
+        code, status, text = self.code, self.status, self.text
+        start = _build_start(code, status)
+        if text and "\n" not in text:
+            line = f"{start} {text}"
+            wire = line.rstrip() if status else line
+        else:
+            line = f"{start} {text}".replace("\n", " ") if text else start
+            *firsts, last = [f"{status} {part}".strip() if status else part for part in text.split("\n")]
+            wire = "".join([f"{code}-{part}\r\n" for part in firsts]) + f"{code} {last}"
         derive = object.__setattr__  # a reply is asked for these far more often than it is made
         derive(self, "positive", code < 300)
         derive(self, "transient", 400 <= code < 500)
         derive(self, "permanent", code >= 500)
-        derive(self, "line", " ".join(filter(None, (str(code), status, self.text.replace("\n", " ")))))
-        derive(self, "wire", f"{wire}{code} {last}\r\n".encode("utf-8", "replace"))
+        derive(self, "line", line)
+        derive(self, "wire", f"{wire}\r\n".encode("utf-8", "replace"))
 
     def __str__(self) -> str:
         return self.line
+
+
+@lru_cache(maxsize=256)
+def _build_start(code: int, status: str) -> str:
+    """Code and status as a line begins with them. ValueError if there can be no such reply."""
+    if not 200 <= code <= 599:
+        raise ValueError(f"not an SMTP reply code: {code}")
+    if status and (not _STATUS.match(status) or status[0] != str(code)[0]):
+        raise ValueError(f"enhanced status {status!r} does not fit code {code}")
+    return f"{code} {status}" if status else str(code)
 
 
 NO_SPACE = Reply(452, "insufficient system storage", "4.3.1")

@@ -25,13 +25,14 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 _PAIRS = tuple(first + second for first in DIGITS for second in DIGITS)
+_BASE = len(_PAIRS)
 
 
 def encode_base62(number: int, digits: int) -> str:
     """The lowest `digits` base-62 digits of a number that is not negative, most significant first."""
     text = ""
     for _ in range((digits + 1) // 2):
-        number, pair = divmod(number, len(_PAIRS))
+        number, pair = divmod(number, _BASE)
         text = _PAIRS[pair] + text
     return text[-digits:]
 
@@ -49,9 +50,14 @@ class QueueIds:
         self.run = (rng or random.SystemRandom()).getrandbits(RUN_BITS)
         """Names this run."""
         self._suffix = encode_base62(node, NODE_DIGITS) + run_digits(self.run)
-        self._last_us = -1
+        self._last_us = self._high = -1
+        self._prefix = ""
+        """The digits of `_high`: all of the time but the last four, so that they change every 15 seconds."""
 
     def new(self, at: datetime) -> str:
         """A new id for a message stored at `at` (aware); 16 characters of [0-9A-Za-z]."""
         self._last_us = max(self._last_us + 1, (at - EPOCH_AT) // _MICROSECOND)
-        return encode_base62(self._last_us, TIME_DIGITS) + self._suffix
+        high, low = divmod(self._last_us, _BASE * _BASE)
+        if high != self._high:
+            self._high, self._prefix = high, encode_base62(high, TIME_DIGITS - 4)
+        return f"{self._prefix}{_PAIRS[low // _BASE]}{_PAIRS[low % _BASE]}{self._suffix}"

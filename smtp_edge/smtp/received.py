@@ -31,18 +31,27 @@ def build_received(
     What the client said about itself is reduced to visible ASCII. The recipient is named only when it is the only one,
     so that the field never reveals a blind copy. `anonymous` leaves out everything about the client.
     """
-    address = f"IPv6:{client.address}" if ":" in client.address else client.address
-    name = f"{_clean(client.name)} " if client.name else ""
-    lines = [f"Received: from {_clean(client.helo) or 'unknown'} ({name}[{_clean(address)}])"]
+    forwarded = "" if client.forwarded is NOT_FORWARDED else str(client.forwarded)
+    source = "" if anonymous else _describe_source(client.helo, client.name, client.address, tls, forwarded)
+    only = recipients[0].address if len(recipients) == 1 else ""
+    target = f"\r\n\tfor <{only}>" if 0 < len(only) <= _TEXT_MAX and not _UNSAFE.search(only) else ""
+    return (
+        f"Received: {source}by {_clean(hostname)} (smtpmesh) with {client.protocol} id {queue_id}{target};\r\n"
+        f"\t{_date(at.replace(microsecond=0))}\r\n"
+    ).encode("ascii")
+
+
+@lru_cache(maxsize=256)
+def _describe_source(helo: str, name: str, address: str, tls: str, forwarded: str) -> str:
+    """The lines about the client; the same for all its mail."""
+    address = f"IPv6:{address}" if ":" in address else address
+    name = f"{_clean(name)} " if name else ""
+    text = f"from {_clean(helo) or 'unknown'} ({name}[{_clean(address)}])\r\n\t"
     if tls:
-        lines.append(f"\t(using {_clean(tls, _UNSAFE_BUT_BLANK)})")
-    if client.forwarded is not NOT_FORWARDED and (forwarded := str(client.forwarded)):
-        lines.append(f"\t(forwarded for {_clean(forwarded, _UNSAFE_BUT_BLANK)})")
-    own = f"by {_clean(hostname)} (smtpmesh) with {client.protocol} id {queue_id}"
-    lines = [f"Received: {own}"] if anonymous else [*lines, f"\t{own}"]
-    if len(recipients) == 1 and (only := recipients[0].address).isascii() and _clean(only) == only:
-        lines.append(f"\tfor <{only}>")
-    return ("\r\n".join(lines) + f";\r\n\t{_date(at.replace(microsecond=0))}\r\n").encode("ascii")
+        text += f"(using {_clean(tls, _UNSAFE_BUT_BLANK)})\r\n\t"
+    if forwarded:
+        text += f"(forwarded for {_clean(forwarded, _UNSAFE_BUT_BLANK)})\r\n\t"
+    return text
 
 
 @lru_cache(maxsize=8)
