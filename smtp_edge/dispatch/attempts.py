@@ -20,6 +20,7 @@ from smtp_edge.dispatch.sink_delivery import deliver
 from smtp_edge.envelope import Transfer
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.queue.store import MessageStore
+from smtp_edge.runtime.logs import log_later
 from smtp_edge.sinks.chain import SinkChain
 from smtp_edge.smtp.missing_fields import find_message_id
 
@@ -240,21 +241,26 @@ class Attempts:
 
     def _log(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, duration_s: float) -> None:
         entry, delivery = waiting.claim.entry, waiting.claim.delivery
-        log.info(
-            "attempt",
-            queue_id=delivery.queue_id,
-            message_id=find_message_id(entry.received_field + entry.data.header),
-            sender=entry.envelope.sender,
-            to=[recipient.address for recipient in delivery.recipients[:RECIPIENTS_LOGGED_MAX]],
-            next_hop=hop.id,
-            remote=result.remote,
-            tls=result.tls,
-            outcome=result.kind,
-            reply=result.reply.line if result.reply else result.reason,
-            duration_s=round(duration_s, 4),
-            delay_s=round((self._clock() - entry.received_at).total_seconds(), 3),
-            size_bytes=entry.data.size_bytes,
-            recipients=len(delivery.recipients),
-            refused=len([reply for reply in result.replies if reply is not None and not reply.positive]),
-            class_id=delivery.class_id,
-        )
+        header, size_bytes = entry.received_field + entry.data.header, entry.data.size_bytes  # the mail data may go
+        sender, delay = entry.envelope.sender, self._clock() - entry.received_at
+
+        def describe() -> dict[str, object]:
+            return {
+                "queue_id": delivery.queue_id,
+                "message_id": find_message_id(header),
+                "sender": sender,
+                "to": [recipient.address for recipient in delivery.recipients[:RECIPIENTS_LOGGED_MAX]],
+                "next_hop": hop.id,
+                "remote": result.remote,
+                "tls": result.tls,
+                "outcome": result.kind,
+                "reply": result.reply.line if result.reply else result.reason,
+                "duration_s": round(duration_s, 4),
+                "delay_s": round(delay.total_seconds(), 3),
+                "size_bytes": size_bytes,
+                "recipients": len(delivery.recipients),
+                "refused": len([reply for reply in result.replies if reply is not None and not reply.positive]),
+                "class_id": delivery.class_id,
+            }
+
+        log_later(log, "attempt", describe)

@@ -7,6 +7,8 @@ end a task between a delivery and its record.
 
 `info` and `debug` lines are collected for up to `GATHER_S` and written together, because a system call for each line
 was a twelfth of a message's processor time. Warnings and errors are written at once, after the lines before them.
+The lines that each message has are even composed then (`log_later`): code that runs many times in a row stays in the
+processor's caches, and takes a third of the time.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ import logging
 import sys
 import threading
 import time
-from typing import Any, Literal, TextIO
+from collections.abc import Callable
+from functools import partial
+from typing import Any, ClassVar, Literal, TextIO
 
 import structlog
 
@@ -27,6 +31,11 @@ GATHER_S = 0.02
 GATHER_LINES_MAX = 500
 EVENT_WIDTH = 24
 """Width to which event names are padded."""
+AT = "_at"
+"""Key of the time of an event whose line is composed later."""
+
+Describe = Callable[[], dict[str, Any]]
+"""Returns the fields of a line, from values that do not change."""
 
 
 class Lossy:
@@ -61,13 +70,13 @@ class Outlet:
 
     def __init__(self, stream: Lossy) -> None:
         self.stream = stream
-        self._lines: list[str] = []
-        self._lock = threading.Lock()
+        self._lines: list[str | Callable[[], str]] = []
+        self._lock = threading.RLock()
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that will write the collected lines."""
 
-    def write_soon(self, line: str) -> None:
-        """Write the line within `GATHER_S`; at once without an event loop."""
+    def write_soon(self, line: str | Callable[[], str]) -> None:
+        """Write the line, or what it returns then, within `GATHER_S`; at once without an event loop."""
         with self._lock:
             self._lines.append(line)
         if len(self._lines) >= GATHER_LINES_MAX:
@@ -94,7 +103,7 @@ class Outlet:
             self._loop = None
             lines, self._lines = self._lines, []
             if lines:
-                self.stream.write("\n".join(lines) + "\n")
+                self.stream.write("\n".join([line if isinstance(line, str) else line() for line in lines]) + "\n")
                 self.stream.flush()
 
     debug = info = write_soon
@@ -125,15 +134,31 @@ def _printable(text: str) -> str:
 class Leveled(structlog.BoundLoggerBase):
     """A logger whose methods follow the current level, also for loggers that exist already."""
 
-    def _write(self, event: str, **fields: Any) -> None:
-        """`info`, in one call instead of structlog's four: each message has two lines."""
-        line: Any = {**self._context, **fields, "event": event}
-        try:
-            for process in self._processors:
-                line = process(self._logger, "info", line)
-        except structlog.DropEvent:
-            return
-        self._logger.info(line)
+    finish_info: ClassVar[structlog.typing.Processor | None] = None
+    """Composes a line; None if the level is above `info`."""
+
+    def later(self, event: str, describe: Describe) -> None:
+        """See `log_later`."""
+        if Leveled.finish_info is not None:
+            _OUTLET.write_soon(partial(_compose, Leveled.finish_info, event, describe, time.time()))
+
+
+def log_later(log: Any, event: str, describe: Describe) -> None:
+    """Like `log.info(event, **describe())`. A node calls `describe` when it writes the line, and only if it does."""
+    later = getattr(log, "later", None)
+    if later is None:  # structlog was configured by others, such as the simulator
+        log.info(event, **describe())
+    else:
+        later(event, describe)
+
+
+def _compose(finish: structlog.typing.Processor, event: str, describe: Describe, at: float) -> str:
+    try:
+        fields = describe()
+    except Exception as error:  # it must not take the other lines with it
+        fields = {"exc_info": error}
+    fields["event"], fields[AT] = event, at
+    return str(finish(None, "info", fields))
 
 
 _STEPS: list[structlog.typing.Processor] = []
@@ -169,7 +194,7 @@ def _finish_json(node: str) -> structlog.typing.Processor:
 
     def finish(logger: object, method: str, event: structlog.typing.EventDict) -> str:
         event["level"] = method
-        event["timestamp"] = stamp.at(time.time())
+        event["timestamp"] = stamp.at(event.pop(AT, None) or time.time())
         event["node"] = node
         exception = event.pop("exc_info", None)
         line = encode(event)
@@ -188,7 +213,8 @@ def _finish_text(node: str) -> structlog.typing.Processor:
     stamp = LineTimestamp()
 
     def finish(logger: object, method: str, event: structlog.typing.EventDict) -> str:
-        at, name, exception = stamp.at(time.time()), event.pop("event", ""), event.pop("exc_info", None)
+        at = stamp.at(event.pop(AT, None) or time.time())
+        name, exception = event.pop("event", ""), event.pop("exc_info", None)
         event["node"] = node
         line = f"{at} [{method:<9}] {name:<{EVENT_WIDTH}}"
         for key, value in event.items():
@@ -208,12 +234,13 @@ def _finish_text(node: str) -> structlog.typing.Processor:
 
 def _finish_colored(node: str) -> structlog.typing.Processor:
     """Text with colours, for terminals."""
-    stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
+    stamp = LineTimestamp()
     render = structlog.dev.ConsoleRenderer(pad_event_to=EVENT_WIDTH, sort_keys=False)
 
     def finish(logger: object, method: str, event: structlog.typing.EventDict) -> str:
         event["node"] = node
-        event = stamp(logger, method, structlog.processors.add_log_level(logger, method, event))
+        event["timestamp"] = stamp.at(event.pop(AT, None) or time.time())
+        event = structlog.processors.add_log_level(logger, method, event)
         return render(logger, method, escape(logger, method, event))
 
     return finish
@@ -233,8 +260,7 @@ def configure_logs(form: Literal["json", "console"], level: str, node: str) -> N
     for name, method in vars(structlog.make_filtering_bound_logger(LEVELS[level])).items():
         if not name.startswith("__"):
             setattr(Leveled, name, method)
-    if LEVELS[level] <= logging.INFO:
-        Leveled.info = Leveled._write  # type: ignore[attr-defined]
+    Leveled.finish_info = _STEPS[0] if LEVELS[level] <= logging.INFO else None
     structlog.configure(
         processors=_STEPS,
         wrapper_class=Leveled,

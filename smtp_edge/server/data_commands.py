@@ -19,6 +19,7 @@ import structlog
 
 from smtp_edge.envelope import BodyType, MailData, ReceivedMessage
 from smtp_edge.reply import Goodbye, Reply
+from smtp_edge.runtime.logs import log_later
 from smtp_edge.server.bdat import BdatConversion, BinaryChunks, TextChunks
 from smtp_edge.server.data_parser import DataReader
 from smtp_edge.server.mail_data import TOO_LARGE, MailDataWriter
@@ -321,19 +322,22 @@ class DataReceiver:
                 self._watch.stop()
 
     def _log(self, transaction: InboundTransaction, reply: Reply, size_bytes: int, began: float) -> None:
-        client = self._state.client
-        log.info(
-            "transaction",
-            listener=client.listener,
-            client=client.address,
-            peer=client.peer_id,
-            user=client.user,
-            sender=transaction.sender,
-            recipients=len(transaction.recipients),
-            size_bytes=size_bytes,
-            reply=reply.line,
-            duration_s=round(time.monotonic() - began, 4),
-        )
+        client, duration_s = self._state.client, time.monotonic() - began
+
+        def describe() -> dict[str, object]:
+            return {
+                "listener": client.listener,
+                "client": client.address,
+                "peer": client.peer_id,
+                "user": client.user,
+                "sender": transaction.sender,
+                "recipients": len(transaction.recipients),
+                "size_bytes": size_bytes,
+                "reply": reply.line,
+                "duration_s": round(duration_s, 4),
+            }
+
+        log_later(log, "transaction", describe)
 
 
 async def _fail(error: Exception) -> Reply:

@@ -14,7 +14,16 @@ from datetime import UTC, datetime
 import pytest
 import structlog
 
-from smtp_edge.runtime.logs import GATHER_LINES_MAX, GATHER_S, LineTimestamp, Lossy, Outlet, configure_logs, escape
+from smtp_edge.runtime.logs import (
+    GATHER_LINES_MAX,
+    GATHER_S,
+    LineTimestamp,
+    Lossy,
+    Outlet,
+    configure_logs,
+    escape,
+    log_later,
+)
 
 
 class FullDisk(io.StringIO):
@@ -209,3 +218,21 @@ def test_level_and_format_change_for_loggers_that_have_spoken_already(monkeypatc
         (False, True),
     ]
     assert [line.startswith("{") for line in lines] == [True] * 6 + [False] * 2
+
+
+@pytest.mark.usefixtures("as_before")
+async def test_a_line_that_is_composed_later_keeps_its_time_and_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = io.StringIO()
+    monkeypatch.setattr(sys, "stderr", stream)
+    configure_logs("json", "info", "mx1")
+    log = structlog.get_logger()
+    log_later(log, "first", lambda: {"reply": "a\x1b"})
+    log_later(log, "broken", lambda: {"count": 1 // 0})
+    log.warning("last")
+    configure_logs("json", "warning", "mx1")
+    log_later(log, "unwanted", dict)
+    configure_logs("json", "info", "mx1")
+    first, broken, last = map(json.loads, stream.getvalue().splitlines())
+    assert first.pop("timestamp") <= broken["timestamp"] <= last["timestamp"]
+    assert first == {"reply": "a\\x1b", "event": "first", "level": "info", "node": "mx1"}
+    assert "ZeroDivisionError" in broken["exception"]
