@@ -59,7 +59,8 @@ def build_entry(
         _describe(client),
         client.user,
     )
-    if len(groups) == 1 and transfer is None and not (message.held or message.refused):  # nearly always
+    tried = transfer is not None and (transfer.attempts or transfer.due_s or transfer.delay_notified)
+    if len(groups) == 1 and not (tried or message.held or message.refused):  # nearly always
         (class_id,) = groups
         delivery = QueuedDelivery(queue_id, 0, class_id, groups[class_id][1], fresh, transfer_token=base)
         return NewEntry(entry, (delivery,))

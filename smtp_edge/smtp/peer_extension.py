@@ -44,7 +44,7 @@ def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
     if transfer.trace:
         words.append(f"XTRACE={','.join(transfer.trace)}")
     words.append(f"XAGE={transfer.age_s}")
-    if STATE in features.upper().split():
+    if (transfer.attempts or transfer.due_s or transfer.delay_notified) and STATE in features.upper().split():
         words += [f"XATTEMPTS={transfer.attempts}"] if transfer.attempts else []
         words += [f"XDUE={transfer.due_s}"] if transfer.due_s else []
         words += ["XDELAYED"] if transfer.delay_notified else []
@@ -63,13 +63,15 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
     nodes = tuple(trace.split(",")) if trace else ()
     if len(token) > TOKEN_MAX or not _TOKEN.fullmatch(token):
         raise TransferFault("bad XTOKEN")
-    if len(nodes) > TRACE_MAX or not all(_NODE.fullmatch(node) for node in nodes):
+    if len(nodes) > TRACE_MAX or not all(map(_NODE.fullmatch, nodes)):
         raise TransferFault("bad XTRACE")
     return Transfer(token, nodes, age, attempts, due, delayed)
 
 
 def _pop_number(parameters: dict[str, str | None], name: str) -> int:
-    value = parameters.pop(name, None) or "0"
+    value = parameters.pop(name, None)
+    if not value:
+        return 0
     if not _NUMBER.fullmatch(value):
         raise TransferFault(f"bad {name}")
     return int(value)
