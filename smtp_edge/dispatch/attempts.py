@@ -20,7 +20,7 @@ from smtp_edge.dispatch.sink_delivery import deliver
 from smtp_edge.envelope import Transfer
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.queue.store import MessageStore
-from smtp_edge.runtime.logs import log_later
+from smtp_edge.runtime.logs import lazy_info
 from smtp_edge.sinks.chain import SinkChain
 from smtp_edge.smtp.missing_fields import find_message_id
 
@@ -117,6 +117,7 @@ class Attempts:
         self._node_id = node_id
         self._now = now
         self._clock = clock
+        self._info = lazy_info(log)
 
     def yields(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """The delivery leaves the hop's free connections to other mail."""
@@ -263,4 +264,4 @@ class Attempts:
                 "class_id": delivery.class_id,
             }
 
-        log_later(log, "attempt", describe)
+        self._info("attempt", describe)

@@ -7,7 +7,7 @@ end a task between a delivery and its record.
 
 `info` and `debug` lines are collected for up to `GATHER_S` and written together, because a system call for each line
 was a twelfth of a message's processor time. Warnings and errors are written at once, after the lines before them.
-The lines that each message has are even composed then (`log_later`): code that runs many times in a row stays in the
+The lines that each message has are even composed then (`lazy_info`): code that runs many times in a row stays in the
 processor's caches, and takes a third of the time.
 """
 
@@ -138,18 +138,17 @@ class Leveled(structlog.BoundLoggerBase):
     """Composes a line; None if the level is above `info`."""
 
     def later(self, event: str, describe: Describe) -> None:
-        """See `log_later`."""
+        """See `lazy_info`."""
         if Leveled.finish_info is not None:
             _OUTLET.write_soon(partial(_compose, Leveled.finish_info, event, describe, time.time()))
 
 
-def log_later(log: Any, event: str, describe: Describe) -> None:
-    """Like `log.info(event, **describe())`. A node calls `describe` when it writes the line, and only if it does."""
-    later = getattr(log, "later", None)
-    if later is None:  # structlog was configured by others, such as the simulator
-        log.info(event, **describe())
-    else:
-        later(event, describe)
+def lazy_info(log: Any) -> Callable[[str, Describe], None]:
+    """A function like `log.info(event, **describe())`. A node calls `describe` when it writes the line, if it does.
+
+    Where others have configured structlog, such as the simulator, it is just that.
+    """
+    return getattr(log, "later", None) or (lambda event, describe: log.info(event, **describe()))
 
 
 def _compose(finish: structlog.typing.Processor, event: str, describe: Describe, at: float) -> str:

@@ -19,7 +19,7 @@ import structlog
 
 from smtp_edge.envelope import BodyType, MailData, ReceivedMessage
 from smtp_edge.reply import Goodbye, Reply
-from smtp_edge.runtime.logs import log_later
+from smtp_edge.runtime.logs import lazy_info
 from smtp_edge.server.bdat import BdatConversion, BinaryChunks, TextChunks
 from smtp_edge.server.data_parser import DataReader
 from smtp_edge.server.mail_data import TOO_LARGE, MailDataWriter
@@ -78,7 +78,7 @@ class DataReceiver:
         answer: Callable[[Reply], None],
     ) -> None:
         """`answer` sends the reply to a message that did not need the session's task."""
-        self._answer = answer
+        self._answer, self._info = answer, lazy_info(log)
         self._state, self._read_buffer, self._acceptor = state, read_buffer, acceptor
         self._memory, self._watch, self._flush = memory, watch, flush
         self.hooks: SessionHooks | None = None
@@ -337,7 +337,7 @@ class DataReceiver:
                 "duration_s": round(duration_s, 4),
             }
 
-        log_later(log, "transaction", describe)
+        self._info("transaction", describe)
 
 
 async def _fail(error: Exception) -> Reply:

@@ -22,7 +22,7 @@ from smtp_edge.runtime.logs import (
     Outlet,
     configure_logs,
     escape,
-    log_later,
+    lazy_info,
 )
 
 
@@ -226,11 +226,11 @@ async def test_a_line_that_is_composed_later_keeps_its_time_and_place(monkeypatc
     monkeypatch.setattr(sys, "stderr", stream)
     configure_logs("json", "info", "mx1")
     log = structlog.get_logger()
-    log_later(log, "first", lambda: {"reply": "a\x1b"})
-    log_later(log, "broken", lambda: {"count": 1 // 0})
+    lazy_info(log)("first", lambda: {"reply": "a\x1b"})
+    lazy_info(log)("broken", lambda: {"count": 1 // 0})
     log.warning("last")
     configure_logs("json", "warning", "mx1")
-    log_later(log, "unwanted", dict)
+    lazy_info(log)("unwanted", dict)
     configure_logs("json", "info", "mx1")
     first, broken, last = map(json.loads, stream.getvalue().splitlines())
     assert first.pop("timestamp") <= broken["timestamp"] <= last["timestamp"]
