@@ -8,7 +8,7 @@ end a task between a delivery and its record.
 `info` and `debug` lines are collected for up to `GATHER_S` and written together, because a system call for each line
 was a twelfth of a message's processor time. Warnings and errors are written at once, after the lines before them.
 The lines that each message has are even composed then (`lazy_info`): code that runs many times in a row stays in the
-processor's caches, and takes a third of the time.
+processor's caches.
 """
 
 from __future__ import annotations
