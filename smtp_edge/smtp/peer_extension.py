@@ -44,7 +44,7 @@ def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
     if transfer.trace:
         words.append(f"XTRACE={','.join(transfer.trace)}")
     words.append(f"XAGE={transfer.age_s}")
-    if (transfer.attempts or transfer.due_s or transfer.delay_notified) and STATE in features.upper().split():
+    if STATE in features.upper().split():
         words += [f"XATTEMPTS={transfer.attempts}"] if transfer.attempts else []
         words += [f"XDUE={transfer.due_s}"] if transfer.due_s else []
         words += ["XDELAYED"] if transfer.delay_notified else []
