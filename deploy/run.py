@@ -229,7 +229,7 @@ def prepare(locks):
         make_environment(uv)
     install = [uv, "pip", "install", "--quiet", "--python", PYTHON] if uv else pip_install()
     for lock in locks:
-        built = [word for name in SOURCES if f"\n{name}==" in read(lock) for word in ("--no-binary", name)]
+        built = [word for name in SOURCES for word in ("--no-binary", name)]
         run([*install, "--require-hashes", "--only-binary", ":all:", *built, "-r", lock])
     add_checkout()
     for lock, stamp in wanted.items():

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gossip.linkstate import ClassLoad, Load
+from router.value import value
 
 ACKNOWLEDGEMENT, GOSSIP, UNKNOWN = "acknowledgement", "gossip", "unknown"
 FAST_TAU_S, SLOW_TAU_S = 5.0, 20.0
@@ -30,7 +31,7 @@ HEARD_CLASSES_MAX = 10_000
 """Classes remembered of one neighbour; beyond it the oldest are forgotten."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Heard:
     """A neighbour's backlog of one class."""
 

@@ -15,6 +15,7 @@ import hmac
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from router.value import value
 from smtp_edge.reply import Reply
 
 
@@ -115,7 +116,7 @@ def verp_tag(key: str, recipient: str) -> str:
     return base64.b32encode(mac[:TAG_BYTES]).decode().lower()
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Transfer:
     """What peers send beside the envelope (`XSMTPMESH`): identity, trace and age of a message.
 
@@ -185,7 +186,7 @@ class Client:
     local_port: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ReceivedMessage:
     """A complete transaction that has not been stored: what a session passes to the acceptor."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -12,6 +12,7 @@ from router.value import value
 from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.envelope import Envelope, MailData, Recipient, Transfer
 from smtp_edge.reply import Reply
+from smtp_edge.smtp.peer_extension import NOTHING
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +61,7 @@ class DeliveryJob:
     """No other hop takes the message as it is: it may be converted for this one."""
     converted: str = ""
     """Not empty for a converted message; says so, and what that breaks."""
-    is_own: Callable[[], bool] = field(default=lambda: True, compare=False, repr=False)
+    is_own: Callable[[], bool] = lambda: True
     """Asked before the end of the message is sent. False: another relay may have taken it over meanwhile."""
 
 
@@ -85,7 +86,7 @@ class AttemptResult:
     tls: str = ""
     """`TLSv1.3 TLS_AES_256_GCM_SHA384 verified`: version, cipher, and how the certificate was checked, if it was."""
     new_connection: bool = False
-    peer_backlogs: Mapping[str, int] = field(default_factory=dict)
+    peer_backlogs: Mapping[str, int] = NOTHING
     """Class -> stored messages, from the acknowledgement of a peer."""
     left_out: tuple[int, ...] = ()
     """Recipients (by index) that the remote's limits left for another transaction."""

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from itertools import islice
 
+import msgspec
+
 from router.decision import Hop
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.queue.entry import Claim, HistoryNote, Key
@@ -39,17 +41,16 @@ AVOID_FIRST_S = 1.0
 AVOID_MAX_S = 60.0
 
 
-@dataclass(slots=True, eq=False)
-class WaitingDelivery:
+class WaitingDelivery(msgspec.Struct, eq=False):
     """A claimed delivery in memory."""
 
     claim: Claim
     since: float
-    avoid: dict[str, tuple[float, float]] = field(default_factory=dict)
+    avoid: dict[str, tuple[float, float]] = msgspec.field(default_factory=dict)
     """Hop id -> (until, pause): monotonic seconds, and the pause that the next failure doubles."""
-    notes: list[HistoryNote] = field(default_factory=list)
+    notes: list[HistoryNote] = msgspec.field(default_factory=list)
     tries: int = 0
-    refused_by: dict[str, Hop] = field(default_factory=dict)
+    refused_by: dict[str, Hop] = msgspec.field(default_factory=dict)
     """Exits that refused it since it was claimed, by id: another one is asked before it bounces."""
     failed: tuple[Hop, AttemptResult] | None = None
     """How the exchangers of its domain failed: it is deferred for this unless another relay takes it at once."""
@@ -64,13 +65,13 @@ class WaitingDelivery:
     lost: bool = False
     """Another relay has it by now: it is not attempted again here."""
     hop_since: float = 0.0
-    deferred: bool = field(init=False)
-    """A host has deferred it before."""
-    line: Line = field(init=False)
+    deferred: bool = False
+    """A host has deferred it before. This and the fields below are set from the claim."""
+    line: Line = ("", Turn.FIRST)
     """The queue in which it waits."""
-    retry: bool = field(init=False)
+    retry: bool = False
     """Other mail comes first."""
-    key: Key = field(init=False)
+    key: Key = ("", 0)
     """Queue id and copy."""
 
     def __post_init__(self) -> None:

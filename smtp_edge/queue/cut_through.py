@@ -30,6 +30,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
+import msgspec
 import structlog
 
 from router.value import value
@@ -64,8 +65,7 @@ class CutThroughStage(enum.Enum):
     OVER = enum.auto()
 
 
-@dataclass(slots=True, eq=False)
-class CutThroughMessage:
+class CutThroughMessage(msgspec.Struct, eq=False):
     """One message, claimed, in memory only."""
 
     new: NewEntry

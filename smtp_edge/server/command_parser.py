@@ -9,7 +9,6 @@ later part ever sees a control character or an unbalanced quote in an address.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
 
 from router.value import value
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Notify
@@ -76,7 +75,7 @@ class PathArgument:
     """A path with its ESMTP parameters. `address` is empty for `<>`; keywords are upper case, values untouched."""
 
     address: str
-    parameters: dict[str, str | None] = field(default_factory=dict)
+    parameters: dict[str, str | None]
 
 
 def parse_path_argument(argument: str, keyword: str, *, null_allowed: bool, lenient: bool = False) -> PathArgument:
@@ -84,7 +83,7 @@ def parse_path_argument(argument: str, keyword: str, *, null_allowed: bool, leni
     plain = PLAIN_PATH.match(argument)
     if plain is not None and plain[1].upper() == keyword and len(plain[2]) <= ADDRESS_BYTES_MAX:
         if len(argument) == plain.end():
-            return PathArgument(plain[2])
+            return PathArgument(plain[2], {})
         if argument[plain.end()] == " ":
             return PathArgument(plain[2], _parse_parameters(argument[plain.end() :]))
     head, colon, rest = argument.partition(":")
@@ -141,7 +140,7 @@ def _parse_parameters(text: str) -> dict[str, str | None]:
     return parameters
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class MailParameters:
     """What the ESMTP parameters of MAIL say."""
 

@@ -13,8 +13,8 @@ import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
 
+import msgspec
 import structlog
 
 from smtp_edge.envelope import BodyType, MailData, ReceivedMessage
@@ -39,8 +39,7 @@ GO_AHEAD = Reply(354, "end data with <CR><LF>.<CR><LF>")
 _CHUNK = re.compile(r"(\d{1,19})( +LAST)?", re.IGNORECASE | re.ASCII)
 
 
-@dataclass(slots=True, eq=False)
-class IncomingMessage:
+class IncomingMessage(msgspec.Struct, eq=False):
     """A message of which the mail data is arriving."""
 
     transaction: InboundTransaction

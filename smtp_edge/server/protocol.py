@@ -13,9 +13,10 @@ policy behind it; both are in the log.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import lru_cache
 
+import msgspec
 import structlog
 
 from smtp_edge.envelope import NOT_FORWARDED, BodyType, Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
@@ -66,14 +67,13 @@ BYE = Reply(221, "Bye", "2.0.0")
 MAIL_MAX_REACHED = Reply(421, "enough mail for one session, connect again", "4.7.0")
 
 
-@dataclass(slots=True)
-class InboundTransaction:
+class InboundTransaction(msgspec.Struct):
     """The envelope as far as the client has sent it."""
 
     sender: str
     mail: MailParameters
     transfer: Transfer | None
-    recipients: list[Recipient] = field(default_factory=list)
+    recipients: list[Recipient] = msgspec.field(default_factory=list)
     chunked: bool = False
     """BDAT has begun."""
 
