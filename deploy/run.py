@@ -229,7 +229,8 @@ def prepare(locks):
         make_environment(uv)
     install = [uv, "pip", "install", "--quiet", "--python", PYTHON] if uv else pip_install()
     for lock in locks:
-        built = [word for name in SOURCES for word in ("--no-binary", name)]
+        names = re.findall(r"^[\w.-]+", read(lock), re.MULTILINE)
+        built = [word for name in SOURCES if name in names for word in ("--no-binary", name)]
         run([*install, "--require-hashes", "--only-binary", ":all:", *built, "-r", lock])
     add_checkout()
     for lock, stamp in wanted.items():
