@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache
+from operator import attrgetter
+from typing import Any
 
 import msgspec
 import structlog
@@ -149,9 +151,10 @@ class ProtocolState:
 
     def greeting(self) -> Reply:
         """220. Goodbye for a client that the access rules refuse."""
-        refusal = self._decide(ClientFacts(self.client.address), AccessStage.CONNECT)
-        if refusal is not None:
-            raise Goodbye(at_greeting(refusal))
+        if self.options.access.rules:
+            refusal = self._decide(ClientFacts(self.client.address), AccessStage.CONNECT)
+            if refusal is not None:
+                raise Goodbye(at_greeting(refusal))
         return _reply(220, f"{self.options.hostname} ESMTP smtpmesh")
 
     def helo(self, argument: str) -> Reply:
@@ -170,7 +173,9 @@ class ProtocolState:
             name = name.encode("ascii", "replace").decode()[:HELO_MAX] or f"[{self.client.address}]"
         self.count_idle_command()
         self.transaction, self._extended = None, extended
-        self.client = replace(self.client, helo=name)
+        self.client = _amend(self.client, helo=name)
+        if not self.options.access.rules:
+            return None
         return self._decide(ClientFacts(self.client.address, name), AccessStage.HELO)
 
     def keywords(self) -> list[str]:
@@ -482,7 +487,7 @@ class ProtocolState:
             extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=mail.smtputf8
         )
         if client.protocol != word:
-            client = self.client = replace(client, protocol=word)
+            client = self.client = _amend(client, protocol=word)
         submitted = bool(client.user) or self.options.trusted.hold(client.address)
         completed = submitted and self.options.add_missing_headers
         if completed and data.inline is not None and has_empty_id(data.header):
@@ -500,6 +505,14 @@ class ProtocolState:
             completed=completed,
             anonymous=submitted and self.options.hide_clients,
         )
+
+
+_read_client = attrgetter(*Client.__match_args__)
+
+
+def _amend(client: Client, **changes: Any) -> Client:
+    """`dataclasses.replace` without its loop over the fields, for what changes in every session."""
+    return Client(**dict(zip(Client.__match_args__, _read_client(client), strict=True), **changes))
 
 
 @lru_cache(maxsize=64)

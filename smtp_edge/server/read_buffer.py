@@ -51,6 +51,8 @@ class ReadBuffer:
         self.transport: asyncio.Transport | None = None
         self.inline_handler: InlineHandler | None = None
         """Gets data first; the reader is woken only for what is left."""
+        self.start_reader: Callable[[], None] | None = None
+        """Set while there is no reader yet: called once, when it would be woken."""
 
     def __len__(self) -> int:
         """Unread bytes."""
@@ -116,8 +118,7 @@ class ReadBuffer:
 
     async def wait(self) -> None:
         """Wait for more data. ConnectionError at the end of the connection, or the error given to `fail`."""
-        if self._error is not None:
-            raise self._error
+        self.check()
         if self._ended:
             raise ConnectionResetError("the client has left")
         self._waiter = self._loop.create_future()
@@ -125,6 +126,10 @@ class ReadBuffer:
             await self._waiter
         finally:
             self._waiter = None
+        self.check()
+
+    def check(self) -> None:
+        """Raise the error that was given to `fail`, if any."""
         if self._error is not None:
             raise self._error
 
@@ -148,8 +153,7 @@ class ReadBuffer:
                 await self.wait()
         finally:
             self._consumer = None
-        if self._error is not None:
-            raise self._error
+        self.check()
 
     async def discard(self, bytes_max: int) -> None:
         """Read and discard up to `bytes_max`, also after an error. Errors as in `wait`."""
@@ -163,8 +167,8 @@ class ReadBuffer:
         await self.stream_to(take)
 
     def clear(self) -> None:
-        """Discard the unread data, and hand none to a consumer any more."""
-        self._consumer = None
+        """Discard the unread data, and hand none to anybody any more."""
+        self._consumer = self.inline_handler = self.start_reader = None
         self._buffer.clear()
         self._searched = 0
 
@@ -214,3 +218,6 @@ class ReadBuffer:
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
+        elif self.start_reader is not None:
+            start, self.start_reader = self.start_reader, None
+            start()

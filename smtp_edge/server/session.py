@@ -9,6 +9,9 @@ aiosmtpd changes the case of parameters and has no enhanced status codes (RFC 20
     auth_command.py     AUTH
     session_sinks.py    what sinks do in a session
 
+Simple commands and small messages are answered as they arrive. The session gets a task only when something has to be
+awaited, which for most clients without TLS is never.
+
 No reply repeats what the client sent; the details of a refusal are in the log. A session is never cancelled while a
 message is being stored, even if its client is gone, so that every stored message is counted.
 """
@@ -33,7 +36,7 @@ from smtp_edge.server.auth_command import RESPONSE_BYTES_MAX, AuthCommand
 from smtp_edge.server.client_limits import ClientEvent
 from smtp_edge.server.command_parser import decode_hello, decode_line, split_line
 from smtp_edge.server.data_commands import DataReceiver
-from smtp_edge.server.protocol import BAD_SEQUENCE, UNKNOWN_VERB, ProtocolState
+from smtp_edge.server.protocol import BAD_SEQUENCE, BYE, UNKNOWN_VERB, ProtocolState
 from smtp_edge.server.proxy_protocol import ProxiedClient
 from smtp_edge.server.read_buffer import LINE_TOO_LONG, ReadBuffer
 from smtp_edge.server.receive_memory import ReceiveMemory
@@ -65,8 +68,8 @@ PLAIN_COMMAND = re.compile(rb"([A-Za-z]+)(|(?: [ -~]*))\r\n")
 OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0")
 
 
-class ClientTimeout(Exception):
-    """The client was silent or slow for too long; `reply` is for the client."""
+class HangUp(Exception):
+    """The server stops waiting for the client, which is too slow or must leave; `reply` is for the client."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(str(reply))
@@ -122,15 +125,18 @@ class SmtpSession(SMTP):
     ) -> None:
         """`connection` is the registry's own record of a client that it has counted already."""
         vars(self).update(_attributes_of_smtp(options.hostname, loop))
-        asyncio.StreamReaderProtocol.__init__(self, asyncio.StreamReader(loop=loop), self._cb_client_connected, loop)
+        asyncio.StreamReaderProtocol.__init__(self, None, loop=loop)  # type: ignore[arg-type]
         self.options, self.connection = options, connection
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
         self.read_buffer = ReadBuffer(loop)
         self.watch = SlowClientWatch(options.timeouts, time.monotonic())
         self.state: ProtocolState
         """Set by `connection_made`."""
+        self._wire: asyncio.Transport
+        """The same as `transport`, but still there when the connection is lost."""
+        self._line_max = options.limits.command_line_bytes_max
         self._out = b""
-        self._busy = self._ending = self._draining = False
+        self._running = self._busy = self._ending = self._draining = False
         self._sinks: SessionSinks | None = None
         self._reply_to_review: tuple[bytes, Reply] | None = None
         """A verb and its reply, which the session's task shows to the sinks before the client gets it."""
@@ -141,9 +147,7 @@ class SmtpSession(SMTP):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the session. With implicit TLS the handshake is over."""
-        asyncio.StreamReaderProtocol.connection_made(self, transport)
-        self.transport = self.read_buffer.transport = cast("asyncio.Transport", transport)
-        self._handler_coroutine = self.loop.create_task(self._handle_client())
+        self.transport = self._wire = self.read_buffer.transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername") or ("unknown", 0)
         address, port = (peer[0], peer[1]) if isinstance(peer, tuple) else ("local", 0)
         if self._proxied is not None:
@@ -169,11 +173,10 @@ class SmtpSession(SMTP):
             self._answer_message,
         )
         self.state.verbs[b"DATA"] = self.receiver.data
-        self._awaited_verbs = {
-            b"STARTTLS": self._starttls,
-            b"AUTH": AuthCommand(self.state, self._exchange_auth, self._approve_login).run,
-            b"BDAT": self.receiver.bdat,
-        }
+        if self.options.greets_at_once:
+            self._greet_inline()
+        else:
+            self._start_task(self._greet)
 
     def data_received(self, data: bytes) -> None:
         """Bytes from the client."""
@@ -201,46 +204,77 @@ class SmtpSession(SMTP):
 
     def check_timeout(self, now: float) -> None:
         """End the session if the client has been silent or slow for too long."""
+        self.watch.between_transactions = self.state.transaction is None
         reply = self.watch.find_timeout(now)
         if reply is None:
             return
-        self.read_buffer.fail(ClientTimeout(reply))
+        self.read_buffer.fail(HangUp(reply))
         if self._paused:
             self.abort()
 
     def abort(self) -> None:
         """Close the connection at once, without a reply."""
-        self._writer.transport.abort()
+        self._wire.abort()
 
     def close_soon(self) -> None:
         """End the session after the current command."""
         self._ending = True
-        if not (self._busy or self.receiver.in_data) and self._handler_coroutine is not None:
-            self._handler_coroutine.cancel()
+        if not (self._busy or self.receiver.in_data):
+            self._interrupt()
 
     def drain(self, draining: bool) -> None:
         """End the session as soon as no transaction is open; False revokes it."""
         self._draining = draining
         idle = not self._busy and self.state.transaction is None
-        if draining and idle and self._handler_coroutine is not None:
+        if draining and idle:
+            self._interrupt()
+
+    def _interrupt(self) -> None:
+        if self._running and self._handler_coroutine is not None:
             self._handler_coroutine.cancel()
+        else:  # a task that is cancelled before its first step would not close the session
+            self.read_buffer.fail(HangUp(self._closing()))
 
     # -- dialogue ------------------------------------------------------------------------------------------------------
 
-    async def _handle_client(self) -> None:
+    def _greet_inline(self) -> None:
+        """Greet a client about whom nobody has to be asked, and go on without a task."""
+        self.read_buffer.start_reader = self._take_over
+        try:
+            self._out = self._admit().wire
+        except Exception as error:
+            self.read_buffer.fail(error)
+        else:
+            self._pass_turn()
+            self.read_buffer.inline_handler = self._answer_inline
+
+    def _take_over(self) -> None:
+        self._start_task(self._answer_next)
+
+    def _start_task(self, first_step: Callable[[], Awaitable[None]]) -> None:
+        self._writer = asyncio.StreamWriter(self._wire, self, None, self.loop)
+        self._handler_coroutine = self.loop.create_task(self._run(first_step))
+
+    async def _run(self, first_step: Callable[[], Awaitable[None]]) -> None:
+        self._running = True
+        self._awaited_verbs = {
+            b"STARTTLS": self._starttls,
+            b"AUTH": AuthCommand(self.state, self._exchange_auth, self._approve_login).run,
+            b"BDAT": self.receiver.bdat,
+        }
         if self.options.sinks is not None:
             self._sinks = SessionSinks(self.options.sinks, self.state, self._demand_turn)
             self.receiver.hooks = self._sinks.hooks
             self._awaited_verbs |= self._sinks.take_verbs()
         try:
-            await self._greet()
+            await first_step()
             await self._serve_commands()
         except Goodbye as goodbye:
             self._out += goodbye.reply.wire
             if self.state.client.helo and goodbye.reply.code != 221:
                 await self._linger()
-        except ClientTimeout as timeout:
-            self._out += timeout.reply.wire
+        except HangUp as hang_up:
+            self._out += hang_up.reply.wire
         except asyncio.CancelledError:
             self._out += self._closing().wire
         except (ConnectionError, ssl.SSLError):
@@ -250,7 +284,8 @@ class SmtpSession(SMTP):
             self._out += Reply(421, "local error, closing", "4.3.0").wire
         finally:
             try:
-                await self._finish()
+                self._close()
+                await self.receiver.discard()
             finally:
                 if self._sinks is not None:
                     await self._sinks.close()
@@ -260,29 +295,32 @@ class SmtpSession(SMTP):
 
         Closing a socket with unread data resets the connection, and the client would lose the reply.
         """
-        transport = self._writer.transport
+        transport = self._wire
         self.watch.stop()
         self._write_out()
         if transport.can_write_eof() and not transport.is_closing():
             transport.write_eof()
-        with contextlib.suppress(ConnectionError, TimeoutError, ClientTimeout):
+        with contextlib.suppress(ConnectionError, TimeoutError, HangUp):
             async with asyncio.timeout(LINGER_S):
                 await self.read_buffer.discard(LINGER_BYTES_MAX)
 
-    async def _finish(self) -> None:
+    def _close(self) -> None:
         self.read_buffer.clear()
         self._registry.leave(self)
         self._write_out()
-        self._writer.close()
-        await self.receiver.discard()
+        self._wire.close()
 
-    async def _greet(self) -> None:
+    def _admit(self) -> Reply:
+        """The greeting. Goodbye if the client is refused."""
         refusal = self._registry.enter(self)
         if refusal is not None:
             raise Goodbye(refusal)
         if self.options.peer_of is not None:
             self._identify_peer(self.options.peer_of)
-        greeting = self.state.greeting()
+        return self.state.greeting()
+
+    async def _greet(self) -> None:
+        greeting = self._admit()
         if self._sinks is not None:
             await self._sinks.connect()
         delay_s = self.options.limits.greeting_delay_s
@@ -292,16 +330,24 @@ class SmtpSession(SMTP):
         self._out += greeting.wire
 
     def _identify_peer(self, peer_of: Callable[[bytes], str]) -> None:
-        certificate = self._writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        certificate = self._wire.get_extra_info("ssl_object").getpeercert(binary_form=True)
         try:
             self.state.set_peer(peer_of(certificate or b""))
         except ValueError as error:
             log.warning("mesh.peer_refused", client=self.address, reason=str(error))
             raise Goodbye(Reply(554, "not a member of this cluster", "5.7.1")) from None
 
+    async def _answer_next(self) -> None:
+        """Deal with what the task was started for."""
+        self.read_buffer.check()
+        line_max = self._line_max
+        await self._answer(await self._read_line(line_max), line_max)
+        if self._ending or self._draining:
+            self._end_if_asked()
+
     async def _serve_commands(self) -> None:
         """Answer commands until an exception ends the session."""
-        line_max = self.options.limits.command_line_bytes_max
+        line_max = self._line_max
         while True:
             for _ in range(COMMANDS_PER_TURN_MAX):
                 line = None if self.receiver.in_data else self.read_buffer.take_line(line_max)
@@ -317,28 +363,27 @@ class SmtpSession(SMTP):
             raise Goodbye(self._closing())
 
     async def _await_line(self, line_max: int, *, command: bool = True) -> bytes:
-        """Send the collected replies and wait for a whole line. The idle timeout is for the line, not for its pieces.
-
-        Empty if a message has arrived instead, or a reply has to be reviewed by sinks.
-        """
-        receiver = self.receiver
-        self.watch.between_transactions = self.state.transaction is None
-        self.watch.await_client(time.monotonic(), data=receiver.in_data)
-        self._write_out()
+        """Send the collected replies and read a line. The idle timeout is for the line, not for its pieces."""
+        self._pass_turn()
         if self._paused:
             await self._writer.drain()
-        self.read_buffer.inline_handler = self._answer_inline if command else None
+        if command and not self.receiver.chunked:  # between chunks, a command may leave a file to be removed
+            self.read_buffer.inline_handler = self._answer_inline
+        return await self._read_line(line_max)
+
+    async def _read_line(self, line_max: int) -> bytes:
+        """Wait for a whole line. Empty if a message has arrived instead, or a reply has to be reviewed by sinks."""
+        receiver = self.receiver
         try:
             line: bytes | None = b""
             while not (receiver.arrived or self._reply_to_review):
                 if receiver.passing:  # a client that has left gets its reply first, if it still reads
                     await receiver.wait_passed()
+                    self.read_buffer.check()
                     continue
                 if not receiver.in_data and (line := self.read_buffer.take_line(line_max)) is not None:
                     break
                 await self.read_buffer.wait()
-                if receiver.chunked and receiver.is_stale:
-                    await receiver.discard()
                 if self._paused:
                     await self._writer.drain()
         finally:
@@ -352,23 +397,21 @@ class SmtpSession(SMTP):
         Returns how many bytes were handled, and whether the task has to look at the rest: long or malformed lines, and
         commands whose answer has to wait.
         """
-        if self._reply_to_review is not None or self._paused or self.receiver.arrived:
+        receiver = self.receiver
+        if self._reply_to_review is not None or self._paused or receiver.arrived:
             return 0, True
-        if self.receiver.passing:
+        if receiver.passing:
             return 0, False
-        state, receiver, line_max = self.state, self.receiver, self.options.limits.command_line_bytes_max
         at, size = 0, len(data)
         for _ in range(INLINE_COMMANDS_MAX):
-            command = PLAIN_COMMAND.match(data, at)
+            command = PLAIN_COMMAND.match(data, at, at + self._line_max)
             if command is None:
                 break
-            verb, end = command[1].upper(), command.end()
-            if end - at > line_max:
-                break
-            answer, argument = state.verbs.get(verb), command[2].strip(b" ").decode("ascii")
-            if verb == b"BDAT" and (taken := receiver.take_only_chunk(argument, data, end)):
-                return end + taken, receiver.arrived  # the replies so far go with the one to the message
+            verb, argument, end = command[1].upper(), command[2].decode().strip(), command.end()
+            answer = self.state.verbs.get(verb)
             if answer is None or (end < size and verb in LAST_IN_GROUP):
+                if verb == b"BDAT" and (taken := receiver.take_only_chunk(argument, data, end)):
+                    return end + taken, receiver.arrived  # the replies so far go with the one to the message
                 break
             at = end
             try:
@@ -380,22 +423,25 @@ class SmtpSession(SMTP):
                     self._reply_to_review = verb, reply
                     return at, True
                 if reply.code in BAD_CODES:
-                    state.count_bad_command()
+                    self.state.count_bad_command()
                 self._out += reply.wire
                 if self._ending or self._draining:
                     self._end_if_asked()
             except Goodbye as goodbye:
-                self.read_buffer.fail(goodbye)
-                return at, True
-            if reply.code >= 400 or end == size or (receiver.chunked and receiver.is_stale):
+                self._end_inline(goodbye)
+                return at, False
+            if at == size or reply.code >= 400:
                 break
         if at:
-            self.watch.between_transactions = state.transaction is None
-            self.watch.await_client(time.monotonic(), data=receiver.in_data)
-            self._write_out()
-        left = size - at
-        wanted = left > line_max or (left > 0 and data.find(b"\n", at) >= 0)
-        return at, wanted or self._paused or (receiver.chunked and receiver.is_stale)
+            self._pass_turn()
+        return at, self._paused or (at < size and (size - at > self._line_max or data.find(b"\n", at) >= 0))
+
+    def _end_inline(self, goodbye: Goodbye) -> None:
+        if goodbye.reply is BYE and self._handler_coroutine is None:
+            self._out += BYE.wire
+            self._close()
+        else:
+            self.read_buffer.fail(goodbye)
 
     def _answer_message(self, reply: Reply) -> None:
         """Send the reply to a message without waking the session's task."""
@@ -408,9 +454,7 @@ class SmtpSession(SMTP):
         except Goodbye as goodbye:
             self.read_buffer.fail(goodbye)
             return
-        self.watch.between_transactions = True
-        self.watch.await_client(time.monotonic())
-        self._write_out()
+        self._pass_turn()
         self.read_buffer.offer_again()
 
     async def _answer(self, line: bytes, line_max: int) -> bool:
@@ -427,7 +471,7 @@ class SmtpSession(SMTP):
             if reply.code in BAD_CODES:
                 self.state.count_bad_command()
             self._out += reply.wire
-        if self.receiver.chunked and self.receiver.is_stale:
+        if self.receiver.is_stale:
             await self.receiver.discard()
         if len(self._out) > OUT_BYTES_MAX:
             await self._flush()
@@ -472,7 +516,7 @@ class SmtpSession(SMTP):
         """
         if isinstance(error, SyntaxFault):
             return Reply(error.code, str(error), error.status)
-        if isinstance(error, Goodbye | ClientTimeout | ConnectionError):
+        if isinstance(error, Goodbye | HangUp | ConnectionError):
             raise error
         log.exception("session.bug", client=self.address, exc_info=error)
         self.state.end_transaction()
@@ -482,6 +526,11 @@ class SmtpSession(SMTP):
         return Reply(421, f"{self.options.hostname} is closing", "4.3.2")
 
     # -- replies -------------------------------------------------------------------------------------------------------
+
+    def _pass_turn(self) -> None:
+        """Send the collected replies, and start the client's clock."""
+        self.watch.await_client(time.monotonic(), data=self.receiver.in_data)
+        self._write_out()
 
     async def _flush(self) -> None:
         self._write_out()
@@ -495,9 +544,8 @@ class SmtpSession(SMTP):
         """
         if self._out:
             out, self._out = self._out, b""
-            transport = self.read_buffer.transport
-            if transport is not None and not transport.is_closing():
-                transport.write(out)
+            if not self._wire.is_closing():
+                self._wire.write(out)
 
     # -- TLS and AUTH --------------------------------------------------------------------------------------------------
 
@@ -516,7 +564,7 @@ class SmtpSession(SMTP):
         self._write_out()  # no drain: the handshake may begin as soon as this is read
         try:
             async with asyncio.timeout(self.options.limits.handshake_timeout_s):
-                transport = await self.loop.start_tls(self._writer.transport, self, context, server_side=True)
+                transport = await self.loop.start_tls(self._wire, self, context, server_side=True)
         except (OSError, ssl.SSLError, TimeoutError) as error:
             log.info("tls.failed", client=self.address, listener=self.options.listener, reason=_explain_tls(error))
             raise ConnectionError("no TLS") from error
@@ -524,9 +572,8 @@ class SmtpSession(SMTP):
         return None
 
     def _replace_transport(self, transport: Any) -> None:
-        self.transport = self.read_buffer.transport = transport
+        self.transport = self._wire = self.read_buffer.transport = transport
         self._writer._transport = transport  # type: ignore[attr-defined]
-        self._reader._transport = transport  # type: ignore[attr-defined]
         self.state.begin_tls(_describe_tls(transport))
 
     async def _exchange_auth(self, challenge: str) -> bytes:

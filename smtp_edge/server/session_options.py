@@ -110,6 +110,12 @@ class SessionOptions:
     check_rate: Callable[[ClientEvent, str], Reply | None] = allow_any_rate
     """Counts an event of a client: None, or the refusal if there were too many within a minute."""
 
+    @property
+    def greets_at_once(self) -> bool:
+        """The greeting is not delayed, and no sink takes part in sessions."""
+        sinks = self.sinks
+        return not (self.limits.greeting_delay_s or (sinks is not None and (sinks.has_session_hooks or sinks.verbs)))
+
     def choose_tls(self, context: ssl.SSLContext | None, address: str) -> ssl.SSLContext | None:
         """The TLS context for a client: `context`, or the one for old devices."""
         legacy = self.legacy_tls is not None and self.legacy_networks.hold(address)

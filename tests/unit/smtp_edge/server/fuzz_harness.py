@@ -300,7 +300,7 @@ class SessionOrdeal:
     def _waits(self) -> bool:
         task = cast("asyncio.Task[None] | None", self.session._handler_coroutine)
         if task is None:
-            return False
+            return (self.session.transport is None) == self._transport.closing and not self.session.receiver.passing
         if self._transport.closing or task.done():
             return task.done() and self.session.transport is None
         waiter = self.session.read_buffer._waiter
@@ -328,8 +328,8 @@ class SessionOrdeal:
         if not self._flags & BROKEN:
             bugs = [line for line in self._logs if line["event"].endswith(".bug") and line["event"] != "auth.bug"]
             assert not bugs, bugs
-        task = cast("asyncio.Task[None]", self.session._handler_coroutine)
-        assert task.exception() is None
+        task = self.session._handler_coroutine
+        assert task is None or task.exception() is None
         assert self._registry.memory.kept_bytes == 0
         assert self._registry.present == 0
         assert Spool.open_count == 0
