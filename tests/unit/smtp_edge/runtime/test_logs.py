@@ -13,15 +13,16 @@ from datetime import UTC, datetime
 
 import pytest
 import structlog
+from hypothesis import given
+from hypothesis import strategies as st
 
+from smtp_edge.runtime.log_formats import LineTimestamp, TextFormat, escape
 from smtp_edge.runtime.logs import (
     GATHER_LINES_MAX,
     GATHER_S,
-    LineTimestamp,
     Lossy,
     Outlet,
     configure_logs,
-    escape,
     lazy_info,
 )
 
@@ -236,3 +237,14 @@ async def test_a_line_that_is_composed_later_keeps_its_time_and_place(monkeypatc
     assert first.pop("timestamp") <= broken["timestamp"] <= last["timestamp"]
     assert first == {"reply": "a\\x1b", "event": "first", "level": "info", "node": "mx1"}
     assert "ZeroDivisionError" in broken["exception"]
+
+
+TEXTS = st.text("a% ='\"\n\x1bé", max_size=3)
+VALUES = TEXTS | st.integers() | st.floats() | st.none() | st.lists(TEXTS, max_size=2)
+
+
+@given(st.lists(st.fixed_dictionaries({"a": TEXTS, "b": VALUES}, optional={"c": st.integers()}), max_size=4))
+def test_lines_that_are_composed_together_are_the_same_as_one_by_one(events):
+    form = TextFormat("mx 1")
+    singly = [form.render("info", {**event, "event": "attempt"}, at) for at, event in enumerate(events)]
+    assert form.render_all("attempt", events, range(len(events))) == singly

@@ -1,0 +1,136 @@
+"""Events as lines of the log: JSON, text, or text with colours. No line has a control character."""
+
+from __future__ import annotations
+
+import json
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from typing import Any
+
+import structlog
+from structlog.typing import EventDict
+
+EVENT_WIDTH = 24
+"""Width to which event names are padded."""
+
+
+class LineFormat(ABC):
+    """The only processor of structlog, for speed. `node` is on every line."""
+
+    def __init__(self, node: str) -> None:
+        self._node, self._stamp = node, LineTimestamp()
+
+    def __call__(self, _logger: object, level: str, event: EventDict) -> str:
+        return self.render(level, event, time.time())
+
+    @abstractmethod
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        """The line of an event, which is used up. `at` is in seconds since 1970."""
+
+    def render_all(self, name: str, events: Sequence[dict[str, Any]], times: Sequence[float]) -> list[str]:
+        """The `info` lines of events with one name."""
+        return [self.render("info", {**event, "event": name}, at) for event, at in zip(events, times, strict=True)]
+
+
+class JsonFormat(LineFormat):
+    """One object in each line."""
+
+    _encode = json.JSONEncoder(default=repr).encode
+
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        event["level"], event["timestamp"], event["node"] = level, self._stamp.at(at), self._node
+        exception = event.pop("exc_info", None)
+        line = self._encode(event)
+        if exception or "\\" in line or "\x7f" in line:  # without a backslash nothing needs escaping
+            event = escape(None, level, event)
+            if exception:
+                event = structlog.processors.format_exc_info(None, level, {**event, "exc_info": exception})
+            line = self._encode(event)
+        return line
+
+
+class TextFormat(LineFormat):
+    """Text without colours, for pipes and files."""
+
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        name, exception = event.pop("event", ""), event.pop("exc_info", None)
+        event["node"] = self._node
+        lines = [self._stamp.at(at) + _heading(level, name) + "".join([f" {k}={_show(v)}" for k, v in event.items()])]
+        if exception:
+            lines += structlog.processors.format_exc_info(None, level, {"exc_info": exception})["exception"].split("\n")
+        return "\n".join(map(_printable, lines))
+
+    def render_all(self, name: str, events: Sequence[dict[str, Any]], times: Sequence[float]) -> list[str]:
+        """Events with the same fields are a table, which is formatted by columns: Python does not loop over values."""
+        if len(set(map(tuple, events))) != 1 or "exc_info" in events[0]:
+            return super().render_all(name, events, times)
+        parts: list[Iterable[str]] = [map(self._stamp.at, times), repeat(_heading("info", name))]
+        for key, column in zip(events[0], zip(*map(dict.values, events), strict=True), strict=True):
+            parts += repeat(f" {key}="), _show_all(column)
+        parts.append(repeat(f" node={_show(self._node)}"))
+        return list(map(_printable, map("".join, zip(*parts, strict=False))))
+
+
+class ColouredFormat(LineFormat):
+    """Text with colours, for terminals."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(node)
+        self._renderer = structlog.dev.ConsoleRenderer(pad_event_to=EVENT_WIDTH, sort_keys=False)
+
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        event["node"], event["timestamp"] = self._node, self._stamp.at(at)
+        event = structlog.processors.add_log_level(None, level, event)
+        return self._renderer(None, level, escape(None, level, event))
+
+
+class LineTimestamp:
+    """Formats times as RFC 3339 in UTC with microseconds; caches the part up to the second."""
+
+    def __init__(self) -> None:
+        self._second, self._text = -1, ""
+
+    def at(self, now: float) -> str:
+        """The time of `now` seconds since 1970."""
+        second = int(now)
+        if second != self._second:
+            self._second, self._text = second, time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+        return f"{self._text}.{int((now - second) * 1_000_000):06d}Z"
+
+
+def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
+    """Escape control characters: text from outside could move a terminal's cursor."""
+    for key, value in event.items():
+        if type(value) is str and not value.isprintable():
+            event[key] = _printable(value)
+    return event
+
+
+def _printable(text: str) -> str:
+    if text.isprintable():
+        return text
+    return "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in text)
+
+
+def _heading(level: str, name: str) -> str:
+    return f" [{level:<9}] {name:<{EVENT_WIDTH}}"
+
+
+def _needs_quotes(text: str) -> bool:
+    return " " in text or "=" in text or '"' in text or "'" in text
+
+
+def _show(value: object) -> str:
+    return value if isinstance(value, str) and not _needs_quotes(value) else repr(value)
+
+
+def _show_all(values: Sequence[Any]) -> Iterable[str]:
+    """`_show` for each; most columns are all words or all numbers."""
+    if not any(map(isinstance, values, repeat(str))):
+        return map(repr, values)
+    try:
+        return map(_show, values) if _needs_quotes("".join(values)) else values
+    except TypeError:  # some are not text
+        return map(_show, values)
