@@ -17,7 +17,7 @@ If the process is killed while a message is passing, the client has no answer an
 second copy is possible then, as after every lost answer (RFC 1047).
 
 Mail from peers passes if it is certainly no repeat of an earlier transfer (recent_transfers.py). Before a slow exit the
-last relay pauses, and so answers in time for those before it: the mail is on one disk."""
+last relay stores it, and those before it wait `PEER_S` longer for that: the mail is on one disk."""
 
 from __future__ import annotations
 
@@ -41,6 +41,8 @@ log = structlog.get_logger()
 
 PASS_S, PASS_BYTES_PER_S, PASS_MAX_S = 0.05, 2 * 1024 * 1024, 1.0
 """How long a client waits for the next hop: the minimum, the rate that adds time for large mail, and the maximum."""
+PEER_S = 0.1
+"""More time if the next hop is a peer, which waits as long for its own next hop, and then stores the message."""
 PASS_BYTES_MAX = 1024 * 1024
 """Mail up to this size passes from memory; larger mail passes from the file into which it was received."""
 LARGE_BYTES = 64 * 1024
@@ -86,6 +88,8 @@ class CutThroughMessage(msgspec.Struct, eq=False):
     """The client gets a refusal of the next hop, because its sender may be forged and must get no report."""
     offered_to: str = ""
     """The peer to which it is being sent. That is on record only if the message is stored."""
+    extended: bool = False
+    """It has been given `PEER_S`."""
     told: bool = False
 
     def tell(self, outcome: bool | StoreError) -> None:
@@ -310,7 +314,12 @@ class CutThrough:
         now, late, ends = self._loop.time(), set[str](), self._ends
         while ends and (ends[0][0] <= now or ends[0][2].stage is not CutThroughStage.PASSING):
             message = heapq.heappop(ends)[2]
-            if message.stage is CutThroughStage.PASSING:
+            if message.stage is not CutThroughStage.PASSING:
+                continue
+            if message.offered_to and not message.extended:
+                message.extended = True
+                heapq.heappush(ends, (now + PEER_S, next(self._numbers), message))
+            else:
                 late.add(message.new.deliveries[0].class_id)
                 self._begin_storing(message)
         for class_id in late:

@@ -496,6 +496,16 @@ async def test_a_peer_that_may_have_what_is_stored_after_all_is_on_record(store:
     assert (tmp_path / "offers").read_text() == f"{queue_id} 0 peer:b\n"
 
 
+async def test_a_peer_has_the_time_to_store_what_its_own_next_hop_is_too_slow_for(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(cut_through, "PEER_S", 60)
+    to_peer, to_host = begin(store), begin(store)
+    store.note_offer(to_peer.new.entry.queue_id, 0, "peer:b")
+    assert await to_host.answer is False
+    assert rows(tmp_path) == [(to_host.new.entry.queue_id, "claimed")]
+    await store.settle([build_end(to_peer.claims[0])])
+    assert await to_peer.answer is True
+
+
 async def test_one_callback_hears_of_the_answer_at_once(store: SQLiteStore) -> None:
     told: list[bool | StoreError] = []
     passage = begin(store)
