@@ -1,17 +1,19 @@
 """The usual way of a delivery, without a task: a next hop is free, takes it at once, and that settles it.
 
-What turns out otherwise goes on in a task from where it stands: no hop is free now, a sink needs time to answer, no
+What turns out otherwise goes on in a task from where it stands: no hop is usable, a sink needs time to answer, no
 connection is open, the hop refuses.
 """
 
 from __future__ import annotations
 
+import enum
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import partial
 
 from router.decision import OutcomeKind
+from router.forwarding import NO_SLOT
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.dispatch.attempts import AttemptObserver, Attempts
 from smtp_edge.dispatch.class_queues import WaitingDelivery
@@ -23,6 +25,21 @@ from smtp_edge.queue.store import MessageStore
 from smtp_edge.sinks.chain import SinkChain
 
 Finish = Callable[[WaitingDelivery, DeliveryTarget, Coroutine[None, None, AttemptResult]], Coroutine[None, None, None]]
+
+
+class Start(enum.Enum):
+    """What `QuickLane.begin` has done."""
+
+    BEGUN = enum.auto()
+    NO_SLOT = enum.auto()
+    """Nothing: fresh mail of this class and trace has to wait until an attempt ends."""
+    ASK = enum.auto()
+    """Nothing: a task has to ask the route sinks."""
+
+
+def are_alike(deliveries: Sequence[WaitingDelivery]) -> bool:
+    """True if all of them are fresh and have come the same way, so that the router has one answer for them."""
+    return all(map(is_fresh, deliveries)) and len({waiting.claim.entry.trace for waiting in deliveries}) == 1
 
 
 def is_fresh(waiting: WaitingDelivery) -> bool:
@@ -63,20 +80,22 @@ class QuickLane:
         self._clock = clock
         self._rng = rng
 
-    def begin(self, waiting: WaitingDelivery) -> bool:
-        """Attempt a delivery now. False: nothing was done."""
+    def begin(self, waiting: WaitingDelivery) -> Start:
+        """Attempt a delivery now, if that is simple."""
         entry, delivery, mesh = waiting.claim.entry, waiting.claim.delivery, self._sinks().mesh
         if mesh is None or not is_fresh(waiting) or not self._store.may_attempt(delivery.queue_id):
-            return False
+            return Start.ASK
         self._observer.note_backlog(delivery.class_id)
-        hop = mesh.pick(delivery.class_id, entry.trace, entry.data.size_bytes)
+        hop, rule = mesh.pick(delivery.class_id, entry.trace, entry.data.size_bytes)
+        if rule == NO_SLOT:
+            return Start.NO_SLOT
         target = self._target_of(hop.id) if hop is not None else None
         if target is None or self._attempts.inflight.get(target.hop.id, 0) >= target.connections_max:
-            return False
+            return Start.ASK
         self._attempts.take_slot(waiting, target)
         if not self.attempt(waiting, target):
             self._tasks.spawn(self._finish(waiting, target, self._attempts.run(waiting, target, self._sinks())))
-        return True
+        return Start.BEGUN
 
     def attempt(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Attempt a fresh delivery in a slot that was taken. False: that needs a task."""
