@@ -16,7 +16,7 @@ from itertools import islice
 
 from gossip.linkstate import NO_LIMITS, LinkState, LinkStatus, NodeId, NodeRecord, RevealedLimits, Snapshot
 from router.breaker import CLOSED
-from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, RoutingChanges, Transition
+from router.decision import NO_CHANGES, AttemptOutcome, ExitHop, Hop, HopKind, HopState, RoutingChanges, Transition
 from router.measured_link import MeasuredLink, build_edge
 from router.policy import RouteRule, RouteTable
 from router.policy_terms import KEEPS_ANY_FLOOR, NO_TERMS, Terms
@@ -51,7 +51,6 @@ class Reported:
     statuses: Mapping[NodeId, LinkStatus]
 
 
-NO_CHANGES = RoutingChanges()
 UNHEARD = Reported(down=False, up=frozenset(), statuses={})
 
 

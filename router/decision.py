@@ -332,6 +332,7 @@ class RoutingChanges:
         )
 
 
+NO_CHANGES = RoutingChanges()
 BACKUP_COST = 100
 """From this cost on an exit is a backup: it carries mail only while nothing cheaper is open."""
 

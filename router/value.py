@@ -18,5 +18,6 @@ def value(kind: type[T]) -> type[T]:
     `dataclasses.replace` and `asdict` take its instances. The class has no bases, and its defaults are plain values.
     """
     body = {name: item for name, item in vars(kind).items() if name not in ("__dict__", "__weakref__")}
-    struct = new_class(kind.__name__, (msgspec.Struct,), {"frozen": True}, lambda namespace: namespace.update(body))
+    options = {"frozen": True, "weakref": True}
+    struct = new_class(kind.__name__, (msgspec.Struct,), options, lambda namespace: namespace.update(body))
     return dataclass(init=False, repr=False, eq=False, match_args=False)(struct)

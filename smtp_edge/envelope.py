@@ -58,7 +58,7 @@ class Recipient:
         object.__setattr__(self, "domain", domain.lower() if at else "")
 
 
-@dataclass(frozen=True, slots=True, weakref_slot=True)
+@value
 class MailData:
     """Dot-stuffed mail data; exactly one of `inline` and `path` is set."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -15,7 +14,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import NOTHING
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class DeliveryTarget:
     """How to reach a next hop. For an MX hop `host` is the domain and the client resolves it."""
 

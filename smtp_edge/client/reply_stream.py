@@ -18,8 +18,8 @@ from typing import Any, cast
 from smtp_edge.reply import Reply
 
 LINE_MAX = 4096
-KNOWN_LINE_MAX = 48
-"""Lines no longer than this are cached with their parsed replies; `354 End data with <CR><LF>.<CR><LF>` is one."""
+SHORT_BYTES_MAX = 512
+"""Segments and lines up to this size are cached with their replies."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_WAITING_MAX = 2000
 """Replies that may have arrived unread: more than the largest pipelined group."""
@@ -29,6 +29,9 @@ HELLO_TEXT_MAX = 16 * 1024
 OUT_OF_TURN = "the remote answered what was not asked yet"
 
 _LINE = re.compile(rb"([2-5]\d\d)([ -]?)([^\r\n]*)\r?")
+_PLAIN_LINE = re.compile(
+    r"(?P<code>([2-5])\d\d) (?:(?P<status>(?!3)\2\.\d{1,3}\.\d{1,3})(?: |(?=\r)))?(?P<text>[ -~]*)\r"
+)
 _STATUS = re.compile(r"([245])\.(\d{1,3})\.(\d{1,3})(?: |$)")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]")
 """Control characters, line and paragraph separators, and marks that change the writing direction."""
@@ -67,23 +70,29 @@ class ReplyStream(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse what is complete."""
-        if self._buffer:
-            data = self._buffer + data
-        *lines, self._buffer = data.split(b"\n")
-        for line in lines:
-            known = _parse_short(line, self.text_max) if len(line) < KNOWN_LINE_MAX and not self._lines else None
-            if known is not None and len(self.replies) <= REPLIES_WAITING_MAX:
-                self.replies.append(known)
-            elif not self._take_line(line):
-                break
+        between = not (self._buffer or self._lines or self.replies)
+        replies = _parse_segment(data) if between and len(data) <= SHORT_BYTES_MAX else ()
+        if replies:
+            self.replies += replies
+        else:
+            self._take_lines(self._buffer + data)
         if self.replies:
             self._moved_at = self._loop.time()
-        if len(self._buffer) > LINE_MAX:
-            self._fail("the remote sent an endless line")
         if self.follower is not None:
             self.follower()
         elif self._waiter is not None:
             self._wake()
+
+    def _take_lines(self, data: bytes) -> None:
+        *lines, self._buffer = data.split(b"\n")
+        for line in lines:
+            known = None if self._lines or len(line) > SHORT_BYTES_MAX else _parse_plain(line)
+            if known is not None and len(self.replies) <= REPLIES_WAITING_MAX:
+                self.replies.append(known)
+            elif not self._take_line(line):
+                break
+        if len(self._buffer) > LINE_MAX:
+            self._fail("the remote sent an endless line")
 
     def _take_line(self, line: bytes) -> bool:
         """Any line, without its LF. False if the connection cannot be used after it."""
@@ -227,12 +236,18 @@ class ReplyStream(asyncio.Protocol):
 
 
 @lru_cache(maxsize=256)
-def _parse_short(line: bytes, text_max: int) -> Reply | None:
-    """A reply of one short line, cached because remotes repeat a few of them. None for any other line."""
-    match = _LINE.fullmatch(line)
-    if match is None or match[2] == b"-":
-        return None
-    return build_reply([(int(match[1]), match[3].decode("utf-8", "replace"))], text_max)
+def _parse_segment(data: bytes) -> tuple[Reply, ...]:
+    """The replies in data that holds nothing but plain ones; else none. Cached, because remotes repeat a few."""
+    *lines, rest = data.split(b"\n")
+    replies = tuple(filter(None, map(_parse_plain, lines)))
+    return replies if len(replies) == len(lines) and not rest else ()
+
+
+@lru_cache(maxsize=256)
+def _parse_plain(line: bytes) -> Reply | None:
+    """A reply of one line of visible ASCII; None for any other line."""
+    match = _PLAIN_LINE.fullmatch(line.decode("latin-1"))
+    return None if match is None else Reply(int(match["code"]), match["text"], match["status"] or "")
 
 
 def build_reply(lines: Sequence[tuple[int, str]], text_max: int = TEXT_MAX) -> Reply:

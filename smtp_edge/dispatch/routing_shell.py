@@ -17,6 +17,7 @@ import structlog
 from gossip.linkstate import NO_LIMITS, LinkState, Load, NodeId, RevealedLimits, Snapshot
 from router.breaker import CLOSED
 from router.decision import (
+    NO_CHANGES,
     AttemptOutcome,
     Hop,
     HopKind,
@@ -116,7 +117,7 @@ class DeliveryTargets:
             endpoint = Endpoint.find(node.info.mesh_address)
             if endpoint is not None:
                 self._peers[node.node_id] = DeliveryTarget(
-                    Hop(HopKind.PEER, node.node_id),
+                    Hop.parse(f"{HopKind.PEER}:{node.node_id}"),
                     endpoint.host,
                     endpoint.port,
                     tls="mesh",
@@ -373,7 +374,7 @@ class RoutingShell:
 
     def act(self, changes: RoutingChanges) -> None:
         """Act on changes of the routes: log, advertise, try blocked mail again."""
-        if not changes:
+        if changes is NO_CHANGES or not changes:
             return
         for change in changes.transitions:
             level = log.warning if change.after in NOISY_STATES else log.info

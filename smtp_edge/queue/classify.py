@@ -46,6 +46,9 @@ class Classifier:
 
     def group(self, recipients: Sequence[Recipient], size_bytes: int, sender: str = "", user: str = "") -> Groups:
         """The recipients of a message by class, in their original order."""
+        if len(recipients) == 1:  # nearly always
+            found = self.classify(recipients[0], size_bytes, sender, user)
+            return {_name(found, recipients[0].domain): (found, tuple(recipients))}
         groups: dict[str, tuple[DestinationClass | None, list[Recipient]]] = {}
         for recipient in recipients:
             found = self.classify(recipient, size_bytes, sender, user)

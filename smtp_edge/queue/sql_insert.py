@@ -25,6 +25,7 @@ from smtp_edge.queue.entry import (
 from smtp_edge.queue.sql_connection import Connection
 from smtp_edge.queue.sql_rows import (
     CLAIMED,
+    RELAYED,
     ROWS_TOGETHER,
     Row,
     clean_text,
@@ -80,12 +81,11 @@ def build_history_rows(
         ended = _end_in_memory(item.new.deliveries[0], settlement)
         key = accept_key(item.accept_token, entry.envelope.recipients) if item.accept_token else None
         entries.append(build_entry_row(entry, key=key, stored_us=at_us, finished_us=at_us))
-        deliveries.append(build_delivery_row(entry, ended, ended.state.value, settlement.token, ""))
+        deliveries.append(build_delivery_row(entry, ended, RELAYED, settlement.token, ""))
         notes += [build_note_row(entry.queue_id, note) for note in settlement.notes]
-        totals.add(ended.class_id, to_us(entry.received_at), "", ended.state.value)
         if entry.data.path is not None:
             totals.unlinked.append(entry.data.path.name)
-    totals.finished += len(passed)
+    totals.add_relayed(len(passed))
     return entries, deliveries, notes
 
 
@@ -198,5 +198,8 @@ def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, 
 
 
 def build_note_row(queue_id: str, note: HistoryNote) -> Row:
-    texts = [clean_text(text)[:NOTE_CHARACTERS_MAX] for text in (note.event, note.hop, note.reply, note.detail)]
+    texts = [note.event, note.hop, note.reply, note.detail]
+    whole = "".join(texts)
+    if len(whole) > NOTE_CHARACTERS_MAX or not whole.isprintable():
+        texts = [clean_text(text)[:NOTE_CHARACTERS_MAX] for text in texts]
     return (queue_id, to_us(note.at), *texts)

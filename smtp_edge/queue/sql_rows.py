@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
-import pydantic_core
+import msgspec
 
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
 from smtp_edge.queue.entry import DeliveryState, Key, QueuedDelivery, QueueEntry
@@ -32,6 +32,7 @@ CORRUPT = "corrupt"
 QUEUED, CLAIMED, DEFERRED, HELD = (
     state.value for state in (DeliveryState.QUEUED, DeliveryState.CLAIMED, DeliveryState.DEFERRED, DeliveryState.HELD)
 )
+RELAYED = DeliveryState.RELAYED.value
 UNCLAIMED = (QUEUED, DEFERRED, HELD)
 FINAL_STATES = tuple(state.value for state in DeliveryState if state.final)
 BODY_TABLE = """\
@@ -129,10 +130,10 @@ def clean_text(text: str) -> str:
 
 
 def to_json(value: object) -> str:
-    """JSON in printable ASCII, as searches expect it. pydantic's encoder is the faster one, but escapes less."""
+    """JSON in printable ASCII, as searches expect it. msgspec's encoder is the faster one, but escapes less."""
     try:
-        text = pydantic_core.to_json(value).decode("ascii")
-    except (pydantic_core.PydanticSerializationError, UnicodeError):
+        text = msgspec.json.encode(value).decode("ascii")
+    except UnicodeError:
         return _encode_escaped(value)
     return text.replace("\x7f", "\\u007f")
 
@@ -144,7 +145,7 @@ def encode_entry(entry: QueueEntry) -> str:
         {
             "sender": envelope.sender,
             "recipients": _pack_recipients(envelope.recipients),
-            "body_type": envelope.body_type.value,
+            "body_type": envelope.body_type,
             "smtputf8": envelope.smtputf8,
             "envid": envelope.envid,
             "ret": envelope.ret,

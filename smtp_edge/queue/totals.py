@@ -56,6 +56,11 @@ class TotalsChanges:
         """Record the new state of one delivery."""
         self.deliveries.append(TotalsChange(class_id, received_us, before, after))
 
+    def add_relayed(self, count: int) -> None:
+        """Record messages that were relayed without being stored. They are in no backlog, so they need no class."""
+        self.deliveries.append(TotalsChange("", 0, "", DeliveryState.RELAYED.value, count))
+        self.finished += count
+
     def add_entry(self, data: MailData) -> None:
         """Record a new entry with its mail data."""
         self.entries += 1

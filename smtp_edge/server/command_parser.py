@@ -25,6 +25,8 @@ PLAIN_PATH = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 """The form of nearly all paths."""
+_PLAIN_PARAMETER = re.compile(r" ([A-Z]+)=([!-<>-~]+)(?= |\Z)")
+"""The form of nearly all parameters."""
 _KEYWORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]*")
 _ESMTP_VALUE = beyond_ascii("".join(chr(code) for code in range(33, 127) if chr(code) != "="))
 _VALUE = re.compile(f"{_ESMTP_VALUE}+")
@@ -129,7 +131,10 @@ def _parse_parameters(text: str) -> dict[str, str | None]:
     words = text.split()
     if len(words) > PARAMETERS_MAX:
         raise SyntaxFault("too many parameters")
-    parameters: dict[str, str | None] = {}
+    parameters: dict[str, str | None] = dict(_PLAIN_PARAMETER.findall(text))
+    if len(parameters) == len(words):
+        return parameters
+    parameters.clear()
     for word in words:
         keyword, equals, value = word.partition("=")
         if not _KEYWORD.fullmatch(keyword) or (equals and not _VALUE.fullmatch(value)):
@@ -153,6 +158,8 @@ class MailParameters:
 
 
 PLAIN_MAIL = MailParameters()
+BESIDES_SIZE = frozenset({"BODY", "RET", "ENVID", "AUTH", "SMTPUTF8", "REQUIRETLS"})
+"""The other parameters that `take_mail_parameters` knows."""
 
 
 def take_mail_parameters(parameters: dict[str, str | None], *, tls: bool) -> MailParameters:
@@ -163,10 +170,14 @@ def take_mail_parameters(parameters: dict[str, str | None], *, tls: bool) -> Mai
     if not parameters:
         return PLAIN_MAIL
     size = _take_value(parameters, "SIZE", "0")
+    if not (size.isascii() and size.isdigit()) or len(size) > 20:
+        raise SyntaxFault("bad parameter value")
+    if BESIDES_SIZE.isdisjoint(parameters):
+        return MailParameters(int(size))
     body = _take_value(parameters, "BODY", "7BIT").upper()
     ret = _take_value(parameters, "RET", "").upper()
     envid = _take_value(parameters, "ENVID", "")
-    if not (size.isascii() and size.isdigit()) or len(size) > 20 or body not in BODY_TYPES:
+    if body not in BODY_TYPES:
         raise SyntaxFault("bad parameter value")
     if ret not in ("", "FULL", "HDRS") or len(envid) > ENVID_MAX or (envid and not _XTEXT.fullmatch(envid)):
         raise SyntaxFault("bad parameter value")

@@ -55,7 +55,8 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
     """Take the parameters of a transfer out of `parameters`; None without XTOKEN. TransferFault for nonsense."""
     token = parameters.pop("XTOKEN", None)
     trace = parameters.pop("XTRACE", None) or ""
-    age, attempts, due = (_pop_number(parameters, name) for name in ("XAGE", "XATTEMPTS", "XDUE"))
+    age = _pop_number(parameters, "XAGE")
+    attempts, due = _pop_number(parameters, "XATTEMPTS"), _pop_number(parameters, "XDUE")
     delayed = "XDELAYED" in parameters
     parameters.pop("XDELAYED", None)
     if token is None:

@@ -181,3 +181,14 @@ def test_the_short_way_through_the_grammar_ends_where_the_long_one_does(argument
 
     assert parse(argument) == parse(f"{argument} ")
     assert PLAIN_PATH.fullmatch(f"{argument} ") is None
+
+
+@given(st.lists(st.sampled_from(["SIZE=1", "size=2", "A=b", "A=b=c", "B", "B=", "C=é", "x-Y=1", ""]), max_size=4))
+def test_the_short_way_through_parameters_ends_where_the_long_one_does(words: list[str]) -> None:
+    def parse(text: str) -> object:
+        try:
+            return parse_path_argument(f"TO:<a@b.test> {text}", "TO", null_allowed=False).parameters
+        except SyntaxFault as fault:
+            return str(fault)
+
+    assert parse(" ".join(words)) == parse(" ".join(words).lower())
