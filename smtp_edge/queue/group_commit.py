@@ -22,9 +22,11 @@ from typing import Any, Generic, TypeVar
 
 import structlog
 
+from router.value import value
 from smtp_edge.queue.changes import Change
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.errors import StoreError, StoreFault, StoreFaultKind
+from smtp_edge.queue.sql_connection import Connection
 from smtp_edge.queue.totals import TotalsChanges
 
 log = structlog.get_logger()
@@ -41,8 +43,13 @@ class Job(Generic[T]):
     change: Change[T]
     future: asyncio.Future[T]
 
+    def apply(self, connection: Connection) -> JobResult:
+        """Make the change by itself, in the open transaction."""
+        totals = TotalsChanges()
+        return JobResult(self, self.change.apply(connection, totals), totals)
 
-@dataclass(frozen=True, slots=True)
+
+@value
 class JobResult:
     """The result of a committed change, or the error of one that was not made.
 

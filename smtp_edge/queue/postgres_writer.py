@@ -171,11 +171,7 @@ class PostgresWriter(GroupCommitWriter):
         if cursor.rowcount != 1:
             raise DeclaredDead
         done = self._sets.apply(connection, batch)
-        for job in batch:
-            if job not in done:
-                totals = TotalsChanges()
-                done[job] = JobResult(job, job.change.apply(connection, totals), totals)
-        results = [done[job] for job in batch]
+        results = [done.get(job) or job.apply(connection) for job in batch]
         self._sets.store_files(connection, [item.totals for item in results if item.totals is not None])
         return results
 

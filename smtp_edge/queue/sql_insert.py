@@ -66,9 +66,9 @@ def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
 def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]) -> None:
     """Insert the history of messages that were relayed without being stored."""
     entries, deliveries, notes = build_history_rows(totals, passed)
-    insert_all(connection, _INSERT_ENTRY, entries)
-    insert_all(connection, _INSERT_DELIVERY, deliveries)
-    insert_all(connection, _INSERT_NOTE, notes)
+    insert_all(connection, INSERT_ENTRY, entries)
+    insert_all(connection, INSERT_DELIVERY, deliveries)
+    insert_all(connection, INSERT_NOTE, notes)
 
 
 def build_history_rows(
@@ -93,14 +93,16 @@ def insert_all(connection: Connection, insert: str, rows: Sequence[Row]) -> None
     """Insert many rows with few statements.
 
     Each statement releases the interpreter's lock and takes it again. With one for each row, this thread and the event
-    loop would spend more time on switching than on their work.
+    loop would spend more time on switching than on their work. Their sizes are powers of two, so that few have to be
+    compiled.
     """
     into, _, values = insert.partition(" VALUES ")
-    together = f"{into} VALUES {', '.join([values] * ROWS_TOGETHER)}"
-    whole = len(rows) - len(rows) % ROWS_TOGETHER
-    for start in range(0, whole, ROWS_TOGETHER):
-        connection.execute(together, list(chain.from_iterable(rows[start : start + ROWS_TOGETHER])))
-    connection.executemany(insert, rows[whole:])
+    start = 0
+    while left := len(rows) - start:
+        count = min(ROWS_TOGETHER, 1 << (left.bit_length() - 1))
+        together = f"{into} VALUES {', '.join([values] * count)}"
+        connection.execute(together, list(chain.from_iterable(rows[start : start + count])))
+        start += count
 
 
 def _end_in_memory(delivery: QueuedDelivery, settlement: Settlement) -> QueuedDelivery:
@@ -123,19 +125,19 @@ def insert(
 ) -> None:
     """Insert the rows of an entry."""
     entry = new.entry
-    connection.execute(_INSERT_ENTRY, build_entry_row(entry, key=key, stored_us=to_us(at)))
-    connection.execute("INSERT INTO body VALUES (?, ?, ?)", (entry.queue_id, *encode_body(entry.data)))
+    connection.execute(INSERT_ENTRY, build_entry_row(entry, key=key, stored_us=to_us(at)))
+    connection.execute(INSERT_BODY, (entry.queue_id, *encode_body(entry.data)))
     totals.add_entry(entry.data)
     token = FRESH_TOKEN if incarnation else 0
     for delivery in new.deliveries:
         state = CLAIMED if incarnation else delivery.state.value
-        connection.execute(_INSERT_DELIVERY, build_delivery_row(entry, delivery, state, token, incarnation))
+        connection.execute(INSERT_DELIVERY, build_delivery_row(entry, delivery, state, token, incarnation))
         totals.add(delivery.class_id, to_us(entry.received_at), "", state)
 
 
 def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:
     """Append a line of history."""
-    connection.execute(_INSERT_NOTE, build_note_row(queue_id, note))
+    connection.execute(INSERT_NOTE, build_note_row(queue_id, note))
 
 
 # -- rows -------------------------------------------------------------------------------------------------------------
@@ -155,9 +157,10 @@ def insert_into(table: str, columns: str) -> str:
     return f"INSERT INTO {table} ({columns}) VALUES ({', '.join('?' * len(columns.split(',')))})"
 
 
-_INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
-_INSERT_DELIVERY = insert_into("delivery", DELIVERY_COLUMNS)
-_INSERT_NOTE = insert_into("note", NOTE_COLUMNS)
+INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
+INSERT_BODY = insert_into("body", "queue_id, header_bytes, content")
+INSERT_DELIVERY = insert_into("delivery", DELIVERY_COLUMNS)
+INSERT_NOTE = insert_into("note", NOTE_COLUMNS)
 
 
 def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int, finished_us: int | None = None) -> Row:

@@ -68,7 +68,8 @@ def settle(
 
 def log_stale(settlement: Settlement) -> None:
     """A settlement has come too late. That is worth a warning only if the message may now arrive twice."""
-    write = log.warning if settlement.state is DeliveryState.RELAYED else log.debug
+    sent = settlement.state is DeliveryState.RELAYED or settlement.in_doubt_hop or settlement.recipients is not None
+    write = log.warning if sent else log.debug
     write("queue.stale_settlement", queue_id=settlement.queue_id, copy=settlement.copy)
 
 

@@ -21,6 +21,7 @@ from smtp_edge.queue.disk_faults import find_fault, translate
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.queue.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.queue.sqlite_sets import apply_sets
 from smtp_edge.queue.totals import TotalsChanges
 from smtp_edge.queue.wal_checkpoint import WriteAheadLog
 
@@ -83,13 +84,11 @@ class SQLiteWriter(GroupCommitWriter):
         return results + [result for job in urgent for result in self.commit([job])]
 
     def _commit_once(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
-        results: list[JobResult] = []
         connection = self._connection
         connection.execute("BEGIN IMMEDIATE")
         try:
-            for job in batch:
-                totals = TotalsChanges()
-                results.append(JobResult(job, job.change.apply(connection, totals), totals))
+            done = apply_sets(connection, batch)
+            results = [done.get(job) or job.apply(connection) for job in batch]
             connection.execute("COMMIT")
         except BaseException:
             if connection.in_transaction:  # SQLite has rolled back already if the disk was full

@@ -367,7 +367,7 @@ async def test_dead_writer_fails_everyone(store: SQLiteStore, monkeypatch: pytes
     def explode(*args: object, **named: object) -> None:
         raise SystemExit("the thread ends")
 
-    monkeypatch.setattr(sql_insert, "put", explode)
+    monkeypatch.setattr(sql_insert, "encode_entry", explode)
     answers = await asyncio.gather(*(store.put(build_new()) for _ in range(5)), return_exceptions=True)
     assert all(isinstance(answer, StoreError) for answer in answers)
     with pytest.raises(StoreError, match="writer has failed"):
