@@ -64,7 +64,7 @@ class TextFormat(LineFormat):
 
     def render_all(self, name: str, events: Sequence[dict[str, Any]], times: Sequence[float]) -> list[str]:
         """Events with the same fields are a table, which is formatted by columns: Python does not loop over values."""
-        if len(set(map(tuple, events))) != 1 or "exc_info" in events[0]:
+        if len(events) == 1 or len(set(map(tuple, events))) != 1 or "exc_info" in events[0]:
             return super().render_all(name, events, times)
         parts: list[Iterable[str]] = [map(self._stamp.at, times), repeat(_heading("info", name))]
         for key, column in zip(events[0], zip(*map(dict.values, events), strict=True), strict=True):
