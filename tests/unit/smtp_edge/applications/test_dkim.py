@@ -53,6 +53,12 @@ def verifies(text: bytes, key: Key) -> bool:
     return done.returncode == 0
 
 
+@pytest.fixture
+def signer(tmp_path: Path, rsa_key: rsa.RSAPrivateKey) -> DKIM:
+    """One for many messages: an RSA key takes long to load."""
+    return DKIM("example.org", "mesh", str(write(tmp_path, rsa_key)), now=lambda: 1_780_000_000)
+
+
 async def sign(key: Path, mail: bytes) -> bytes:
     return (await ask(DKIM("example.org", "mesh", str(key), now=lambda: 1_780_000_000), mail)).content
 
@@ -124,9 +130,9 @@ async def test_a_list_signs_the_posts_of_others(tmp_path: Path, rsa_key: rsa.RSA
 @given(
     st.lists(st.sampled_from([b"a b\r\n", b"\r\n", b" \t\r\n", b".\r\n", b"x  \r\n", b"\t\ty\r\n", b"end"]), max_size=8)
 )
-async def test_any_body_verifies(tmp_path: Path, rsa_key: rsa.RSAPrivateKey, lines: list[bytes]) -> None:
+async def test_any_body_verifies(signer: DKIM, rsa_key: rsa.RSAPrivateKey, lines: list[bytes]) -> None:
     body = b"".join(line for line in lines if line != b"end") + (b"end\r\n" if b"end" in lines else b"")
-    assert verifies(await sign(write(tmp_path, rsa_key), b"From: sue@example.org\r\n\r\n" + body), rsa_key)
+    assert verifies((await ask(signer, b"From: sue@example.org\r\n\r\n" + body)).content, rsa_key)
 
 
 @given(st.binary(max_size=60), st.integers(1, 7))

@@ -20,7 +20,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.unit.smtp_edge.admin.views import OTHER, PEER, FakeView, Served, make_identity
 
-STORM = 20 * BACKLOG_MAX
+STORM = 5 * BACKLOG_MAX
 EVENTS = (
     GossipEvent(EventKind.SESSION_UP, PEER),
     GossipEvent(EventKind.SUSPECT, OTHER, "silent for 3.1 s"),
@@ -163,7 +163,7 @@ def test_a_caller_who_does_not_read_loses_events_and_no_count_of_them(served: Se
 
     async def storm() -> None:
         for number in range(STORM):
-            served.view.events.publish(GossipEvent(EventKind.CHANGED, PEER, f"{number} {'x' * 1000}"))
+            served.view.events.publish(GossipEvent(EventKind.CHANGED, PEER, f"{number} {'x' * 4000}"))
             if number % 64 == 0:
                 await asyncio.sleep(0)
 
