@@ -1,6 +1,7 @@
 """Replies are the same however they are cut into segments, and whichever of the two parsers reads them."""
 
 import asyncio
+from itertools import product
 from unittest.mock import Mock
 
 from hypothesis import given
@@ -15,18 +16,25 @@ PARTS = (
     [b"", b" ", b" Ok", b"  Ok ", b"x", b" \xc3\xa9", b" \x1b"],
     [b"\r", b"\r", b""],
 )
+TRANSPORT = Mock()
 LINES = st.tuples(*map(st.sampled_from, PARTS)).map(b"".join)
+
+
+async def compare(lines, size):
+    by_line, by_segment = ReplyStream(TRANSPORT), ReplyStream(TRANSPORT)
+    all(map(by_line._take_line, lines))
+    data = b"\n".join([*lines, b""])
+    for start in range(0, len(data), size):
+        if by_segment.lost is None:
+            by_segment.data_received(data[start : start + size])
+    assert (by_segment.replies, by_segment.lost) == (by_line.replies, by_line.lost)
+
+
+async def test_each_form_of_a_line_is_read_alike():
+    for parts in product(*PARTS):
+        await compare([b"".join(parts)], 80)
 
 
 @given(st.lists(LINES, min_size=1, max_size=4), st.integers(1, 80))
 def test_segments_give_the_replies_of_their_lines(lines, size):
-    async def compare():
-        by_line, by_segment = ReplyStream(Mock()), ReplyStream(Mock())
-        all(map(by_line._take_line, lines))
-        data = b"\n".join([*lines, b""])
-        for start in range(0, len(data), size):
-            if by_segment.lost is None:
-                by_segment.data_received(data[start : start + size])
-        assert (by_segment.replies, by_segment.lost) == (by_line.replies, by_line.lost)
-
-    asyncio.run(compare())
+    asyncio.run(compare(lines, size))

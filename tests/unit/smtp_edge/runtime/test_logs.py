@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 import pytest
 import structlog
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from smtp_edge.runtime.log_formats import LineTimestamp, TextFormat, escape
@@ -244,6 +244,7 @@ VALUES = TEXTS | st.integers() | st.floats() | st.none() | st.lists(TEXTS, max_s
 
 
 @given(st.lists(st.fixed_dictionaries({"a": TEXTS, "b": VALUES}, optional={"c": st.integers()}), max_size=4))
+@example([{"a": "\x1b", "b": 1}, {"a": "\n", "b": "x y"}])
 def test_lines_that_are_composed_together_are_the_same_as_one_by_one(events):
     form = TextFormat("mx 1")
     singly = [form.render("info", {**event, "event": "attempt"}, at) for at, event in enumerate(events)]
