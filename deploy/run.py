@@ -19,6 +19,7 @@ import glob
 import hashlib
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -259,14 +260,27 @@ def make_environment(uv):
         sys.exit(fail(".venv is out of date; run this with the system's python3 instead of the one in .venv"))
     if os.path.isdir(VENV):
         shutil.rmtree(VENV)
+    python = choose_python()
     if uv:
-        run([uv, "venv", "--quiet", "--python", sys.executable, VENV])
+        run([uv, "venv", "--quiet", "--python", python, VENV])
         return
     try:
         import ensurepip  # noqa: F401
     except ImportError:
         install_packages([f"python3.{sys.version_info[1]}-venv"], "to create .venv")
-    run([sys.executable, "-m", "venv", "--clear", VENV])
+    run([python, "-m", "venv", "--clear", VENV])
+
+
+def choose_python():
+    """This Python; if it was built without optimisation, the system's of the same version, where that can serve."""
+    build = runpy.run_path(os.path.join(ROOT, "smtp_edge", "runtime", "python_build.py"))
+    system = f"/usr/bin/python3.{sys.version_info[1]}"
+    if not (build["has_slow_python"]() and os.path.exists(system)):
+        return sys.executable
+    if subprocess.call([system, "-c", "import ensurepip"], stderr=subprocess.DEVNULL):
+        return sys.executable
+    say(f"using {system}, because {sys.executable} was built without optimisation")
+    return system
 
 
 def pip_install():

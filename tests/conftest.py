@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import glob
 import os
 import shutil
@@ -29,6 +30,13 @@ def find_command(name: str) -> str | None:
     """Path of a foreign program, or None."""
     unpacked = [str(folder) for folder in sorted(PEERS.glob("*/usr/*bin"))]
     return shutil.which(name, path=":".join([os.environ.get("PATH", ""), SERVER_COMMANDS, *unpacked]))
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of tests and their modules stay to the end: the garbage collector need not look at them again."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(10_000)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
