@@ -43,6 +43,8 @@ PASS_S, PASS_BYTES_PER_S, PASS_MAX_S = 0.05, 2 * 1024 * 1024, 1.0
 """How long a client waits for the next hop: the minimum, the rate that adds time for large mail, and the maximum."""
 PEER_S = 0.1
 """More time if the next hop is a peer, which waits as long for its own next hop, and then stores the message."""
+EXTENDED_COUNT_MAX = 32
+"""If more messages in a row need that time, the peer is far away or slow, and the class is paused."""
 PASS_BYTES_MAX = 1024 * 1024
 """Mail up to this size passes from memory; larger mail passes from the file into which it was received."""
 LARGE_BYTES = 64 * 1024
@@ -119,8 +121,9 @@ class CutThroughResult:
 class _Pause:
     """How many messages of a class are stored at once before the next one may pass."""
 
-    size: int = 1
-    left: int = 1
+    size: int = 0
+    left: int = 0
+    extended_count: int = 0
 
 
 @dataclass(slots=True)
@@ -130,13 +133,20 @@ class _Pauses:
     of: dict[str, _Pause] = field(default_factory=dict)
 
     def begin(self, class_id: str) -> None:
-        pause = self.of.get(class_id)
-        if pause is None:
-            if len(self.of) >= PAUSED_CLASSES_MAX:
-                self.of.clear()
-            self.of[class_id] = _Pause()
-        else:
-            pause.size = pause.left = min(PAUSE_COUNT_MAX, pause.size * 2)
+        pause = self._find(class_id)
+        pause.size = pause.left = min(PAUSE_COUNT_MAX, pause.size * 2 or 1)
+
+    def note_extended(self, class_id: str) -> None:
+        """A peer has taken a message, but needed `PEER_S`."""
+        pause = self._find(class_id)
+        pause.extended_count += 1
+        if pause.extended_count > EXTENDED_COUNT_MAX:
+            self.begin(class_id)
+
+    def _find(self, class_id: str) -> _Pause:
+        if class_id not in self.of and len(self.of) >= PAUSED_CLASSES_MAX:
+            self.of.clear()
+        return self.of.setdefault(class_id, _Pause())
 
     def take(self, class_id: str) -> bool:
         """Count a message; True if its class is paused."""
@@ -291,7 +301,10 @@ class CutThrough:
             message.new = _without_large_body(message.new)
         message.claims = ()
         self._end(message, CutThroughStage.OVER)
-        self._pauses.of.pop(message.new.deliveries[0].class_id, None)
+        if message.extended:
+            self._pauses.note_extended(message.new.deliveries[0].class_id)
+        else:
+            self._pauses.of.pop(message.new.deliveries[0].class_id, None)
         self._unwritten.append(CutThroughResult(message.new, settlement, self._clock(), message.accept_token))
         if len(self._unwritten) >= HISTORY_COUNT_MAX:
             self._begin_writing()

@@ -506,6 +506,17 @@ async def test_a_peer_has_the_time_to_store_what_its_own_next_hop_is_too_slow_fo
     assert await to_peer.answer is True
 
 
+async def test_clients_do_not_go_on_waiting_for_a_peer_that_is_far_away(store, monkeypatch):
+    monkeypatch.setattr(cut_through, "PEER_S", 60)
+    for count in (cut_through.EXTENDED_COUNT_MAX, 1):
+        passages = [begin(store) for _ in range(count)]
+        for passage in passages:
+            store.note_offer(passage.new.entry.queue_id, 0, "peer:b")
+        assert await begin(store, build_new(f"clock{count}")).answer is False, "the usual time is over"
+        await store.settle([build_end(passage.claims[0]) for passage in passages])
+    assert store.begin(build_new()) is None
+
+
 async def test_one_callback_hears_of_the_answer_at_once(store: SQLiteStore) -> None:
     told: list[bool | StoreError] = []
     passage = begin(store)
