@@ -338,7 +338,7 @@ class SmtpSession(SMTP):
             raise Goodbye(Reply(554, "not a member of this cluster", "5.7.1")) from None
 
     async def _answer_next(self) -> None:
-        """Deal with what the task was started for."""
+        """Deal with what the task was started for. A client that was refused gets no answer to what it has sent."""
         self.read_buffer.check()
         line_max = self._line_max
         await self._answer(await self._read_line(line_max), line_max)

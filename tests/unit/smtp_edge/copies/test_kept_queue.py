@@ -286,3 +286,13 @@ def test_commits_are_merged_to_what_is_left_of_them() -> None:
         QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], whole=True),
     ]
     assert merge(commits) == QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], whole=True)
+
+
+async def test_while_another_relay_may_have_taken_over_only_passing_mail_is_its_own(store, monkeypatch):
+    monkeypatch.setattr(store, "_settings", QueueSettings(cut_through=True))
+    stored, passing = build_new(), build_new()
+    await store.put(stored)
+    assert store.begin(passing) is not None
+    for asks in (False, True):
+        monkeypatch.setattr(store.feed, "asks", asks, raising=False)
+        assert (store.owns(stored.entry.queue_id), store.owns(passing.entry.queue_id)) == (not asks, True)

@@ -11,6 +11,7 @@ from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh
+from smtp_edge.sinks.mesh_router import MeshRouter
 from tests.unit.smtp_edge.client.test_patience import Slow, slow_server
 from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, message, until
 
@@ -44,6 +45,24 @@ def test_a_route_uses_its_quick_host_while_the_slow_one_is_busy() -> None:
         assert len(mesh.ledger.by_host["quick"]) > 0.98 * len(mesh.ledger.accepted)
         assert mesh.run_until(lambda: mesh.queued == 0, 2 * SLOW_S)
         assert (mesh.delivered, mesh.doubled) == (len(mesh.ledger.accepted), 0)
+
+
+def test_mail_waits_for_a_slot_without_asking_the_route_sinks(monkeypatch):
+    asked, route = [], MeshRouter.route
+
+    async def count(router, request):
+        asked.append(request)
+        return await route(router, request)
+
+    monkeypatch.setattr(MeshRouter, "route", count)
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("slow", reply_delay_s=0.05, connections_max=1)
+        mesh.relay("a", exits=["slow"])
+        mesh.load("a", 50, until=1)
+        mesh.run(1)
+        assert mesh.queued > 10
+        assert mesh.run_until(lambda: mesh.queued == 0, 5)
+        assert (mesh.delivered, asked) == (len(mesh.ledger.accepted), [])
 
 
 @pytest.mark.rfc("5321 4.5.3.2b")
