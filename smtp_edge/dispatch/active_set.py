@@ -6,6 +6,7 @@ This state may be lost at any time: the store still holds every delivery.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.queue.entry import Claim, Key
@@ -65,7 +66,7 @@ class ActiveSet:
 
     def admits(self, class_ids: Iterable[str]) -> bool:
         """True if one more delivery of each class may be added, as `FairShare` divides the places."""
-        most = max([self._taken.get(class_id, 0) for class_id in class_ids], default=0)
+        most = max(map(self._taken.get, class_ids, repeat(0)), default=0)
         return most < self.limit - len(self._held)
 
     def shares(self) -> FairShare:

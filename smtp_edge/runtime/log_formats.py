@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from itertools import repeat
+from operator import contains
 from typing import Any
 
 import structlog
@@ -70,7 +71,8 @@ class TextFormat(LineFormat):
         for key, column in zip(events[0], zip(*map(dict.values, events), strict=True), strict=True):
             parts += repeat(f" {key}="), _show_all(column)
         parts.append(repeat(f" node={_show(self._node)}"))
-        return list(map(_printable, map("".join, zip(*parts, strict=False))))
+        lines = list(map("".join, zip(*parts, strict=False)))
+        return lines if all(map(str.isprintable, lines)) else list(map(_printable, lines))
 
 
 class ColouredFormat(LineFormat):
@@ -127,10 +129,10 @@ def _show(value: object) -> str:
 
 
 def _show_all(values: Sequence[Any]) -> Iterable[str]:
-    """`_show` for each; most columns are all words or all numbers."""
-    if not any(map(isinstance, values, repeat(str))):
-        return map(repr, values)
-    try:
-        return map(_show, values) if _needs_quotes("".join(values)) else values
-    except TypeError:  # some are not text
+    """`_show` for each; most columns are all numbers, all sentences or all words."""
+    are_texts = set(map(isinstance, values, repeat(str)))
+    if len(are_texts) > 1:
         return map(_show, values)
+    if are_texts == {False} or all(map(contains, values, repeat(" "))):
+        return map(repr, values)
+    return map(_show, values) if _needs_quotes("".join(values)) else values

@@ -433,7 +433,8 @@ class SmtpSession(SMTP):
             if at == size or reply.code >= 400:
                 break
         if at:
-            self._pass_turn()
+            self.watch.await_client(time.monotonic(), data=receiver.in_data)
+            self._write_out()
         return at, self._paused or (at < size and (size - at > self._line_max or data.find(b"\n", at) >= 0))
 
     def _end_inline(self, goodbye: Goodbye) -> None:
