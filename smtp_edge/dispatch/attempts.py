@@ -14,24 +14,21 @@ import structlog
 from router.decision import Hop, HopKind, OutcomeKind, Standing
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.transaction import OutboundTransaction
+from smtp_edge.dispatch.attempt_record import describe_attempt
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.retry_lanes import RetryLanes
 from smtp_edge.dispatch.sink_delivery import deliver
 from smtp_edge.envelope import Transfer
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.queue.store import MessageStore
-from smtp_edge.runtime.logs import lazy_info
+from smtp_edge.runtime.logs import record_writer
 from smtp_edge.sinks.chain import SinkChain
-from smtp_edge.smtp.missing_fields import find_message_id
 
 log = structlog.get_logger()
 
 MAY_HAVE_IT = frozenset({OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT})
 """Results after which the hop may have the message; the settlement says more."""
 ABANDONED = AttemptResult(OutcomeKind.CANCELLED, reason="abandoned")
-
-RECIPIENTS_LOGGED_MAX = 50
-"""Addresses named in the log line of an attempt; `recipients` has their number."""
 
 
 class Attempter(Protocol):
@@ -117,7 +114,7 @@ class Attempts:
         self._node_id = node_id
         self._now = now
         self._clock = clock
-        self._info = lazy_info(log)
+        self._info = record_writer(log)
 
     def yields(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """The delivery leaves the hop's free connections to other mail."""
@@ -207,7 +204,7 @@ class Attempts:
         if hop.kind is HopKind.PEER and result.kind not in MAY_HAVE_IT:
             self._store.withdraw_offer(*waiting.key)
         waiting.tries += result.kind is not OutcomeKind.CANCELLED
-        self._log(waiting, hop, result, self._now() - began)
+        self._info(describe_attempt(waiting.claim, hop, result, self._now() - began, self._clock()))
 
     def _job(self, waiting: WaitingDelivery, target: DeliveryTarget) -> DeliveryJob:
         entry, delivery = waiting.claim.entry, waiting.claim.delivery
@@ -239,29 +236,3 @@ class Attempts:
             due_s,
             delivery.delay_notified,
         )
-
-    def _log(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, duration_s: float) -> None:
-        entry, delivery = waiting.claim.entry, waiting.claim.delivery
-        header, size_bytes = entry.received_field + entry.data.header, entry.data.size_bytes  # the mail data may go
-        sender, delay = entry.envelope.sender, self._clock() - entry.received_at
-
-        def describe() -> dict[str, object]:
-            return {
-                "queue_id": delivery.queue_id,
-                "message_id": find_message_id(header),
-                "sender": sender,
-                "to": [recipient.address for recipient in delivery.recipients[:RECIPIENTS_LOGGED_MAX]],
-                "next_hop": hop.id,
-                "remote": result.remote,
-                "tls": result.tls,
-                "outcome": result.kind,
-                "reply": result.reply.line if result.reply else result.reason,
-                "duration_s": round(duration_s, 4),
-                "delay_s": round(delay.total_seconds(), 3),
-                "size_bytes": size_bytes,
-                "recipients": len(delivery.recipients),
-                "refused": len([reply for reply in result.replies if reply is not None and not reply.positive]),
-                "class_id": delivery.class_id,
-            }
-
-        self._info("attempt", describe)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import ClassVar, Generic, TypeVar
 
-from smtp_edge.queue import sql_claim, sql_insert, sql_operator, sql_prune, sql_reclassify, sql_settle
+from smtp_edge.queue import sql_claim, sql_history, sql_insert, sql_operator, sql_prune, sql_reclassify, sql_settle
 from smtp_edge.queue.cut_through import CutThroughResult
 from smtp_edge.queue.entry import (
     Claim,
@@ -89,7 +89,7 @@ class RecordHistory(Change[None]):
     adds_mail: ClassVar[bool] = True
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> None:
-        sql_insert.record(connection, totals, self.relayed)
+        sql_history.record(connection, totals, self.relayed)
 
 
 class _Claiming(Change[list[Claim]]):

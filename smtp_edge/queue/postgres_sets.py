@@ -12,6 +12,7 @@ from typing import Any
 import psycopg
 from psycopg.types.json import Jsonb
 
+from smtp_edge.queue import sql_history
 from smtp_edge.queue.changes import RecordHistory
 from smtp_edge.queue.group_commit import Job, JobResult
 from smtp_edge.queue.postgres_connection import PostgresConnection
@@ -20,7 +21,6 @@ from smtp_edge.queue.sql_insert import (
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
     NOTE_COLUMNS,
-    build_history_rows,
 )
 from smtp_edge.queue.sql_rows import CLAIMED, FINAL_STATES, Row, to_json
 from smtp_edge.queue.sql_sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
@@ -47,7 +47,12 @@ _ENTRIES = f"INSERT INTO entry ({ENTRY_COLUMNS}) {_select(ENTRY_COLUMNS, 'entrie
 _DELIVERIES = f"INSERT INTO delivery ({DELIVERY_COLUMNS}) {_select(DELIVERY_COLUMNS, 'deliveries')}"
 _NOTES = f"INSERT INTO note ({NOTE_COLUMNS}) {_select(NOTE_COLUMNS, 'notes')}"
 _FIND_KNOWN = "SELECT accept_key, queue_id FROM entry WHERE accept_key = ANY(%s)"
-_RECORD = f"WITH e AS ({_ENTRIES}), d AS ({_DELIVERIES}) {_NOTES}"
+_RECORD = f"""WITH e AS (
+  INSERT INTO entry ({sql_history.ENTRY_COLUMNS}) {_select(sql_history.ENTRY_COLUMNS, "entries")}
+ ), d AS (
+  INSERT INTO delivery ({sql_history.FIXED_COLUMNS}, {sql_history.DELIVERY_COLUMNS})
+  SELECT {sql_history.FIXED_VALUES}, * FROM ({_select(sql_history.DELIVERY_COLUMNS, "deliveries")}) s
+ ) {_NOTES}"""
 _PUT = f"""WITH e AS ({_ENTRIES}), d AS ({_DELIVERIES}) INSERT INTO body
  SELECT r->>0, (r->>1)::int8, substr(%(contents)b, (r->>2)::int, (r->>3)::int)
  FROM jsonb_array_elements(%(bodies)s) r"""
@@ -118,7 +123,7 @@ def _execute(connection: PostgresConnection, statement: str, **values: object) -
 
 def _record(connection: PostgresConnection, change: RecordHistory) -> TotalsChanges:
     totals = TotalsChanges()
-    entries, deliveries, notes = build_history_rows(totals, change.relayed)
+    entries, deliveries, notes = sql_history.build_history_rows(totals, change.relayed)
     _execute(connection, _RECORD, entries=entries, deliveries=deliveries, notes=notes)
     return totals
 

@@ -8,24 +8,22 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from datetime import datetime
-from itertools import chain
+from functools import reduce
+from operator import iadd
 
 from smtp_edge.envelope import Recipient
-from smtp_edge.queue.cut_through import CutThroughResult
 from smtp_edge.queue.entry import (
     FRESH_TOKEN,
     HistoryNote,
     NewEntry,
     QueuedDelivery,
     QueueEntry,
-    Settlement,
     Stored,
     claim_fresh,
 )
 from smtp_edge.queue.sql_connection import Connection
 from smtp_edge.queue.sql_rows import (
     CLAIMED,
-    RELAYED,
     ROWS_TOGETHER,
     Row,
     clean_text,
@@ -58,35 +56,9 @@ def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
     If a sender repeats a token with other recipients (those refused the first time), it is a different transfer: a
     second copy is better than a forgotten recipient.
     """
-    addresses = sorted(recipient.address for recipient in recipients)
+    addresses = sorted([recipient.address for recipient in recipients])
     digest = hashlib.sha256("\0".join(addresses).encode("utf-8", "surrogatepass")).hexdigest()
     return f"{accept_token} {digest[:16]}"
-
-
-def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]) -> None:
-    """Insert the history of messages that were relayed without being stored."""
-    entries, deliveries, notes = build_history_rows(totals, passed)
-    insert_all(connection, INSERT_ENTRY, entries)
-    insert_all(connection, INSERT_DELIVERY, deliveries)
-    insert_all(connection, INSERT_NOTE, notes)
-
-
-def build_history_rows(
-    totals: TotalsChanges, passed: Sequence[CutThroughResult]
-) -> tuple[list[Row], list[Row], list[Row]]:
-    """Their entries, deliveries and notes, which are added to the totals."""
-    entries, deliveries, notes = [], [], []
-    for item in passed:
-        entry, settlement, at_us = item.new.entry, item.settlement, to_us(item.at)
-        ended = _end_in_memory(item.new.deliveries[0], settlement)
-        key = accept_key(item.accept_token, entry.envelope.recipients) if item.accept_token else None
-        entries.append(build_entry_row(entry, key=key, stored_us=at_us, finished_us=at_us))
-        deliveries.append(build_delivery_row(entry, ended, RELAYED, settlement.token, ""))
-        notes += [build_note_row(entry.queue_id, note) for note in settlement.notes]
-        if entry.data.path is not None:
-            totals.unlinked.append(entry.data.path.name)
-    totals.add_relayed(len(passed))
-    return entries, deliveries, notes
 
 
 def insert_all(connection: Connection, insert: str, rows: Sequence[Row]) -> None:
@@ -101,23 +73,8 @@ def insert_all(connection: Connection, insert: str, rows: Sequence[Row]) -> None
     while left := len(rows) - start:
         count = min(ROWS_TOGETHER, 1 << (left.bit_length() - 1))
         together = f"{into} VALUES {', '.join([values] * count)}"
-        connection.execute(together, list(chain.from_iterable(rows[start : start + count])))
+        connection.execute(together, reduce(iadd, rows[start : start + count], list[object]()))
         start += count
-
-
-def _end_in_memory(delivery: QueuedDelivery, settlement: Settlement) -> QueuedDelivery:
-    return QueuedDelivery(
-        delivery.queue_id,
-        delivery.copy,
-        settlement.class_id or delivery.class_id,
-        delivery.recipients,
-        settlement.state,
-        attempts=delivery.attempts + int(settlement.attempted),
-        last_hop=settlement.hop,
-        last_reply=settlement.reply[:NOTE_CHARACTERS_MAX],
-        delay_notified=delivery.delay_notified,
-        transfer_token=delivery.transfer_token,
-    )
 
 
 def insert(
@@ -163,9 +120,8 @@ INSERT_DELIVERY = insert_into("delivery", DELIVERY_COLUMNS)
 INSERT_NOTE = insert_into("note", NOTE_COLUMNS)
 
 
-def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int, finished_us: int | None = None) -> Row:
-    """The row of an entry; a finished one has no spool file."""
-    path = entry.data.path if finished_us is None else None
+def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int) -> Row:
+    path = entry.data.path
     return (
         entry.queue_id,
         clean_text(entry.origin),
@@ -173,7 +129,7 @@ def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int, finis
         stored_us,
         to_us(entry.received_at),
         to_us(entry.expires_at),
-        finished_us,
+        None,
         entry.data.size_bytes,
         path.name if path is not None else None,
         encode_entry(entry),
@@ -201,8 +157,8 @@ def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, 
 
 
 def build_note_row(queue_id: str, note: HistoryNote) -> Row:
-    texts = [note.event, note.hop, note.reply, note.detail]
-    whole = "".join(texts)
-    if len(whole) > NOTE_CHARACTERS_MAX or not whole.isprintable():
-        texts = [clean_text(text)[:NOTE_CHARACTERS_MAX] for text in texts]
-    return (queue_id, to_us(note.at), *texts)
+    whole = f"{note.event}{note.hop}{note.reply}{note.detail}"
+    if len(whole) <= NOTE_CHARACTERS_MAX and clean_text(whole) is whole:
+        return queue_id, to_us(note.at), note.event, note.hop, note.reply, note.detail
+    texts = note.event, note.hop, note.reply, note.detail
+    return queue_id, to_us(note.at), *[clean_text(text)[:NOTE_CHARACTERS_MAX] for text in texts]

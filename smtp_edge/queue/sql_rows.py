@@ -78,12 +78,13 @@ GIVEN_BACK = f"state = {_NOT_DUE} '{DEFERRED}' ELSE '{QUEUED}' END, due_at = {_N
 """Assignments that undo a claim: a delivery that was claimed before its time is deferred again."""
 
 _EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND = timedelta(microseconds=1)
 
+_encode = msgspec.json.Encoder().encode
 _encode_escaped = json.JSONEncoder(separators=(",", ":")).encode
 
 T = TypeVar("T")
 Row = Sequence[Any]
+_Packed = list[tuple[str, str, Notify]]
 FindFile = Callable[[str], Path]
 """Returns where the spool file of a name is."""
 
@@ -113,7 +114,8 @@ class CorruptRow(Exception):
 
 def to_us(at: datetime) -> int:
     """Microseconds since 1970 of an aware time."""
-    return (at - _EPOCH_AT) // _MICROSECOND
+    since = at - _EPOCH_AT  # to divide it by a microsecond takes three times as long
+    return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
 
 
 def from_us(number: int) -> datetime:
@@ -126,38 +128,57 @@ def from_us(number: int) -> datetime:
 
 def clean_text(text: str) -> str:
     """Text from outside that a database accepts: NUL and characters without UTF-8 encoding become `?`."""
-    return text if text.isprintable() else text.encode("utf-8", "replace").decode().replace("\0", "?")
+    return (text if text.isascii() else text.encode("utf-8", "replace").decode()).replace("\0", "?")
 
 
 def to_json(value: object) -> str:
     """JSON in printable ASCII, as searches expect it. msgspec's encoder is the faster one, but escapes less."""
     try:
-        text = msgspec.json.encode(value).decode("ascii")
+        text = _encode(value).decode("ascii")
     except UnicodeError:
-        return _encode_escaped(value)
+        return _encode_escaped(msgspec.to_builtins(value))
     return text.replace("\x7f", "\\u007f")
+
+
+class _Document(msgspec.Struct, gc=False):
+    """What `decode_entry` and searches read."""
+
+    sender: str
+    recipients: _Packed
+    body_type: BodyType
+    smtputf8: bool
+    envid: str
+    ret: str
+    requiretls: bool
+    verp: bool
+    verp_key: str
+    trace: tuple[str, ...]
+    received_field: str
+    client: str
+    user: str
+    message_id: str
 
 
 def encode_entry(entry: QueueEntry) -> str:
     """The document of an entry."""
     envelope = entry.envelope
     return to_json(
-        {
-            "sender": envelope.sender,
-            "recipients": _pack_recipients(envelope.recipients),
-            "body_type": envelope.body_type,
-            "smtputf8": envelope.smtputf8,
-            "envid": envelope.envid,
-            "ret": envelope.ret,
-            "requiretls": envelope.requiretls,
-            "verp": envelope.verp,
-            "verp_key": envelope.verp_key,
-            "trace": entry.trace,
-            "received_field": entry.received_field.decode("latin-1"),
-            "client": entry.client,
-            "user": entry.user,
-            "message_id": find_message_id(entry.received_field + entry.data.header),
-        }
+        _Document(
+            envelope.sender,
+            _pack_recipients(envelope.recipients),
+            envelope.body_type,
+            envelope.smtputf8,
+            envelope.envid,
+            envelope.ret,
+            envelope.requiretls,
+            envelope.verp,
+            envelope.verp_key,
+            entry.trace,
+            entry.received_field.decode("latin-1"),
+            entry.client,
+            entry.user,
+            find_message_id(entry.received_field + entry.data.header),
+        )
     )
 
 
@@ -257,8 +278,8 @@ def decode_delivery(row: Row) -> QueuedDelivery:
         raise CorruptRow(f"delivery {queue_id}/{copy}: {error!r}") from error
 
 
-def _pack_recipients(recipients: Sequence[Recipient]) -> list[list[str | int]]:
-    return [[recipient.address, recipient.orcpt, recipient.notify.value] for recipient in recipients]
+def _pack_recipients(recipients: Sequence[Recipient]) -> _Packed:
+    return [(recipient.address, recipient.orcpt, recipient.notify) for recipient in recipients]
 
 
 def _unpack_recipients(packed: Any) -> tuple[Recipient, ...]:

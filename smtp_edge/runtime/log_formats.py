@@ -8,13 +8,21 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from itertools import repeat
 from operator import contains
-from typing import Any
+from typing import Any, ClassVar
 
+import msgspec
 import structlog
 from structlog.typing import EventDict
 
 EVENT_WIDTH = 24
 """Width to which event names are padded."""
+_PRINTABLE = bytes(range(32, 127))
+
+
+class Record(msgspec.Struct, frozen=True):
+    """Base of the `info` events that each message has. Its fields are those of the line, each of one type."""
+
+    event: ClassVar[str]
 
 
 class LineFormat(ABC):
@@ -30,9 +38,12 @@ class LineFormat(ABC):
     def render(self, level: str, event: EventDict, at: float) -> str:
         """The line of an event, which is used up. `at` is in seconds since 1970."""
 
-    def render_all(self, name: str, events: Sequence[dict[str, Any]], times: Sequence[float]) -> list[str]:
-        """The `info` lines of events with one name."""
-        return [self.render("info", {**event, "event": name}, at) for event, at in zip(events, times, strict=True)]
+    def render_all(self, records: Sequence[Record], times: Sequence[float]) -> list[str]:
+        """The lines of records of one kind."""
+        return [
+            self.render("info", {**msgspec.structs.asdict(record), "event": record.event}, at)
+            for record, at in zip(records, times, strict=True)
+        ]
 
 
 class JsonFormat(LineFormat):
@@ -63,16 +74,23 @@ class TextFormat(LineFormat):
             lines += structlog.processors.format_exc_info(None, level, {"exc_info": exception})["exception"].split("\n")
         return "\n".join(map(_printable, lines))
 
-    def render_all(self, name: str, events: Sequence[dict[str, Any]], times: Sequence[float]) -> list[str]:
-        """Events with the same fields are a table, which is formatted by columns: Python does not loop over values."""
-        if len(events) == 1 or len(set(map(tuple, events))) != 1 or "exc_info" in events[0]:
-            return super().render_all(name, events, times)
-        parts: list[Iterable[str]] = [map(self._stamp.at, times), repeat(_heading("info", name))]
-        for key, column in zip(events[0], zip(*map(dict.values, events), strict=True), strict=True):
-            parts += repeat(f" {key}="), _show_all(column)
-        parts.append(repeat(f" node={_show(self._node)}"))
+    def render_all(self, records: Sequence[Record], times: Sequence[float]) -> list[str]:
+        """Records are a table, which is formatted by columns: Python does not loop over values."""
+        first, count = records[0], len(records)
+        if count == 1:
+            return super().render_all(records, times)
+        parts: list[Iterable[str]] = [map(self._stamp.at, times)]
+        shared = _heading("info", first.event)
+        columns = zip(*map(msgspec.structs.astuple, records), strict=True)
+        for key, column in zip(first.__struct_fields__, columns, strict=True):
+            if column.count(column[0]) == count:
+                shared += f" {key}={_show(column[0])}"
+            else:
+                parts += repeat(f"{shared} {key}="), _show_all(column)
+                shared = ""
+        parts.append(repeat(f"{shared} node={_show(self._node)}"))
         lines = list(map("".join, zip(*parts, strict=False)))
-        return lines if all(map(str.isprintable, lines)) else list(map(_printable, lines))
+        return lines if _is_plain("".join(lines)) else list(map(_printable, lines))
 
 
 class ColouredFormat(LineFormat):
@@ -99,7 +117,7 @@ class LineTimestamp:
         second = int(now)
         if second != self._second:
             self._second, self._text = second, time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
-        return f"{self._text}.{int((now - second) * 1_000_000):06d}Z"
+        return f"{self._text}.{str(int((now - second) * 1_000_000)).zfill(6)}Z"
 
 
 def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
@@ -108,6 +126,11 @@ def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
         if type(value) is str and not value.isprintable():
             event[key] = _printable(value)
     return event
+
+
+def _is_plain(text: str) -> bool:
+    """Printable ASCII; several times as fast as `isprintable`."""
+    return text.isascii() and not text.encode().translate(None, _PRINTABLE)
 
 
 def _printable(text: str) -> str:
@@ -129,10 +152,7 @@ def _show(value: object) -> str:
 
 
 def _show_all(values: Sequence[Any]) -> Iterable[str]:
-    """`_show` for each; most columns are all numbers, all sentences or all words."""
-    are_texts = set(map(isinstance, values, repeat(str)))
-    if len(are_texts) > 1:
-        return map(_show, values)
-    if are_texts == {False} or all(map(contains, values, repeat(" "))):
+    """`_show` for each value of a field; most columns of texts are all sentences or all words."""
+    if not isinstance(values[0], str) or all(map(contains, values, repeat(" "))):
         return map(repr, values)
     return map(_show, values) if _needs_quotes("".join(values)) else values

@@ -7,7 +7,7 @@ end a task between a delivery and its record.
 
 `info` and `debug` lines are collected for up to `GATHER_S` and written together, because a system call for each line
 was a twelfth of a message's processor time. Warnings and errors are written at once, after the lines before them.
-The lines that each message has are even composed then (`lazy_info`), many at once.
+The lines that each message has are even composed then (`record_writer`), many at once.
 """
 
 from __future__ import annotations
@@ -22,17 +22,16 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, ClassVar, Literal, TextIO
 
+import msgspec
 import structlog
 
-from smtp_edge.runtime.log_formats import ColouredFormat, JsonFormat, LineFormat, TextFormat
+from smtp_edge.runtime.log_formats import ColouredFormat, JsonFormat, LineFormat, Record, TextFormat
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 GATHER_S = 0.02
 GATHER_LINES_MAX = 500
 
-Describe = Callable[[], dict[str, Any]]
-"""Returns the fields of a line, from values that do not change."""
-Deferred = tuple[str, Describe, float]
+Deferred = tuple[Record, float]
 """An event whose line is composed later, and its time."""
 
 
@@ -76,8 +75,7 @@ class Outlet:
 
     def write_soon(self, line: str | Deferred) -> None:
         """Write the line within `GATHER_S`; at once without an event loop."""
-        with self._lock:
-            self._lines.append(line)
+        self._lines.append(line)
         if len(self._lines) >= GATHER_LINES_MAX:
             self.flush()
         elif (loop := self._loop) is None or not loop.is_running():
@@ -93,15 +91,15 @@ class Outlet:
 
     def write_now(self, line: str) -> None:
         """Write the line at once."""
-        with self._lock:
-            self._lines.append(line)
+        self._lines.append(line)
         self.flush()
 
     def flush(self) -> None:
         """Write the collected lines. Thread-safe."""
         with self._lock:
             self._loop = None
-            lines, self._lines = self._lines, []
+            lines = self._lines[:]
+            del self._lines[: len(lines)]  # other threads append without the lock
             if lines:
                 self.stream.write("\n".join(_compose(lines, self.format)) + "\n")
                 self.stream.flush()
@@ -124,38 +122,34 @@ class Leveled(structlog.BoundLoggerBase):
 
     writes_info: ClassVar[bool] = False
 
-    def later(self, event: str, describe: Describe) -> None:
-        """See `lazy_info`."""
+    def write_record(self, record: Record) -> None:
+        """See `record_writer`."""
         if Leveled.writes_info:
-            _OUTLET.write_soon((event, describe, time.time()))
+            _OUTLET.write_soon((record, time.time()))
 
 
-def lazy_info(log: Any) -> Callable[[str, Describe], None]:
-    """A function like `log.info(event, **describe())`. A node calls `describe` when it writes the line, if it does.
+def record_writer(log: Any) -> Callable[[Record], None]:
+    """A function that logs records at the level `info`. A node composes their lines when it writes them.
 
-    Where others have configured structlog, such as the simulator, it is just that.
+    Where others have configured structlog, such as the simulator, it calls `log.info`.
     """
-    return getattr(log, "later", None) or (lambda event, describe: log.info(event, **describe()))
+    own = getattr(log, "write_record", None)
+    return own or (lambda record: log.info(record.event, **msgspec.structs.asdict(record)))
+
+
+def round_s(seconds: float, parts: int = 10_000) -> float:
+    """A duration for a record, in whole parts of a second; `round` takes five times as long."""
+    return (seconds * parts + 0.5) // 1 / parts
 
 
 def _compose(lines: list[str | Deferred], form: LineFormat) -> list[str]:
     """All lines as text, in their order. Those of the same event are composed together."""
     groups = defaultdict[str, list[Deferred]](list)
     for line in lines:
-        if not isinstance(line, str):
-            groups[line[0]].append(line)
-    texts = {}
-    for event, group in groups.items():
-        _, describers, times = zip(*group, strict=True)
-        texts[event] = iter(form.render_all(event, [_describe(describe) for describe in describers], times))
-    return [line if isinstance(line, str) else next(texts[line[0]]) for line in lines]
-
-
-def _describe(describe: Describe) -> dict[str, Any]:
-    try:
-        return describe()
-    except Exception as error:  # it must not take the other lines with it
-        return {"exc_info": error}
+        if isinstance(line, tuple):
+            groups[line[0].event].append(line)
+    texts = {event: iter(form.render_all(*zip(*group, strict=True))) for event, group in groups.items()}
+    return [next(texts[line[0].event]) if isinstance(line, tuple) else line for line in lines]
 
 
 _STEPS: list[structlog.typing.Processor] = []

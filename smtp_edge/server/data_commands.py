@@ -19,7 +19,7 @@ import structlog
 
 from smtp_edge.envelope import BodyType, MailData, ReceivedMessage
 from smtp_edge.reply import Goodbye, Reply
-from smtp_edge.runtime.logs import lazy_info
+from smtp_edge.runtime.logs import record_writer
 from smtp_edge.server.bdat import BdatConversion, BinaryChunks, TextChunks
 from smtp_edge.server.data_parser import DataReader
 from smtp_edge.server.mail_data import TOO_LARGE, MailDataWriter
@@ -28,6 +28,7 @@ from smtp_edge.server.read_buffer import ReadBuffer
 from smtp_edge.server.receive_memory import ReceiveMemory
 from smtp_edge.server.session_options import Acceptor
 from smtp_edge.server.timeouts import SlowClientWatch
+from smtp_edge.server.transaction_record import describe_transaction
 from smtp_edge.server.whole_message import read_whole, read_whole_chunk
 from smtp_edge.sinks.session_hooks import SessionHooks
 
@@ -77,7 +78,7 @@ class DataReceiver:
         answer: Callable[[Reply], None],
     ) -> None:
         """`answer` sends the reply to a message that did not need the session's task."""
-        self._answer, self._info = answer, lazy_info(log)
+        self._answer, self._info = answer, record_writer(log)
         self._state, self._read_buffer, self._acceptor = state, read_buffer, acceptor
         self._memory, self._watch, self._flush = memory, watch, flush
         self.hooks: SessionHooks | None = None
@@ -140,7 +141,7 @@ class DataReceiver:
         def answer(reply: Reply) -> None:
             self.message, self.passing = None, False
             self._end(message)
-            self._log(message.transaction, reply, size_bytes, message.began)
+            self._log(message, reply, size_bytes)
             self._answer(reply)
             if self._passed is not None and not self._passed.done():
                 self._passed.set_result(None)
@@ -237,7 +238,7 @@ class DataReceiver:
             raise
         finally:
             self._end(message)
-        self._log(message.transaction, reply, size_bytes, message.began)
+        self._log(message, reply, size_bytes)
         return reply
 
     # -- private -------------------------------------------------------------------------------------------------------
@@ -320,23 +321,10 @@ class DataReceiver:
             finally:
                 self._watch.stop()
 
-    def _log(self, transaction: InboundTransaction, reply: Reply, size_bytes: int, began: float) -> None:
-        client, duration_s = self._state.client, time.monotonic() - began
-
-        def describe() -> dict[str, object]:
-            return {
-                "listener": client.listener,
-                "client": client.address,
-                "peer": client.peer_id,
-                "user": client.user,
-                "sender": transaction.sender,
-                "recipients": len(transaction.recipients),
-                "size_bytes": size_bytes,
-                "reply": reply.line,
-                "duration_s": round(duration_s, 4),
-            }
-
-        self._info("transaction", describe)
+    def _log(self, message: IncomingMessage, reply: Reply, size_bytes: int) -> None:
+        transaction, took_s = message.transaction, time.monotonic() - message.began
+        count = len(transaction.recipients)
+        self._info(describe_transaction(self._state.client, transaction.sender, count, size_bytes, reply, took_s))
 
 
 async def _fail(error: Exception) -> Reply:

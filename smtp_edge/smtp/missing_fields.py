@@ -8,7 +8,7 @@ from email.utils import format_datetime
 
 MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
-_MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*:", re.IGNORECASE)
+_MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
 """For a header with LF put before it: a pattern that begins with `^` would be tried at every byte."""
 _EMPTY_ID = re.compile(rb"^Message-ID[ \t]*:[ \t]*(?:<[ \t]*>)?[ \t]*\r\n(?![ \t])", re.IGNORECASE | re.MULTILINE)
 
@@ -25,12 +25,8 @@ def build_missing(header: bytes, *, queue_id: str, hostname: str, at: datetime) 
 
 def find_message_id(header: bytes) -> str:
     """The value of the first Message-ID field; empty if there is none."""
-    header = b"\n" + header
-    found = _MESSAGE_ID.search(header)
-    if found is None:
-        return ""
-    words = header[found.end() : found.end() + MESSAGE_ID_BYTES_MAX].split(maxsplit=1)
-    return words[0].decode("ascii", "replace") if words and words[0].startswith(b"<") else ""
+    found = _MESSAGE_ID.search(b"\n" + header)
+    return found[1].decode("ascii", "replace") if found else ""
 
 
 def has_empty_id(header: bytes) -> bool:

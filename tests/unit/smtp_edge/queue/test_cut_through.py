@@ -17,7 +17,7 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import cut_through, recent_transfers, sql_insert
+from smtp_edge.queue import cut_through, recent_transfers, sql_history, sql_insert
 from smtp_edge.queue.cut_through import CutThroughMessage
 from smtp_edge.queue.entry import ClassGroup, DeliveryState, NewEntry, Reclassification
 from smtp_edge.queue.spool import SpoolWriter
@@ -188,7 +188,7 @@ def refuse(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     def fail(*_: object, **__: object) -> None:
         raise StoreError("no")
 
-    monkeypatch.setattr(sql_insert, name, fail)
+    monkeypatch.setattr(sql_history if name == "record" else sql_insert, name, fail)
 
 
 async def test_refused_by_the_disk_and_not_relayed_it_is_nobodys(

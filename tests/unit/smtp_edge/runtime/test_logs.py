@@ -11,19 +11,21 @@ import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 import structlog
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.runtime.log_formats import LineTimestamp, TextFormat, escape
+from smtp_edge.runtime.log_formats import LineTimestamp, Record, TextFormat, escape
 from smtp_edge.runtime.logs import (
     GATHER_LINES_MAX,
     GATHER_S,
     Lossy,
     Outlet,
     configure_logs,
-    lazy_info,
+    record_writer,
+    round_s,
 )
 
 
@@ -221,31 +223,44 @@ def test_level_and_format_change_for_loggers_that_have_spoken_already(monkeypatc
     assert [line.startswith("{") for line in lines] == [True] * 6 + [False] * 2
 
 
+class Said(Record, frozen=True):
+    event = "said"
+    reply: str
+    count: int = 0
+    to: list[str] = msgspec.field(default_factory=list)
+
+
 @pytest.mark.usefixtures("as_before")
 async def test_a_line_that_is_composed_later_keeps_its_time_and_place(monkeypatch: pytest.MonkeyPatch) -> None:
     stream = io.StringIO()
     monkeypatch.setattr(sys, "stderr", stream)
     configure_logs("json", "info", "mx1")
     log = structlog.get_logger()
-    lazy_info(log)("first", lambda: {"reply": "a\x1b"})
-    lazy_info(log)("broken", lambda: {"count": 1 // 0})
+    record_writer(log)(Said("a\x1b"))
+    log.info("between")
+    record_writer(log)(Said("b"))
     log.warning("last")
     configure_logs("json", "warning", "mx1")
-    lazy_info(log)("unwanted", dict)
+    record_writer(log)(Said("unwanted"))
     configure_logs("json", "info", "mx1")
-    first, broken, last = map(json.loads, stream.getvalue().splitlines())
-    assert first.pop("timestamp") <= broken["timestamp"] <= last["timestamp"]
-    assert first == {"reply": "a\\x1b", "event": "first", "level": "info", "node": "mx1"}
-    assert "ZeroDivisionError" in broken["exception"]
+    lines = list(map(json.loads, stream.getvalue().splitlines()))
+    times = [line.pop("timestamp") for line in lines]
+    assert times == sorted(times)
+    assert [line["event"] for line in lines] == ["said", "between", "said", "last"]
+    assert lines[0] == {"reply": "a\\x1b", "count": 0, "to": [], "event": "said", "level": "info", "node": "mx1"}
 
 
-TEXTS = st.text("a% ='\"\n\x1bé", max_size=3)
-VALUES = TEXTS | st.integers() | st.floats() | st.none() | st.lists(TEXTS, max_size=2)
+TEXTS = st.text("a% ='\"\n\x1b\x7fé\u202e", max_size=3)
 
 
-@given(st.lists(st.fixed_dictionaries({"a": TEXTS, "b": VALUES}, optional={"c": st.integers()}), max_size=4))
-@example([{"a": "\x1b", "b": 1}, {"a": "\n", "b": "x y"}])
-def test_lines_that_are_composed_together_are_the_same_as_one_by_one(events):
+@given(st.lists(st.builds(Said, TEXTS, st.integers(0, 2), st.lists(TEXTS, max_size=2)), min_size=1, max_size=4))
+@example([Said("\x1b", 1), Said("\n", 1, ["x y"])])
+@example([Said("a b", 1), Said("a b", 2)])
+def test_lines_that_are_composed_together_are_the_same_as_one_by_one(records):
     form = TextFormat("mx 1")
-    singly = [form.render("info", {**event, "event": "attempt"}, at) for at, event in enumerate(events)]
-    assert form.render_all("attempt", events, range(len(events))) == singly
+    singly = [form.render_all([record], [at])[0] for at, record in enumerate(records)]
+    assert form.render_all(records, range(len(records))) == singly
+
+
+def test_durations_are_rounded_to_few_digits():
+    assert list(map(repr, map(round_s, (0.0, 0.00004, 0.00337, 12.34567)))) == ["0.0", "0.0", "0.0034", "12.3457"]
