@@ -16,7 +16,18 @@ from itertools import islice
 
 from gossip.linkstate import NO_LIMITS, LinkState, LinkStatus, NodeId, NodeRecord, RevealedLimits, Snapshot
 from router.breaker import CLOSED
-from router.decision import NO_CHANGES, AttemptOutcome, ExitHop, Hop, HopKind, HopState, RoutingChanges, Transition
+from router.decision import (
+    MX,
+    NO_CHANGES,
+    UP,
+    AttemptOutcome,
+    ExitHop,
+    Hop,
+    HopKind,
+    HopState,
+    RoutingChanges,
+    Transition,
+)
 from router.measured_link import MeasuredLink, build_edge
 from router.policy import RouteRule, RouteTable
 from router.policy_terms import KEEPS_ANY_FLOOR, NO_TERMS, Terms
@@ -208,9 +219,12 @@ class Adjacency:
         edge = self._edges.get(outcome.hop)
         if edge is None or outcome.began < edge.began_at:
             return RoutingChanges()
-        before, was_first_trial = edge.breaker.state, edge.breaker.on_first_trial
+        before = edge.breaker.state
+        was_first_trial = before is not UP and edge.breaker.on_first_trial
         edge.breaker.pause_min_s = self._closed / TRIALS_PER_S if self._closed > TRIALS_PER_S else 0.0
         reason = edge.record(outcome, now)
+        if reason is None and not was_first_trial:
+            return NO_CHANGES
         transitions = self._note(edge, before, reason, now)
         passed = was_first_trial and edge.breaker.state is HopState.HALF_OPEN and edge.breaker.successes > 0
         recovered = bool(transitions) and before in (HopState.HALF_OPEN, *CLOSED) and edge.usable
@@ -299,7 +313,7 @@ class Adjacency:
 
     def use(self, edge: MeasuredLink) -> None:
         """Something is in flight there, or to be found out."""
-        if edge.hop.kind is not HopKind.MX:
+        if edge.hop.kind is not MX:
             self._active.add(edge)
 
     def _drifted(self, now: float) -> bool:

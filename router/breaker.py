@@ -21,7 +21,7 @@ import math
 import random
 from dataclasses import dataclass
 
-from router.decision import HopState, OutcomeKind
+from router.decision import ACCEPTED, UP, HopState, OutcomeKind
 from router.settings import RouterSettings
 
 CLOSED = frozenset({HopState.DOWN, HopState.REFUSING})
@@ -92,6 +92,8 @@ class Breaker:
 
         Repeated failures of the same message count once: the message may be the cause.
         """
+        if kind is ACCEPTED and self.state is UP:  # nearly always
+            return self._succeed(now)
         if kind is OutcomeKind.CANCELLED or self.state is HopState.DRAINING:
             return None
         if kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED):
@@ -155,6 +157,8 @@ class Breaker:
 
     def _succeed(self, now: float) -> str | None:
         self.failures, self.failed_message, self.succeeded_at = 0, "", now
+        if self.state is UP and self.ramp >= 1.0:
+            return None
         match self.state:
             case HopState.UNKNOWN:
                 return self._enter(HopState.UP, "first success", now)

@@ -9,6 +9,7 @@ import enum
 import math
 from dataclasses import dataclass, field
 from functools import lru_cache
+from typing import Final
 
 from router.policy_terms import NO_TERMS, Terms
 from router.value import value
@@ -83,6 +84,13 @@ class OutcomeKind(enum.StrEnum):
     """The connection was lost between the final dot and its reply: the hop may have the message."""
     CANCELLED = "cancelled"
     """Abandoned by ourselves (shutdown, takeover): says nothing about the hop."""
+
+
+PEER: Final = HopKind.PEER
+MX: Final = HopKind.MX
+UP: Final = HopState.UP
+ACCEPTED: Final = OutcomeKind.ACCEPTED
+"""Members that each message needs many times: Python 3.11 finds a constant ten times as fast as a member."""
 
 
 class Standing(enum.StrEnum):

@@ -99,7 +99,7 @@ class Reliability:
         return max(0, round(self.successes + self.failures - PRIOR_SUCCESSES - PRIOR_FAILURES))
 
     def _fade(self, now: float) -> None:
-        keep = 0.5 ** (max(0.0, now - self.since) / HALF_LIFE_S)
+        keep = 0.5 ** ((now - self.since) / HALF_LIFE_S) if now > self.since else 1.0
         self.successes = PRIOR_SUCCESSES + (self.successes - PRIOR_SUCCESSES) * keep
         self.failures = PRIOR_FAILURES + (self.failures - PRIOR_FAILURES) * keep
         self.since = now
@@ -134,8 +134,8 @@ class Capacity:
         """Record whether all slots are taken from now on."""
         if now - self.bin_began >= BIN_S:
             self._roll(now)
-        if self.full:
-            self.full_s += max(0.0, now - self.full_since)
+        if self.full and now > self.full_since:
+            self.full_s += now - self.full_since
         self.full, self.full_since = full, now
 
     def proven(self, now: float) -> bool:
@@ -211,18 +211,19 @@ class Latency:
     def observe(self, latency_s: float, now: float) -> None:
         """One measurement."""
         self._note_minimum(latency_s, now)
-        if self.peak is None:
+        if self.peak is None or latency_s >= self.peak:
             self.peak = latency_s
         else:
-            weight = max(PEAK_WEIGHT_MIN, 1 - math.exp(-max(0.0, now - self.seen_at) / LATENCY_PEAK_TAU_S))
-            self.peak = max(latency_s, self.peak + (latency_s - self.peak) * weight)
+            weight = 1 - math.exp((self.seen_at - now) / LATENCY_PEAK_TAU_S) if now > self.seen_at else 0.0
+            self.peak += (latency_s - self.peak) * (weight if weight > PEAK_WEIGHT_MIN else PEAK_WEIGHT_MIN)
         self.seen_at = now
 
     def _note_minimum(self, latency_s: float, now: float) -> None:
         if self.minimum is None or latency_s <= self.minimum:
             self.minimum, self.minimum_at, self.lately = latency_s, now, math.inf
             return
-        self.lately = min(self.lately, latency_s)
+        if latency_s < self.lately:
+            self.lately = latency_s
         if now - self.minimum_at >= LATENCY_MIN_KEPT_S:
             self.minimum = min(self.lately, max(self.minimum, 0.001) * LATENCY_MIN_RISE)
             self.minimum_at, self.lately = now, math.inf
@@ -237,7 +238,8 @@ class Delay:
 
     def observe(self, delay_s: float, now: float) -> None:
         """An attempt ended."""
-        self.mean += (delay_s - self.mean) * (1 - math.exp(min(0.0, self.seen_at - now) / DELAY_TAU_S))
+        if now > self.seen_at:
+            self.mean += (delay_s - self.mean) * (1 - math.exp((self.seen_at - now) / DELAY_TAU_S))
         self.seen_at = now
 
     def ease(self, unused_s: float) -> float:

@@ -11,7 +11,7 @@ from math import exp
 from gossip.linkstate import NO_LIMITS, LinkState, LinkStatus
 from router.breaker import USABLE, Breaker
 from router.congestion_window import CongestionWindow
-from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
+from router.decision import ACCEPTED, PEER, UP, AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
 from router.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability
 from router.host_limits import HostLimits
 from router.policy_terms import NO_TERMS, Terms
@@ -29,7 +29,8 @@ STATUS = {
 }
 """Breaker states as advertised. A trial is not advertised until it is over: otherwise the trials of a dead hop would
 use up the rate limit (`gossip.rate_limit`), and the news of its recovery would be late."""
-UP = HopState.UP
+NO_EVIDENCE = frozenset({OutcomeKind.CANCELLED, OutcomeKind.CONNECT_FAILED, OutcomeKind.MESSAGE_REFUSED})
+"""For the reliability. A refused message only shows that the session works: `router.refusals` judges the rest."""
 SENT_DECAY_S = 4.5
 """Stride counts fade with this time constant: 0.8 per second."""
 WEIGHT_STEP = 0.25
@@ -112,7 +113,7 @@ class MeasuredLink:
     @property
     def exit(self) -> bool:
         """Mail leaves the mesh through it."""
-        return self.hop.kind is not HopKind.PEER
+        return self.hop.kind is not PEER
 
     @property
     def open_count(self) -> int:
@@ -144,7 +145,7 @@ class MeasuredLink:
         size = self.window.size if self.headroom_permille >= HEADROOM_FULL or repeat else self._shrunk()
         if self.stranded:
             size = min(size, self.window.size_max - self.stranded)
-        if breaker.state is HopState.UP and not breaker.penalty:  # nearly always: asked for every edge and message
+        if breaker.state is UP and not breaker.penalty:  # nearly always: asked for every edge and message
             return size - self.inflight
         trial = self.probing and breaker.state is HopState.HALF_OPEN
         return min(size, breaker.slots(size, now, panic=panic)) - self.inflight - trial
@@ -229,7 +230,7 @@ class MeasuredLink:
 
     def faded_sent(self, now: float) -> float:
         """Recently sent messages; older ones count less."""
-        return self.sent * math.exp(-max(0.0, now - self.sent_at) / SENT_DECAY_S)
+        return self.sent * exp((self.sent_at - now) / SENT_DECAY_S) if now > self.sent_at else self.sent
 
     def configure(
         self,
@@ -299,9 +300,11 @@ class MeasuredLink:
     def _count_end(self, outcome: AttemptOutcome) -> None:
         if self.stranded and (outcome.began <= self.stranded_at or not self.inflight):
             self.stranded -= 1
+        elif self.inflight > 1:
+            self.inflight -= 1
+            self.inflight_bytes = max(0, self.inflight_bytes - outcome.size_bytes)
         else:
-            self.inflight = max(0, self.inflight - 1)
-            self.inflight_bytes = max(0, self.inflight_bytes - outcome.size_bytes) if self.inflight else 0
+            self.inflight = self.inflight_bytes = 0
 
     def _guesses_rate(self) -> bool:
         """Deferred messages do not use up such a limit: the host may have a fault, and be well in a moment."""
@@ -325,7 +328,7 @@ class MeasuredLink:
         """A successful probe gives the transactions in flight more time; a reply to mail resets that."""
         if outcome.probe and self.stalled and outcome.kind is OutcomeKind.ACCEPTED:
             self.patience = min(PATIENCE_MAX, 2 * self.patience)
-        elif not outcome.probe and outcome.kind is not OutcomeKind.CANCELLED:
+        elif self.patience > 1 and not outcome.probe and outcome.kind is not OutcomeKind.CANCELLED:
             self.patience = 1.0
         self.progress_at, self.stalled = now, False
 
@@ -334,25 +337,22 @@ class MeasuredLink:
         full = self.inflight >= self.window.size
         if full:
             self.window.note_filled()
-        self.capacity.observe_full(full and self.window.settled and self.breaker.state is HopState.UP, now)
+        self.capacity.observe_full(full and self.window.settled and self.breaker.state is UP, now)
 
     def _estimate(self, outcome: AttemptOutcome, now: float) -> None:
-        match outcome.kind:
-            case OutcomeKind.CANCELLED | OutcomeKind.CONNECT_FAILED | OutcomeKind.MESSAGE_REFUSED:
-                return  # a refused message only shows that the session works: `router.refusals` judges the rest
-            case OutcomeKind.ACCEPTED:
-                self.reliability.observe(True, now)
-                if not outcome.probe:
-                    self.capacity.observe_accepted(now)
-                    self.latency.observe(outcome.latency_s, now)
-                    self.delay.observe(outcome.latency_s, now)
-                    self.window.observe(outcome.latency_s, self.latency.minimum)
-            case _:
-                self.reliability.observe(False, now)
-                if not outcome.probe:
-                    self.delay.observe(FAILURE_S, now)
-                if outcome.began >= self.breaker.trial_at:
-                    self.window.shrink()
+        if outcome.kind is ACCEPTED:
+            self.reliability.observe(True, now)
+            if not outcome.probe:
+                self.capacity.observe_accepted(now)
+                self.latency.observe(outcome.latency_s, now)
+                self.delay.observe(outcome.latency_s, now)
+                self.window.observe(outcome.latency_s, self.latency.minimum)
+        elif outcome.kind not in NO_EVIDENCE:
+            self.reliability.observe(False, now)
+            if not outcome.probe:
+                self.delay.observe(FAILURE_S, now)
+            if outcome.began >= self.breaker.trial_at:
+                self.window.shrink()
 
     def link_state(self, classes: tuple[str, ...], now: float) -> LinkState:
         """The link as advertised. The exchangers of a domain have this node's tags, which are advertised already."""

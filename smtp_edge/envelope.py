@@ -14,6 +14,7 @@ import enum
 import hmac
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Final
 
 from router.value import value
 from smtp_edge.reply import Reply
@@ -26,6 +27,11 @@ class BodyType(enum.StrEnum):
     EIGHT_BIT_MIME = "8BITMIME"
     BINARY_MIME = "BINARYMIME"
     """May contain NUL and bare CR or LF, so it is sent on by BDAT only. Dot-stuffed like other mail data."""
+
+
+SEVEN_BIT: Final = BodyType.SEVEN_BIT
+BINARY_MIME: Final = BodyType.BINARY_MIME
+"""As constants, for speed (see `router.decision.ACCEPTED`)."""
 
 
 class Notify(enum.Flag):

@@ -18,10 +18,6 @@ class Reply:
     status: str = ""
     positive: bool = field(init=False, repr=False, compare=False)
     """2yz."""
-    transient: bool = field(init=False, repr=False, compare=False)
-    """4yz."""
-    permanent: bool = field(init=False, repr=False, compare=False)
-    """5yz."""
     line: str = field(init=False, repr=False, compare=False)
     """The whole reply in one line, as `str()` gives it."""
     wire: bytes = field(init=False, repr=False, compare=False)
@@ -39,10 +35,18 @@ class Reply:
             wire = "".join([f"{code}-{part}\r\n" for part in firsts]) + f"{code} {last}"
         derive = object.__setattr__  # a reply is asked for these far more often than it is made
         derive(self, "positive", code < 300)
-        derive(self, "transient", 400 <= code < 500)
-        derive(self, "permanent", code >= 500)
         derive(self, "line", line)
         derive(self, "wire", f"{wire}\r\n".encode("utf-8", "replace"))
+
+    @property
+    def transient(self) -> bool:
+        """4yz."""
+        return 400 <= self.code < 500
+
+    @property
+    def permanent(self) -> bool:
+        """5yz."""
+        return self.code >= 500
 
     def __str__(self) -> str:
         return self.line

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.client.connector import SmtpConnection
-from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, MailData, Notify, Recipient
+from smtp_edge.envelope import NOTIFY_DEFAULT, SEVEN_BIT, BodyType, MailData, Notify, Recipient
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.dot_stuffing import DotCount
@@ -105,7 +105,7 @@ def build_mail(connection: SmtpConnection, job: DeliveryJob) -> str:
     if "size" in extensions:
         # `scan` has shown that only doubled dots make the estimate larger
         words.append(f"SIZE={min(size_of(job), connection.size_max or size_of(job))}")
-    if envelope.body_type is not BodyType.SEVEN_BIT and envelope.body_type.value.lower() in extensions:
+    if envelope.body_type is not SEVEN_BIT and envelope.body_type.value.lower() in extensions:
         words.append(f"BODY={envelope.body_type.value}")
     if envelope.smtputf8 and "smtputf8" in extensions:
         words.append("SMTPUTF8")

@@ -41,8 +41,8 @@ class ConnectionPool:
         """Keep a connection that is in step and not used up."""
         target = connection.target
         kept = self._idle.setdefault(target.hop.id, [])
-        mail_max = connection.limits.mail_max or target.messages_per_connection_max
-        used_up = connection.used_count >= min(mail_max, target.messages_per_connection_max)
+        count = connection.used_count
+        used_up = count >= target.messages_per_connection_max or 0 < connection.limits.mail_max <= count
         full = len(kept) >= target.connections_max
         if self._closed or used_up or full or not connection.pooled or not connection.stream.usable:
             connection.close()

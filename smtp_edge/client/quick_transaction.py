@@ -18,7 +18,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from router.decision import HopKind, OutcomeKind
+from router.decision import ACCEPTED, PEER
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.client.connector import SmtpConnection
 from smtp_edge.client.mail_data import CHUNK_BYTES, send_end
@@ -26,7 +26,7 @@ from smtp_edge.client.parameters import build_mail, build_rcpt, size_of
 from smtp_edge.client.reply_stream import ConnectionLost
 from smtp_edge.client.transaction import OutboundTransaction
 from smtp_edge.client.transaction_result import TransactionProgress
-from smtp_edge.envelope import BodyType
+from smtp_edge.envelope import BINARY_MIME
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.dot_stuffing import unstuff
 from smtp_edge.smtp.peer_extension import NOTHING, parse_backlogs
@@ -35,24 +35,24 @@ PATIENCE_S = 1.0
 """A remote that needs longer is waited for by a task."""
 JUST_ANSWERED_S = 0.02
 RECIPIENTS_MAX = 50
-EXTENSIONS = frozenset({"pipelining", "8bitmime"})
 
 
 def is_usual(connection: SmtpConnection, job: DeliveryJob) -> bool:
     """True if nothing about the message needs a closer look before it is sent on this connection."""
     envelope, limits, size_bytes = job.envelope, connection.limits, size_of(job)
-    recipients_max = min(limits.rcpt_max or RECIPIENTS_MAX, RECIPIENTS_MAX)
     return not (
         size_bytes > CHUNK_BYTES
         or 0 < connection.size_max < size_bytes
         or job.data.path is not None
         or envelope.smtputf8
         or envelope.requiretls
-        or envelope.body_type is BodyType.BINARY_MIME
-        or not connection.extensions.keys() >= EXTENSIONS
+        or envelope.body_type is BINARY_MIME
+        or "pipelining" not in connection.extensions
+        or "8bitmime" not in connection.extensions
         or connection.needs_reset
         or limits.rcpt_domain_max
-        or len(envelope.recipients) > recipients_max
+        or len(envelope.recipients) > RECIPIENTS_MAX
+        or 0 < limits.rcpt_max < len(envelope.recipients)
         or connection.target.protocol == "lmtp"
     )
 
@@ -60,7 +60,7 @@ def is_usual(connection: SmtpConnection, job: DeliveryJob) -> bool:
 def takes_all_at_once(connection: SmtpConnection, now: float) -> bool:
     """True if the mail data may go with its envelope."""
     return (
-        connection.target.hop.kind is HopKind.PEER
+        connection.target.hop.kind is PEER
         and now - connection.idle_since < JUST_ANSWERED_S
         and "chunking" in connection.extensions
     )
@@ -144,7 +144,7 @@ class QuickTransaction:
         connection, job = self.connection, self.job
         connection.used_count += 1
         return AttemptResult(
-            OutcomeKind.ACCEPTED,
+            ACCEPTED,
             (reply,) * (self._wanted - 1),
             reply,
             latency_s=time.monotonic() - self.began,

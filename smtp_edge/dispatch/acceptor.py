@@ -23,7 +23,8 @@ from smtp_edge.dispatch.new_entry import build_entry
 from smtp_edge.dispatch.originator import group
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
 from smtp_edge.queue.classify import EXPANSION, OWN_CLASSES, REFUSED, Classifier, Groups, routed_bytes
-from smtp_edge.queue.entry import Claim, DeliveryState, NewEntry, Stored, utc_now
+from smtp_edge.queue.cut_through import CutThroughMessage
+from smtp_edge.queue.entry import IS_CLAIMED, Claim, DeliveryState, NewEntry, Stored, utc_now
 from smtp_edge.queue.errors import NextHopRefusal
 from smtp_edge.queue.spool import Spool, SpoolWriter
 from smtp_edge.queue.store import MessageStore, StoreDoubt, StoreError, StoreFull
@@ -148,7 +149,7 @@ class QueueAcceptor:
         passage.answers_refusals = message.stranger
         if message.data.path is not None:  # a refusal has to remove the file
             self._take_over(new, passage.claims, submitted=message.transfer is None)
-            return self._await_passage(message, new, sorter, passage.answer)
+            return self._await_passage(message, new, sorter, passage)
 
         def answer(outcome: bool | StoreError) -> None:
             if self.sorter is not sorter:
@@ -163,10 +164,10 @@ class QueueAcceptor:
         return None
 
     async def _await_passage(
-        self, message: ReceivedMessage, new: NewEntry, sorter: Classifier, answer: asyncio.Future[bool]
+        self, message: ReceivedMessage, new: NewEntry, sorter: Classifier, passage: CutThroughMessage
     ) -> Reply:
         try:
-            return self._reply_passed(message, new, relayed=await answer)
+            return self._reply_passed(message, new, relayed=await passage.wait())
         except StoreError as error:
             return await self._refuse_for(error, message)
         finally:
@@ -266,7 +267,10 @@ class QueueAcceptor:
 
     def _check_size(self, message: ReceivedMessage, groups: Groups) -> Reply | None:
         """Refuse a message that is too large for all recipients; if only for some, these are reported."""
-        large = [wanted for wanted, _ in groups.values() if wanted is not None and wanted.too_large]
+        large = []
+        for wanted, _ in groups.values():
+            if wanted is not None and wanted.too_large:
+                large.append(wanted)
         if not large or (len(large) < len(groups) and not message.client.peer_id):
             return None
         return self._refuse_size(message.client, message.data.size_bytes, large)
@@ -295,7 +299,7 @@ class QueueAcceptor:
             node_id=self._node_id,
             hostname=self._hostname,
             lifetime=self._lifetime,
-            fresh=DeliveryState.CLAIMED if claimed else DeliveryState.QUEUED,
+            fresh=IS_CLAIMED if claimed else DeliveryState.QUEUED,
         )
 
     def _group(self, message: ReceivedMessage) -> Groups:

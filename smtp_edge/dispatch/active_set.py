@@ -6,7 +6,6 @@ This state may be lost at any time: the store still holds every delivery.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import repeat
 
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.queue.entry import Claim, Key
@@ -66,8 +65,11 @@ class ActiveSet:
 
     def admits(self, class_ids: Iterable[str]) -> bool:
         """True if one more delivery of each class may be added, as `FairShare` divides the places."""
-        most = max(map(self._taken.get, class_ids, repeat(0)), default=0)
-        return most < self.limit - len(self._held)
+        free = self.limit - len(self._held)
+        for class_id in class_ids:
+            if self._taken.get(class_id, 0) >= free:
+                return False
+        return free > 0
 
     def shares(self) -> FairShare:
         """How the free places are shared among classes."""

@@ -22,7 +22,7 @@ from smtp_edge.dispatch.blocked_queues import BlockedQueues
 from smtp_edge.dispatch.class_queues import ClassQueue, ClassQueues, Line, Turn, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.next_hop import answer_order, answer_refusal, choose_free, is_like, make_request
-from smtp_edge.dispatch.quick_lane import QuickLane, Start, are_alike, is_fresh
+from smtp_edge.dispatch.quick_lane import BEGUN, QuickLane, Start, are_alike, is_fresh
 from smtp_edge.dispatch.retry_lanes import YIELDS, RetryTurns, is_deferral
 from smtp_edge.dispatch.settlement import note_of_attempt
 from smtp_edge.dispatch.tasks import Tasks
@@ -92,7 +92,7 @@ class Assigner:
     def append(self, waiting: WaitingDelivery) -> None:
         """Take over a delivery: it waits after the others of its class, if there are any."""
         first = self._lines.get(waiting.line) is None and not self._tasks.stopping
-        if first and self._quick.begin(waiting) is Start.BEGUN:
+        if first and self._quick.begin(waiting) is BEGUN:
             return
         queue = self._lines.open(waiting.line, waiting.since)
         queue.waiting.append(waiting)
@@ -118,7 +118,7 @@ class Assigner:
                 if start is Start.NO_SLOT and are_alike(queue.heads(HEADS_SCANNED_MAX)):
                     queue.held_because = NO_SLOT
                     return
-                if start is not Start.BEGUN:
+                if start is not BEGUN:
                     queue.task = self._tasks.spawn(self._serve(line, queue))
                     return
                 queue.waiting.popleft()

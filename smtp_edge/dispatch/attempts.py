@@ -11,7 +11,7 @@ from typing import Protocol, runtime_checkable
 
 import structlog
 
-from router.decision import Hop, HopKind, OutcomeKind, Standing
+from router.decision import ACCEPTED, MX, PEER, Hop, OutcomeKind, Standing
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.transaction import OutboundTransaction
 from smtp_edge.dispatch.attempt_record import describe_attempt
@@ -26,7 +26,7 @@ from smtp_edge.sinks.chain import SinkChain
 
 log = structlog.get_logger()
 
-MAY_HAVE_IT = frozenset({OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT})
+MAY_HAVE_IT = frozenset({ACCEPTED, OutcomeKind.IN_DOUBT})
 """Results after which the hop may have the message; the settlement says more."""
 ABANDONED = AttemptResult(OutcomeKind.CANCELLED, reason="abandoned")
 
@@ -118,7 +118,7 @@ class Attempts:
 
     def yields(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """The delivery leaves the hop's free connections to other mail."""
-        if not waiting.retry or target.hop.kind is HopKind.PEER:
+        if not waiting.retry or target.hop.kind is PEER:
             return False
         inflight, free = self.inflight.get(target.hop.id, 0), self._observer.free_slots(target.hop)
         return not self._retries.admits(target.hop.id, inflight=inflight, free=free)
@@ -170,7 +170,7 @@ class Attempts:
             self._quick_client.hand_over()
 
     def _note_offer(self, waiting: WaitingDelivery, hop: Hop) -> None:
-        if hop.kind is HopKind.PEER:
+        if hop.kind is PEER:
             self._store.note_offer(*waiting.key, hop.id)
 
     async def _await(
@@ -195,24 +195,24 @@ class Attempts:
         self.inflight[hop.id] -= 1
         if waiting.retry:
             self._retries.end(hop.id)
-        if waiting.retry or result.kind is not OutcomeKind.ACCEPTED:
+        if waiting.retry or result.kind is not ACCEPTED:
             self._retries.learn(hop.id, result, retry=waiting.retry)
         waiting.hop = ""
         self._observer.ended(waiting, hop, result, began)
         if result is ABANDONED:
             return
-        if hop.kind is HopKind.PEER and result.kind not in MAY_HAVE_IT:
+        if hop.kind is PEER and result.kind not in MAY_HAVE_IT:
             self._store.withdraw_offer(*waiting.key)
         waiting.tries += result.kind is not OutcomeKind.CANCELLED
         self._info(describe_attempt(waiting.claim, hop, result, self._now() - began, self._clock()))
 
     def _job(self, waiting: WaitingDelivery, target: DeliveryTarget) -> DeliveryJob:
         entry, delivery = waiting.claim.entry, waiting.claim.delivery
-        transfer = self._transfer(waiting) if target.hop.kind is HopKind.PEER else None
+        transfer = self._transfer(waiting) if target.hop.kind is PEER else None
         envelope = entry.envelope
         if envelope.recipients != delivery.recipients:
             envelope = replace(envelope, recipients=delivery.recipients)
-        last_resort = target.hop.kind is HopKind.MX or target.hop.id in waiting.avoid
+        last_resort = target.hop.kind is MX or target.hop.id in waiting.avoid
         return DeliveryJob(
             delivery.queue_id,
             envelope,

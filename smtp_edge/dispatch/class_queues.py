@@ -32,7 +32,7 @@ class Turn(enum.IntEnum):
     """It is not due: only peers may take it."""
 
 
-TURNS = tuple(Turn)
+TURNS, _FIRST = tuple(Turn), Turn.FIRST
 Line = tuple[str, Turn]
 """The class and turn of a queue: its deliveries must not block others."""
 DEFERRING = re.compile(r"4(?!21)\d\d ")
@@ -78,7 +78,7 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         delivery = self.claim.delivery
         self.key = delivery.queue_id, delivery.copy
         self.deferred = delivery.attempts > 0 and DEFERRING.match(delivery.last_reply) is not None
-        turn = Turn.RETRY if self.deferred else Turn.FIRST
+        turn = Turn.RETRY if self.deferred else _FIRST
         self.line = delivery.class_id, Turn.EARLY if self.early else turn
         self.retry = self.deferred and not self.early
 

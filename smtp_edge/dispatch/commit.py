@@ -18,7 +18,7 @@ from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.settlement import UNTOLD, Reporting, plan_parking
 from smtp_edge.dispatch.tasks import Tasks
 from smtp_edge.dsn import is_report
-from smtp_edge.queue.entry import DeliveryState, NewEntry, Reclassification, Settlement
+from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, NewEntry, Reclassification, Settlement
 from smtp_edge.queue.store import MessageStore, StoreError
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.sinks.api import DeliveryOutcome
@@ -115,7 +115,7 @@ class ClaimCommitter:
         self._places.leave(waiting)
         if not settlement.in_doubt_hop and settlement.state is not DeliveryState.QUEUED:
             self._places.forget_doubts([waiting.key])
-        if settlement.state is DeliveryState.RELAYED:
+        if settlement.state is IS_RELAYED:
             self._counters.relayed += 1
         else:
             self._count(settlement.state)

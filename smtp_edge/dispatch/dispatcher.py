@@ -20,7 +20,7 @@ from datetime import datetime
 
 import structlog
 
-from router.decision import HopKind
+from router.decision import PEER
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.active_set import ActiveSet
 from smtp_edge.dispatch.assignment import Assigner
@@ -243,7 +243,7 @@ class Dispatcher:
     # -- inside --------------------------------------------------------------------------------------------------------
 
     def _admit(self, waiting: WaitingDelivery) -> None:
-        if waiting.claim.delivery.in_doubt_hop.startswith(HopKind.PEER):
+        if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
             waiting.prefer_until = self._places.doubt(waiting.key, waiting.since + self._in_doubt_hold_s)
         self._places.enter(waiting)
         self._assigner.append(waiting)

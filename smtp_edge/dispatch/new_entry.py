@@ -46,7 +46,7 @@ def build_entry(
     else:
         base = transfer.token
         origin = base.rpartition("/")[0]
-        received_at = at - timedelta(seconds=min(transfer.age_s, AGE_MAX_S))
+        received_at = at - timedelta(seconds=min(transfer.age_s, AGE_MAX_S)) if transfer.age_s else at
     entry = QueueEntry(
         queue_id,
         received_at,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import partial
 
-from router.decision import OutcomeKind
+from router.decision import ACCEPTED
 from router.forwarding import NO_SLOT
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.dispatch.attempts import AttemptObserver, Attempts
@@ -35,6 +35,9 @@ class Start(enum.Enum):
     """Nothing: fresh mail of this class and trace has to wait until an attempt ends."""
     ASK = enum.auto()
     """Nothing: a task has to ask the route sinks."""
+
+
+BEGUN = Start.BEGUN
 
 
 def are_alike(deliveries: Sequence[WaitingDelivery]) -> bool:
@@ -95,7 +98,7 @@ class QuickLane:
         self._attempts.take_slot(waiting, target)
         if not self.attempt(waiting, target):
             self._tasks.spawn(self._finish(waiting, target, self._attempts.run(waiting, target, self._sinks())))
-        return Start.BEGUN
+        return BEGUN
 
     def attempt(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Attempt a fresh delivery in a slot that was taken. False: that needs a task."""
@@ -110,7 +113,7 @@ class QuickLane:
         if not isinstance(result, AttemptResult):
             self._tasks.spawn(self._finish(waiting, target, result))
             return
-        assert result.kind is OutcomeKind.ACCEPTED
+        assert result.kind is ACCEPTED
         self._ask_again(waiting.line[0])
         settlement = plan_settlement(
             waiting.claim,

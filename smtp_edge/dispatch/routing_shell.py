@@ -17,7 +17,9 @@ import structlog
 from gossip.linkstate import NO_LIMITS, LinkState, Load, NodeId, RevealedLimits, Snapshot
 from router.breaker import CLOSED
 from router.decision import (
+    ACCEPTED,
     NO_CHANGES,
+    PEER,
     AttemptOutcome,
     Hop,
     HopKind,
@@ -226,31 +228,15 @@ class RoutingShell:
     def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
         """A slot is free, and the link has one more measurement."""
         now, claim = self._now(), waiting.claim
-        crowded = result.kind is OutcomeKind.HOP_TEMPFAIL and not result.replies and _is_busy(result.reply)
-        telling = (
-            result.unclear
-            or crowded
-            or result.recipients_max
-            or (result.kind is OutcomeKind.ACCEPTED and (self._engine.refusals or waiting.refused_by))
-        )
-        self._record_attempt(claim.delivery.class_id, hop.id, result.kind)
-        if result.peer_backlogs and hop.kind is HopKind.PEER:
+        delivery, size_bytes = claim.delivery, claim.entry.data.size_bytes
+        self._record_attempt(delivery.class_id, hop.id, result.kind)
+        if hop.kind is PEER and result.peer_backlogs:
             self._engine.hear_backlog(hop.name, result.peer_backlogs, now)
-        outcome = AttemptOutcome(
-            hop,
-            result.kind,
-            began,
-            result.latency_s,
-            claim.entry.data.size_bytes,
-            message=_name_cause(hop, claim.delivery, result),
-            reason=result.reason,
-            mail=build_facts(waiting) if telling else None,
-            unclear=result.unclear,
-            for_now=result.reply is not None and result.reply.transient,
-            session_refused=crowded,
-            recipients_max=result.recipients_max,
-        )
-        self.act(self._engine.record(outcome, claim.delivery.class_id, now))
+        if result.kind is ACCEPTED and not (result.recipients_max or waiting.refused_by or self._engine.refusals):
+            outcome = AttemptOutcome(hop, ACCEPTED, began, result.latency_s, size_bytes, False, delivery.queue_id)
+        else:
+            outcome = _describe_outcome(waiting, hop, result, began)
+        self.act(self._engine.record(outcome, delivery.class_id, now))
 
     def free_slots(self, hop: Hop) -> int:
         """Further transactions that may begin with a hop now."""
@@ -407,6 +393,26 @@ class RoutingShell:
                 self._wakes.add(task)
                 task.add_done_callback(self._wakes.discard)
         self._rearm.set()
+
+
+def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:
+    """The outcome of an attempt that failed, or that may show which mail a hop refuses."""
+    crowded = result.kind is OutcomeKind.HOP_TEMPFAIL and not result.replies and _is_busy(result.reply)
+    telling = result.unclear or crowded or result.recipients_max or result.kind is ACCEPTED
+    return AttemptOutcome(
+        hop,
+        result.kind,
+        began,
+        result.latency_s,
+        waiting.claim.entry.data.size_bytes,
+        message=_name_cause(hop, waiting.claim.delivery, result),
+        reason=result.reason,
+        mail=build_facts(waiting) if telling else None,
+        unclear=result.unclear,
+        for_now=result.reply is not None and result.reply.transient,
+        session_refused=crowded,
+        recipients_max=result.recipients_max,
+    )
 
 
 def _name_cause(hop: Hop, delivery: QueuedDelivery, result: AttemptResult) -> str:

@@ -19,11 +19,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from router.decision import Hop, HopKind, OutcomeKind
+from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.dsn import Reporter, build_dsn, is_report
 from smtp_edge.envelope import NOTIFY_DEFAULT, Recipient
 from smtp_edge.queue.entry import (
+    IS_RELAYED,
     Claim,
     DeliveryState,
     HistoryNote,
@@ -88,12 +89,12 @@ def plan_settlement(
     `tries` counts attempts of this claim including this one; `notes` are those of the earlier ones, oldest first.
     `spared`: the hop refuses all mail, so its refusal bounces none.
     """
-    if result.kind is OutcomeKind.ACCEPTED and _all_is_said(claim, hop, result):  # nearly always
+    if result.kind is ACCEPTED and _all_is_said(claim, hop, result):  # nearly always
         return Settlement(
             queue_id=claim.delivery.queue_id,
             copy=claim.delivery.copy,
             token=claim.token,
-            state=DeliveryState.RELAYED,
+            state=IS_RELAYED,
             hop=hop.id,
             reply=result.reply.line if result.reply else "",
             delay_notified=claim.delivery.delay_notified,
@@ -217,7 +218,7 @@ def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
 
 def note_of_attempt(hop: Hop, result: AttemptResult, at: datetime, recipients: Sequence[Recipient] = ()) -> HistoryNote:
     """The history line of an attempt. It names the recipients that were refused when others were accepted."""
-    event = "relayed" if result.kind is OutcomeKind.ACCEPTED else "attempt"
+    event = "relayed" if result.kind is ACCEPTED else "attempt"
     words: list[str] = [
         result.kind,
         result.converted,
@@ -225,7 +226,7 @@ def note_of_attempt(hop: Hop, result: AttemptResult, at: datetime, recipients: S
         result.tls,
         f"{result.latency_s:.3f}s" if result.latency_s else "",
     ]
-    if result.reply is None or result.kind is not OutcomeKind.ACCEPTED:
+    if result.reply is None or result.kind is not ACCEPTED:
         words.append(result.reason)
     elif result.replies != (result.reply,) * len(result.replies):
         words += _exceptions(recipients, result)
@@ -276,7 +277,7 @@ def _sort_recipients(
 
 
 def _is_refusal(hop: Hop, reply: Reply) -> bool:
-    return reply.permanent and hop.kind is not HopKind.PEER
+    return reply.permanent and hop.kind is not PEER
 
 
 def _author(result: AttemptResult) -> str:
@@ -286,7 +287,7 @@ def _author(result: AttemptResult) -> str:
 
 def _successes(hop: Hop, result: AttemptResult, accepted: Sequence[Recipient]) -> Sequence[Recipient]:
     """Recipients whose success this node must report: a hop that supports DSN reports it itself."""
-    if result.takes_reports or hop.kind is HopKind.PEER:
+    if result.takes_reports or hop.kind is PEER:
         return ()
     return [recipient for recipient in accepted if recipient.notify is not NOTIFY_DEFAULT]
 

@@ -23,8 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
-import heapq
-import itertools
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -49,6 +48,8 @@ PASS_BYTES_MAX = 1024 * 1024
 """Mail up to this size passes from memory; larger mail passes from the file into which it was received."""
 LARGE_BYTES = 64 * 1024
 """Mail data of this size is freed as soon as the next hop has it, smaller data with its history."""
+LOOK_S = 0.005
+"""Shortest time between two looks for messages whose time is up."""
 PAUSE_COUNT_MAX = 64
 PAUSED_CLASSES_MAX = 10_000
 HISTORY_S = 0.5
@@ -69,6 +70,9 @@ class CutThroughStage(enum.Enum):
     OVER = enum.auto()
 
 
+_PASSING, _OVER = CutThroughStage.PASSING, CutThroughStage.OVER
+
+
 class CutThroughMessage(msgspec.Struct, eq=False):
     """One message, claimed, in memory only."""
 
@@ -76,13 +80,11 @@ class CutThroughMessage(msgspec.Struct, eq=False):
     claims: tuple[Claim, ...]
     accept_token: str
     """The transfer token of a peer, by which a repeat is recognised; empty if a client sent it."""
-    answer: asyncio.Future[bool]
-    """Done when responsibility has passed from the client: True = to the next hop, False = to the store.
-
-    StoreError: the client stays responsible. NextHopRefusal if the next hop refuses the message."""
+    ends_at: float
+    """Loop time at which it is stored."""
     on_answer: Callable[[bool | StoreError], None] | None = None
-    """Gets the same instead, at once."""
-    stage: CutThroughStage = CutThroughStage.PASSING
+    """Gets the `outcome` as soon as there is one."""
+    stage: CutThroughStage = _PASSING
     kept: asyncio.Future[None] | None = None
     """While it is being stored: done once it is, or is refused."""
     error: StoreError | None = None
@@ -92,19 +94,27 @@ class CutThroughMessage(msgspec.Struct, eq=False):
     """The peer to which it is being sent. That is on record only if the message is stored."""
     extended: bool = False
     """It has been given `PEER_S`."""
-    told: bool = False
+    outcome: bool | StoreError | None = None
+    """Set when responsibility has passed from the client: True = to the next hop, False = to the store.
+
+    StoreError: the client stays responsible. NextHopRefusal if the next hop refuses the message."""
 
     def tell(self, outcome: bool | StoreError) -> None:
-        """Responsibility has passed from the client, or stays there. Only the first call counts."""
-        if self.told:
-            return
-        self.told = True
-        if self.on_answer is not None:
-            self.on_answer(outcome)
-        elif isinstance(outcome, StoreError):
-            self.answer.set_exception(outcome)
-        else:
-            self.answer.set_result(outcome)
+        """Set the outcome. Only the first call counts."""
+        if self.outcome is None:
+            self.outcome = outcome
+            if self.on_answer is not None:
+                self.on_answer(outcome)
+
+    async def wait(self) -> bool:
+        """Wait for the outcome, in place of `on_answer`. An error is raised."""
+        if self.outcome is None:
+            told = asyncio.Event()
+            self.on_answer = lambda _outcome: told.set()
+            await told.wait()
+        if isinstance(self.outcome, StoreError):
+            raise self.outcome
+        return bool(self.outcome)
 
 
 @value
@@ -174,11 +184,8 @@ class CutThrough:
         self._note_offer = note_offer
         self._loop = asyncio.get_running_loop()
         self._open: dict[str, CutThroughMessage] = {}
-        self._ends: list[tuple[float, int, CutThroughMessage]] = []
-        """A heap by deadline. Most messages have been relayed before theirs."""
-        self._numbers = itertools.count()
         self._timer: asyncio.Handle | None = None
-        self._looks_at = 0.0
+        self._looks_at = math.inf
         """Loop time for which the timer is set."""
         self._pauses = _Pauses()
         self._unwritten: list[CutThroughResult] = []
@@ -200,26 +207,23 @@ class CutThrough:
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
         """Let a message with one delivery pass; None if it should be stored at once."""
-        if self._pauses.take(new.deliveries[0].class_id):
+        class_id = new.deliveries[0].class_id
+        if self._pauses.take(class_id) or len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
             return None
-        if len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
-            return None
-        pass_s = min(PASS_MAX_S, PASS_S + new.entry.data.size_bytes / PASS_BYTES_PER_S)
-        ends_at = self._loop.time() + pass_s
-        message = CutThroughMessage(new, claim_fresh(new), accept_token, self._loop.create_future())
-        self._open[new.entry.queue_id] = message
+        pass_s = PASS_S + new.entry.data.size_bytes / PASS_BYTES_PER_S
+        ends_at = self._loop.time() + (pass_s if pass_s < PASS_MAX_S else PASS_MAX_S)
+        message = self._open[new.entry.queue_id] = CutThroughMessage(new, claim_fresh(new), accept_token, ends_at)
         if accept_token:
             self.transfers.add(accept_token)
-        self._count(new.deliveries[0].class_id, 1)
-        heapq.heappush(self._ends, (ends_at, next(self._numbers), message))
-        if self._timer is None or ends_at < self._looks_at:
-            self._arm()
+        self._count(class_id, 1)
+        if ends_at + LOOK_S < self._looks_at:
+            self._look_at(ends_at)
         return message
 
     def offer(self, queue_id: str, hop: str) -> bool:
         """A message is being sent to a peer (empty: the peer does not have it). False if it is stored mail."""
         message = self._open.get(queue_id)
-        if message is None or message.stage is not CutThroughStage.PASSING:
+        if message is None or message.stage is not _PASSING:
             return False
         message.offered_to = hop
         return True
@@ -227,7 +231,7 @@ class CutThrough:
     def settle_relayed(self, settlement: Settlement) -> bool:
         """Settle a message that is passing and was relayed; False if it is another one: call `settle`."""
         message = self._open.get(settlement.queue_id)
-        if message is None or message.stage is not CutThroughStage.PASSING or settlement.reports:
+        if message is None or message.stage is not _PASSING or settlement.reports:
             return False
         self._relay(message, settlement)
         return True
@@ -280,10 +284,10 @@ class CutThrough:
             return False
         passes = settlement.state is DeliveryState.RELAYED and not settlement.reports
         refused = settlement.state is DeliveryState.FAILED and message.answers_refusals
-        if message.stage is CutThroughStage.PASSING and refused:
+        if message.stage is _PASSING and refused:
             self._refuse(message, NextHopRefusal(settlement.reply))
             return True
-        if message.stage is CutThroughStage.PASSING and not passes:
+        if message.stage is _PASSING and not passes:
             self._begin_storing(message)
         if message.kept is not None:
             await _wait_stored(message.kept)
@@ -299,11 +303,10 @@ class CutThrough:
     def _relay(self, message: CutThroughMessage, settlement: Settlement) -> None:
         if message.new.entry.data.size_bytes >= LARGE_BYTES:
             message.new = _without_large_body(message.new)
-        message.claims = ()
-        self._end(message, CutThroughStage.OVER)
+        self._end(message, _OVER)
         if message.extended:
             self._pauses.note_extended(message.new.deliveries[0].class_id)
-        else:
+        elif self._pauses.of:
             self._pauses.of.pop(message.new.deliveries[0].class_id, None)
         self._unwritten.append(CutThroughResult(message.new, settlement, self._clock(), message.accept_token))
         if len(self._unwritten) >= HISTORY_COUNT_MAX:
@@ -313,7 +316,7 @@ class CutThrough:
         message.tell(True)
 
     def _refuse(self, message: CutThroughMessage, error: StoreError) -> None:
-        self._end(message, CutThroughStage.OVER)
+        self._end(message, _OVER)
         self.transfers.discard(message.accept_token)
         message.tell(error)
 
@@ -324,32 +327,32 @@ class CutThrough:
 
     def _on_time(self) -> None:
         """Store the messages whose time is up, in one commit."""
-        now, late, ends = self._loop.time(), set[str](), self._ends
-        while ends and (ends[0][0] <= now or ends[0][2].stage is not CutThroughStage.PASSING):
-            message = heapq.heappop(ends)[2]
-            if message.stage is not CutThroughStage.PASSING:
+        now, late = self._loop.time(), set[str]()
+        for message in self._list_passing():
+            if message.ends_at > now:
                 continue
             if message.offered_to and not message.extended:
-                message.extended = True
-                heapq.heappush(ends, (now + PEER_S, next(self._numbers), message))
+                message.extended, message.ends_at = True, now + PEER_S
             else:
                 late.add(message.new.deliveries[0].class_id)
                 self._begin_storing(message)
         for class_id in late:
             self._pauses.begin(class_id)
-        self._arm()
+        self._timer, self._looks_at = None, math.inf
+        if passing := self._list_passing():
+            self._look_at(max(now + LOOK_S, min(message.ends_at for message in passing)))
 
-    def _arm(self) -> None:
+    def _list_passing(self) -> list[CutThroughMessage]:
+        return [message for message in self._open.values() if message.stage is _PASSING]
+
+    def _look_at(self, at: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
-        if self._ends:
-            self._looks_at = self._ends[0][0]
-            self._timer = self._loop.call_at(self._looks_at, self._on_time)
+        self._timer, self._looks_at = self._loop.call_at(at, self._on_time), at
 
     def _store_if_passing(self, queue_id: str) -> CutThroughMessage | None:
         message = self._open.get(queue_id)
-        if message is not None and message.stage is CutThroughStage.PASSING:
+        if message is not None and message.stage is _PASSING:
             self._begin_storing(message)
         return message
 
@@ -396,7 +399,7 @@ class CutThrough:
 
 
 def _without_large_body(new: NewEntry) -> NewEntry:
-    """The entry without large mail data: the heap and the unwritten history keep it for a while."""
+    """The entry without large mail data: the unwritten history keeps it for a while."""
     data = new.entry.data
     if data.inline is None:
         return new

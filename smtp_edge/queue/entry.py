@@ -22,6 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
+from typing import Final
 
 from router.value import value
 from smtp_edge.envelope import Envelope, MailData, Recipient, own_sender
@@ -46,6 +47,11 @@ class DeliveryState(enum.StrEnum):
     def final(self) -> bool:
         """True if the delivery is over."""
         return self in (DeliveryState.RELAYED, DeliveryState.FAILED, DeliveryState.EXPIRED)
+
+
+IS_CLAIMED: Final = DeliveryState.CLAIMED
+IS_RELAYED: Final = DeliveryState.RELAYED
+"""The states of nearly every message, as constants (see `router.decision.ACCEPTED`)."""
 
 
 @value
@@ -247,7 +253,7 @@ def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
     """The claims of an entry that is stored claimed."""
     entry, claims = new.entry, []
     for delivery in new.deliveries:
-        born = delivery if delivery.state is DeliveryState.CLAIMED else delivery.but(state=DeliveryState.CLAIMED)
+        born = delivery if delivery.state is IS_CLAIMED else delivery.but(state=DeliveryState.CLAIMED)
         claims.append(Claim(as_sent(entry, born) if entry.envelope.verp else entry, born, FRESH_TOKEN))
     return tuple(claims)
 

@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import hashlib
 import random
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
+
+from smtp_edge.queue.sql_rows import to_us
 
 DIGITS = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 TIME_DIGITS = 9
@@ -21,7 +23,7 @@ NODE_DIGITS = 4
 RUN_DIGITS = 3
 RUN_BITS = 32
 EPOCH_AT = datetime(2020, 1, 1, tzinfo=UTC)
-_MICROSECOND = timedelta(microseconds=1)
+_EPOCH_US = to_us(EPOCH_AT)
 
 
 _PAIRS = tuple(first + second for first in DIGITS for second in DIGITS)
@@ -56,7 +58,8 @@ class QueueIds:
 
     def new(self, at: datetime) -> str:
         """A new id for a message stored at `at` (aware); 16 characters of [0-9A-Za-z]."""
-        self._last_us = max(self._last_us + 1, (at - EPOCH_AT) // _MICROSECOND)
+        at_us = to_us(at) - _EPOCH_US
+        self._last_us = at_us if at_us > self._last_us else self._last_us + 1
         high, low = divmod(self._last_us, _BASE * _BASE)
         if high != self._high:
             self._high, self._prefix = high, encode_base62(high, TIME_DIGITS - 4)

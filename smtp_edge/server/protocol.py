@@ -21,7 +21,16 @@ from typing import Any
 import msgspec
 import structlog
 
-from smtp_edge.envelope import NOT_FORWARDED, BodyType, Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
+from smtp_edge.envelope import (
+    BINARY_MIME,
+    NOT_FORWARDED,
+    Client,
+    Envelope,
+    MailData,
+    ReceivedMessage,
+    Recipient,
+    Transfer,
+)
 from smtp_edge.reply import Goodbye, Reply
 from smtp_edge.server.access_rules import AccessStage, ClientFacts, at_greeting
 from smtp_edge.server.client_limits import ClientEvent
@@ -45,6 +54,7 @@ from smtp_edge.smtp.received import protocol_word
 log = structlog.get_logger()
 
 HELO_MAX = 255
+_MESSAGE, _RECIPIENT = ClientEvent.MESSAGE, ClientEvent.RECIPIENT
 OK = Reply(250, "Ok", "2.0.0")
 SENDER_OK = Reply(250, "Ok", "2.1.0")
 RECIPIENT_OK = Reply(250, "Ok", "2.1.5")
@@ -290,9 +300,7 @@ class ProtocolState:
             return NOT_YOUR_SENDER
         if transaction.mail.size_bytes > options.mail_data.size_bytes_max:
             return TOO_LARGE
-        return options.check_rate(ClientEvent.MESSAGE, client.address) or self._acceptor.admit(
-            transaction.mail.size_bytes
-        )
+        return options.check_rate(_MESSAGE, client.address) or self._acceptor.admit(transaction.mail.size_bytes)
 
     def rcpt(self, argument: str) -> Reply:
         """RCPT TO."""
@@ -335,7 +343,7 @@ class ProtocolState:
         return (
             options.policy.permits(client, recipient)
             or self._acceptor.check_recipient(client, recipient, transaction.mail.size_bytes, transaction.sender)
-            or options.check_rate(ClientEvent.RECIPIENT, client.address)
+            or options.check_rate(_RECIPIENT, client.address)
         )
 
     def _count_refused_recipient(self) -> None:
@@ -447,7 +455,7 @@ class ProtocolState:
             raise SyntaxFault("no parameters allowed")
         if transaction is None:
             raise SyntaxFault(MAIL_NEEDED.text, "5.5.1", code=503)
-        if transaction.chunked or transaction.mail.body_type is BodyType.BINARY_MIME:
+        if transaction.chunked or transaction.mail.body_type is BINARY_MIME:
             raise SyntaxFault("BDAT carries this message", "5.5.1", code=503)
         if not transaction.recipients:
             raise SyntaxFault("no valid recipients", "5.5.1", code=554)

@@ -24,12 +24,15 @@ def read_whole_chunk(chunk: bytes, options: MailDataOptions) -> MailData | None:
 
 
 def _check(data: bytes, options: MailDataOptions) -> MailData | None:
-    if len(data) > min(options.inline_bytes_max, options.size_bytes_max) or options.line_bytes_max or has_bare(data):
+    size_bytes = len(data)
+    if size_bytes > options.inline_bytes_max or size_bytes > options.size_bytes_max:
+        return None
+    if options.line_bytes_max or has_bare(data):
         return None
     blank = data.find(b"\n\r\n") + 3
     header = data[:blank] if blank > 2 and not data.startswith(b"\r\n") else b""
-    if not 0 < len(header) <= min(HEADER_KEPT_MAX, options.header_bytes_max):
+    if not header or blank > HEADER_KEPT_MAX or blank > options.header_bytes_max:
         return None
     if header.count(b"\n") > options.header_fields_max or header.lower().count(b"received") >= options.hops_max:
         return None
-    return MailData(len(data), inline=data, header=header)
+    return MailData(size_bytes, data, None, header)

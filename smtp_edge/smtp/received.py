@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, tzinfo
 from email.utils import format_datetime
 from functools import lru_cache
 
@@ -37,7 +37,7 @@ def build_received(
     target = f"\r\n\tfor <{only}>" if 0 < len(only) <= _TEXT_MAX and not _UNSAFE.search(only) else ""
     return (
         f"Received: {source}by {_clean(hostname)} (smtpmesh) with {client.protocol} id {queue_id}{target};\r\n"
-        f"\t{_date(at.replace(microsecond=0))}\r\n"
+        f"\t{_date(at.timestamp() // 1, at.tzinfo)}\r\n"
     ).encode("ascii")
 
 
@@ -55,9 +55,9 @@ def _describe_source(helo: str, name: str, address: str, tls: str, forwarded: st
 
 
 @lru_cache(maxsize=8)
-def _date(at: datetime) -> str:
+def _date(second: float, zone: tzinfo | None) -> str:
     """RFC 5322 section 3.3; the same for all mail of a second."""
-    return format_datetime(at)
+    return format_datetime(datetime.fromtimestamp(second, zone))
 
 
 def protocol_word(*, extended: bool, tls: bool, authenticated: bool, utf8: bool) -> str:

@@ -24,6 +24,7 @@ from smtp_edge.queue.spool import SpoolWriter
 from smtp_edge.queue.sql_rows import ROWS_TOGETHER
 from smtp_edge.queue.sqlite_store import SQLiteStore
 from smtp_edge.queue.store import StoreDoubt, StoreError, StoreFull
+from tests.unit.smtp_edge.dispatch.fakes import until
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_end, build_new, build_note
 from tests.unit.smtp_edge.queue.test_sqlite_store import spooled
 
@@ -66,7 +67,7 @@ async def test_relayed_in_time_it_is_never_on_disk_but_for_its_history(store: SQ
     assert passage.claims[0].delivery.state is DeliveryState.CLAIMED
     end = build_end(passage.claims[0], hop="host:a", reply="250 ok", notes=(build_note("relayed"),))
     await store.settle([end])
-    assert await passage.answer is True
+    assert await passage.wait() is True
     assert (store.commits_count, rows(tmp_path)) == (commits, [])
     history = await store.history(new.entry.queue_id)
     assert history is not None
@@ -129,7 +130,7 @@ async def test_what_takes_too_long_is_stored_and_goes_on(
 ) -> None:
     monkeypatch.setattr(cut_through, "PASS_S", 0.01)
     passage = begin(store)
-    assert await passage.answer is False
+    assert await passage.wait() is False
     assert [state for _, state in rows(tmp_path)] == ["claimed"]
     await store.settle([build_end(passage.claims[0])])
     assert [state for _, state in rows(tmp_path)] == ["relayed"]
@@ -141,14 +142,14 @@ async def test_what_is_not_relayed_is_stored(store: SQLiteStore, tmp_path: Path,
     claim = passage.claims[0]
     deferred = state is DeliveryState.DEFERRED
     await store.settle([build_deferral(claim, 10) if deferred else build_end(claim, state)])
-    assert await passage.answer is False
+    assert await passage.wait() is False
     assert [found for _, found in rows(tmp_path)] == [state.value]
 
 
 async def test_what_is_relayed_with_a_report_is_stored_with_it(store: SQLiteStore, tmp_path: Path) -> None:
     passage, report = begin(store), build_new("reports")
     await store.settle([build_end(passage.claims[0], reports=(report,))])
-    assert await passage.answer is False
+    assert await passage.wait() is False
     assert sorted(found for _, found in rows(tmp_path)) == ["queued", "relayed"]
 
 
@@ -156,7 +157,7 @@ async def test_what_a_peer_may_have_is_stored_with_its_name(store: SQLiteStore, 
     passage = begin(store)
     store.note_offer(passage.new.entry.queue_id, 0, "peer:b")
     await store.settle([build_deferral(passage.claims[0], 1, in_doubt_hop="peer:b")])
-    assert await passage.answer is False
+    assert await passage.wait() is False
     (claim,) = await store.list()
     assert claim.delivery.in_doubt_hop == "peer:b"
 
@@ -167,7 +168,7 @@ async def test_what_gets_another_class_is_stored_first(store: SQLiteStore) -> No
     groups = (ClassGroup("other", delivery.recipients, "token"),)
     item = Reclassification(delivery.queue_id, 0, passage.claims[0].token, delivery.recipients, groups)
     assert await store.regroup([item]) == 1
-    assert await passage.answer is False
+    assert await passage.wait() is False
     assert [claim.delivery.class_id for claim in await store.list()] == ["other"]
 
 
@@ -176,7 +177,7 @@ async def test_a_store_that_closes_keeps_what_is_passing(tmp_path: Path) -> None
     await store.open()
     passage = begin(store)
     await store.close()
-    assert await passage.answer is False
+    assert await passage.wait() is False
     again = build_store(tmp_path)
     await again.open()
     (claim,) = await again.claim(1, AT)
@@ -198,7 +199,7 @@ async def test_refused_by_the_disk_and_not_relayed_it_is_nobodys(
     passage = begin(store)
     await store.settle([build_deferral(passage.claims[0], 10)])
     with pytest.raises(StoreError):
-        await passage.answer
+        await passage.wait()
     assert rows(tmp_path) == []
 
 
@@ -211,9 +212,9 @@ async def test_refused_by_the_disk_and_relayed_yet_it_is_the_next_hops(
     async with asyncio.timeout(10):
         while passage.error is None:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
-    assert not passage.answer.done(), "the next hop may take it yet"
+    assert passage.outcome is None, "the next hop may take it yet"
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.answer is True
+    assert await passage.wait() is True
 
 
 async def test_refused_by_the_disk_with_its_report_it_is_nobodys(
@@ -224,7 +225,7 @@ async def test_refused_by_the_disk_with_its_report_it_is_nobodys(
     passage = begin(store)
     await store.settle([build_end(passage.claims[0], reports=(build_new("reports"),))])
     with pytest.raises(StoreError):
-        await passage.answer
+        await passage.wait()
     assert rows(tmp_path) == []
 
 
@@ -237,7 +238,7 @@ async def test_refused_by_the_disk_it_is_not_regrouped(store: SQLiteStore, monke
         await store.regroup([item])
     await store.settle([build_deferral(passage.claims[0], 1)])
     with pytest.raises(StoreError):
-        await passage.answer
+        await passage.wait()
 
 
 async def test_a_store_that_closes_on_a_bad_disk_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +248,7 @@ async def test_a_store_that_closes_on_a_bad_disk_says_so(tmp_path: Path, monkeyp
     passage = begin(store)
     await store.close()
     with pytest.raises(StoreError):
-        await passage.answer
+        await passage.wait()
 
 
 async def test_history_that_cannot_be_written_is_lost_and_its_file_goes(
@@ -257,7 +258,7 @@ async def test_history_that_cannot_be_written_is_lost_and_its_file_goes(
     data = await spooled(tmp_path)
     passage = begin(store, build_new(data=data))
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.answer is True
+    assert await passage.wait() is True
     assert await store.history(passage.new.entry.queue_id) is None
     assert not data.path.exists()
 
@@ -276,7 +277,7 @@ async def test_a_file_passes_without_a_sync_and_is_stored_with_one(
     passing, staying = await spooled(tmp_path), await spooled(tmp_path)
     passage = begin(store, build_new(data=passing))
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.answer is True
+    assert await passage.wait() is True
     await store.history("")
     assert synced == []
     passage = begin(store, build_new(data=staying))
@@ -296,7 +297,7 @@ async def test_large_mail_passes_from_memory_and_is_let_go(store: SQLiteStore, t
     gone = weakref.ref(new.entry.data)
     passage = begin(store, new)
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.answer is True
+    assert await passage.wait() is True
     del new
     gc.collect()
     assert gone() is None, "its history is not written yet, and has no need of it"
@@ -309,7 +310,7 @@ async def test_large_mail_passes_from_memory_and_is_let_go(store: SQLiteStore, t
 async def test_large_mail_in_memory_that_is_stored_becomes_a_file(store: SQLiteStore, tmp_path: Path) -> None:
     passage = begin(store, build_new(data=in_memory()))
     await store.settle([build_deferral(passage.claims[0], 10)])
-    assert await passage.answer is False
+    assert await passage.wait() is False
     (file,) = (path for path in (tmp_path / "spool").glob("*") if path.is_file())
     assert (await store.data(passage.new.entry.queue_id)).path == file
     assert file.read_bytes() == b"x" * 300_000
@@ -353,7 +354,7 @@ async def test_a_class_that_was_too_slow_pauses_longer_each_time(
 ) -> None:
     monkeypatch.setattr(cut_through, "PASS_S", 0.001)
     for pause in (1, 2, 4, 8):
-        assert await begin(store).answer is False
+        assert await begin(store).wait() is False
         assert [store.begin(build_new()) for _ in range(pause)] == [None] * pause
     other = begin(store, build_new("quick"))
     await store.settle([build_end(other.claims[0])])
@@ -368,10 +369,10 @@ async def test_large_mail_has_more_time(store: SQLiteStore, tmp_path: Path, monk
     monkeypatch.setattr(cut_through, "PASS_BYTES_PER_S", 10_000)
     large = begin(store, build_new(data=await spooled(tmp_path)))
     small = begin(store)
-    assert await small.answer is False, "it does not stand behind the large one"
-    assert not large.answer.done()
+    assert await small.wait() is False, "it does not stand behind the large one"
+    assert large.outcome is None
     await store.settle([build_end(large.claims[0])])
-    assert await large.answer is True
+    assert await large.wait() is True
 
 
 def test_a_loop_that_is_late_is_no_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -383,7 +384,7 @@ def test_a_loop_that_is_late_is_no_fault(tmp_path: Path, monkeypatch: pytest.Mon
         store = build_store(tmp_path)
         await store.open()
         passages = [begin(store, build_new(f"class-{number}")) for number in range(5)]
-        answers = [await passage.answer for passage in passages]
+        answers = [await passage.wait() for passage in passages]
         await store.close()
         return answers
 
@@ -458,7 +459,7 @@ async def test_a_repeat_of_what_a_peer_sent_is_recognised_while_it_passes(store:
     passage = store.begin(new, "n/q/0")
     assert passage is not None
     assert (await store.put(build_new(), accept_token="n/q/0")).duplicate_of == new.entry.queue_id
-    assert await passage.answer is False, "the repeat has it stored"
+    assert await passage.wait() is False, "the repeat has it stored"
 
 
 @pytest.mark.usefixtures("trusting")
@@ -473,9 +474,9 @@ async def test_mail_from_afar_has_as_much_time_to_pass_as_any_other(store: SQLit
     near = begin(store)
     far = store.begin(replace(new, entry=replace(new.entry, trace=("a", "b", "c"))), "n/q/0")
     for passage in (near, far):
-        passage.answer.add_done_callback(stored.append)
-    await asyncio.gather(near.answer, far.answer)
-    assert stored == [near.answer, far.answer]
+        passage.on_answer = lambda outcome, passage=passage: stored.append((passage, outcome))
+    await until(lambda: len(stored) == 2)
+    assert stored == [(near, False), (far, False)]
 
 
 async def test_what_passed_to_a_peer_leaves_no_trace_among_the_open_transfers(
@@ -492,7 +493,7 @@ async def test_a_peer_that_may_have_what_is_stored_after_all_is_on_record(store:
     passage = begin(store)
     queue_id = passage.new.entry.queue_id
     store.note_offer(queue_id, 0, "peer:b")
-    assert await passage.answer is False, "it took too long"
+    assert await passage.wait() is False, "it took too long"
     assert (tmp_path / "offers").read_text() == f"{queue_id} 0 peer:b\n"
 
 
@@ -500,10 +501,10 @@ async def test_a_peer_has_the_time_to_store_what_its_own_next_hop_is_too_slow_fo
     monkeypatch.setattr(cut_through, "PEER_S", 60)
     to_peer, to_host = begin(store), begin(store)
     store.note_offer(to_peer.new.entry.queue_id, 0, "peer:b")
-    assert await to_host.answer is False
+    assert await to_host.wait() is False
     assert rows(tmp_path) == [(to_host.new.entry.queue_id, "claimed")]
     await store.settle([build_end(to_peer.claims[0])])
-    assert await to_peer.answer is True
+    assert await to_peer.wait() is True
 
 
 async def test_clients_do_not_go_on_waiting_for_a_peer_that_is_far_away(store, monkeypatch):
@@ -512,7 +513,7 @@ async def test_clients_do_not_go_on_waiting_for_a_peer_that_is_far_away(store, m
         passages = [begin(store) for _ in range(count)]
         for passage in passages:
             store.note_offer(passage.new.entry.queue_id, 0, "peer:b")
-        assert await begin(store, build_new(f"clock{count}")).answer is False, "the usual time is over"
+        assert await begin(store, build_new(f"clock{count}")).wait() is False, "the usual time is over"
         await store.settle([build_end(passage.claims[0]) for passage in passages])
     assert store.begin(build_new()) is None
 

@@ -335,7 +335,7 @@ async def test_while_the_server_is_away_clients_wait_and_mail_still_passes(
         message = store.begin(build_new())
         assert message is not None
         await store.settle([build_end(message.claims[0])])
-        assert await message.answer
+        assert await message.wait()
         monkeypatch.setattr(postgres_writer, "PUT_WAIT_S", LIMIT_S)
         waiting = asyncio.create_task(store.put(build_new()))
         await asyncio.sleep(0)
