@@ -44,7 +44,7 @@ class Heard:
 NOTHING_HEARD = Heard(0, None, UNKNOWN)
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class WaitingCount:
     """This node's backlog of one class."""
 

@@ -202,6 +202,7 @@ class RoutingShell:
         self._probes: set[asyncio.Task[None]] = set()
         self._wakes: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
+        """Classes of which the engine may have a backlog."""
         self._has_neighbours = False
         self._ticks_at = 0.0
         self._publish_at, self._published_until = math.inf, -math.inf
@@ -260,6 +261,7 @@ class RoutingShell:
     def note_backlog(self, class_id: str) -> None:
         """Tell the engine how much of a class is stored here, for it to compare with what the neighbours have."""
         if self._has_neighbours:
+            self._told.add(class_id)
             self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
 
     # -- gossip --------------------------------------------------------------------------------------------------------

@@ -178,7 +178,7 @@ class CutThrough:
         count: Callable[[str, int], None],
         note_offer: Callable[[Key, str], None] = lambda _key, _hop: None,
     ) -> None:
-        """`count` is called with a class and the change of its number of passing messages; `note_offer` with a
+        """`count` is called with a class and the change of its `count_classes`; `note_offer` with a
         delivery that is about to be stored, and the peer that may have it already."""
         self._put, self._record, self._clock, self._count = put, record, clock, count
         self._note_offer = note_offer
@@ -202,8 +202,8 @@ class CutThrough:
         return queue_id in self._open
 
     def count_classes(self) -> Counter[str]:
-        """Passing messages by class."""
-        return Counter(message.new.deliveries[0].class_id for message in self._open.values())
+        """Passing messages of clients by class. Those of peers still count as the backlog of their senders."""
+        return Counter(item.new.deliveries[0].class_id for item in self._open.values() if not item.accept_token)
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
         """Let a message with one delivery pass; None if it should be stored at once."""
@@ -215,7 +215,8 @@ class CutThrough:
         message = self._open[new.entry.queue_id] = CutThroughMessage(new, claim_fresh(new), accept_token, ends_at)
         if accept_token:
             self.transfers.add(accept_token)
-        self._count(class_id, 1)
+        else:
+            self._count(class_id, 1)
         if ends_at + LOOK_S < self._looks_at:
             self._look_at(ends_at)
         return message
@@ -302,7 +303,7 @@ class CutThrough:
 
     def _relay(self, message: CutThroughMessage, settlement: Settlement) -> None:
         if message.new.entry.data.size_bytes >= LARGE_BYTES:
-            message.new = _without_large_body(message.new)
+            message.new, message.claims = _without_large_body(message.new), ()
         self._end(message, _OVER)
         if message.extended:
             self._pauses.note_extended(message.new.deliveries[0].class_id)
@@ -322,7 +323,7 @@ class CutThrough:
 
     def _end(self, message: CutThroughMessage, stage: CutThroughStage) -> None:
         message.stage = stage
-        if self._open.pop(message.new.entry.queue_id, None) is not None:
+        if self._open.pop(message.new.entry.queue_id, None) is not None and not message.accept_token:
             self._count(message.new.deliveries[0].class_id, -1)
 
     def _on_time(self) -> None:

@@ -98,6 +98,15 @@ async def test_what_passes_counts_as_waiting(store: SQLiteStore) -> None:
     assert dict(store.moving()) == {}
 
 
+@pytest.mark.usefixtures("trusting")
+async def test_what_passes_for_a_peer_counts_there_until_it_is_stored(store: SQLiteStore) -> None:
+    relayed, stored = store.begin(build_new(), "n/q/0"), store.begin(build_new(), "n/r/0")
+    assert dict(store.moving()) == {}
+    await store.settle([build_end(relayed.claims[0])])
+    assert await stored.wait() is False
+    assert dict(store.moving()) == {"default": 1}
+
+
 async def test_the_history_of_many_is_one_commit(
     store: SQLiteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
