@@ -36,6 +36,7 @@ from smtp_edge.client.pool import IDLE_S, ConnectionPool
 from smtp_edge.client.quick_transaction import PATIENCE_S, QuickTransaction, is_usual
 from smtp_edge.client.reply_stream import ConnectionLost
 from smtp_edge.client.resolver import Resolver
+from smtp_edge.client.stream_sender import LaterResult, PeerStreams
 from smtp_edge.client.tls_policy import RequestedTls, TlsDemand, wish_of
 from smtp_edge.client.transaction import OutboundTransaction, StaleConnection
 from smtp_edge.client.transaction_result import merge
@@ -48,6 +49,8 @@ log = structlog.get_logger()
 ROUNDS_MAX = 1000
 """Transactions for one message in one attempt; each takes at least one recipient."""
 REASON_MAX = 1000
+Unfinished = OutboundTransaction | LaterResult
+"""An attempt that needs a task."""
 Fault = tuple[ServerAddress | Unresolved, AttemptResult]
 NEXT_EXCHANGER = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.TIMEOUT})
 """Results of a transaction after which another exchanger may take the message."""
@@ -73,9 +76,10 @@ class DeliveryClient:
         """See [queue] for the timeouts; of the last two, the larger one of each and the one before it counts."""
         self._identity = identity
         self._pool = ConnectionPool(idle_s)
+        self._streams = PeerStreams()
         self._tokens = AccessTokens()
         self._busy: set[OutboundTransaction] = set()
-        self._quick: dict[QuickTransaction, Callable[[AttemptResult | OutboundTransaction], None]] = {}
+        self._quick: dict[QuickTransaction, Callable[[AttemptResult | Unfinished], None]] = {}
         """Transactions without a task, oldest first, and who hears of their ends."""
         self._patience: asyncio.TimerHandle | None = None
         self.configure(
@@ -119,12 +123,14 @@ class DeliveryClient:
             transaction.connection.pooled &= transaction.connection.target.hop.kind is HopKind.PEER
 
     def begin(
-        self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | OutboundTransaction], None]
+        self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | Unfinished], None]
     ) -> bool:
         """Try once without a task, if that is likely to do: `on_end` gets the result. False: call `attempt`.
 
-        Instead of a result it may get a transaction that needs a task: pass it to `go_on`.
+        Instead of a result it may get what needs a task: pass it to `go_on`.
         """
+        if job.transfer is not None and self._streams.send(target, job, on_end):
+            return True
         connection = self._pool.take(target, job)
         if connection is None:
             return False
@@ -141,10 +147,12 @@ class DeliveryClient:
 
     def _end_quick(self, transaction: QuickTransaction, end: AttemptResult | OutboundTransaction) -> None:
         on_end = self._quick.pop(transaction)
-        if isinstance(end, AttemptResult):
-            self._pool.give_back(transaction.connection)
-        else:
+        if not isinstance(end, AttemptResult):
             self._busy.add(end)
+        elif transaction.job.transfer is None or not self._streams.adopt(
+            transaction.connection, busy=transaction.at_once, timeout_s=self._final_timeout_s
+        ):
+            self._pool.give_back(transaction.connection)
         on_end(end)
 
     def _lose_patience(self) -> None:
@@ -157,6 +165,7 @@ class DeliveryClient:
 
     def hand_over(self) -> None:
         """Tasks go on with all transactions that have none, so that they can be awaited."""
+        self._streams.hand_over()
         for transaction in list(self._quick):
             transaction.hand_over()
 
@@ -164,8 +173,10 @@ class DeliveryClient:
         """Try once to hand a message to the target, in another form if it does not take this one."""
         return await self._conclude(target, job, await self._attempt(target, job))
 
-    async def go_on(self, target: DeliveryTarget, job: DeliveryJob, begun: OutboundTransaction) -> AttemptResult:
+    async def go_on(self, target: DeliveryTarget, job: DeliveryJob, begun: Unfinished) -> AttemptResult:
         """Finish the attempt that `begin` has begun."""
+        if not isinstance(begun, OutboundTransaction):
+            return await begun or await self.attempt(target, job)
         return await self._conclude(target, job, await self._attempt(target, job, begun))
 
     async def _conclude(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> AttemptResult:
@@ -223,6 +234,7 @@ class DeliveryClient:
         to a peer may be repeated (the peer recognises its token), so it ends, too.
         """
         self._pool.drop(hop)
+        self._streams.break_off("the next hop is down", hop)
         for transaction in [item for item in self._under_way() if item.connection.target.hop == hop]:
             if hop.kind is HopKind.PEER or not transaction.dot_sent:
                 transaction.break_off("the next hop is down")
@@ -233,16 +245,18 @@ class DeliveryClient:
     @property
     def awaits_verdicts(self) -> bool:
         """True while a remote has a whole message and has not replied to it."""
-        return any(transaction.dot_sent for transaction in self._under_way())
+        return self._streams.awaits_replies or any(transaction.dot_sent for transaction in self._under_way())
 
     def give_up_verdicts(self, reason: str) -> None:
         """End the transactions that wait for a final reply: their messages are in doubt."""
+        self._streams.break_off(reason)
         for transaction in [item for item in self._under_way() if item.dot_sent]:
             transaction.break_off(reason)
 
     async def close(self) -> None:
         """Close all idle connections; attempts in flight end by themselves."""
         self._pool.close()
+        self._streams.close()
 
     # -- one transaction -----------------------------------------------------------------------------------------------
 

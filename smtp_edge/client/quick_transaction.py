@@ -69,7 +69,7 @@ def takes_all_at_once(connection: SmtpConnection, now: float) -> bool:
 class QuickTransaction:
     """One message on one connection."""
 
-    __slots__ = ("_answers", "_on_end", "_wanted", "began", "connection", "dot_at", "dot_sent", "job")
+    __slots__ = ("_answers", "_on_end", "_wanted", "at_once", "began", "connection", "dot_at", "dot_sent", "job")
 
     def __init__(
         self,
@@ -87,7 +87,8 @@ class QuickTransaction:
         commands = build_mail(connection, job)
         for recipient in recipients:
             commands += build_rcpt(connection, job, recipient)
-        if takes_all_at_once(connection, self.began) and job.is_own():
+        self.at_once = takes_all_at_once(connection, self.began) and job.is_own()
+        if self.at_once:
             data = job.prefix + unstuff(job.data.inline or b"")
             connection.stream.write(f"{commands}BDAT {len(data)} LAST\r\n".encode() + data)
             self.dot_sent, self.dot_at = True, self.began

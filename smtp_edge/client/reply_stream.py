@@ -148,6 +148,11 @@ class ReplyStream(asyncio.Protocol):
             self.lost is None and not self._transport.is_closing() and not (self.replies or self._lines or self._buffer)
         )
 
+    @property
+    def is_open(self) -> bool:
+        """True if `write` would send."""
+        return self.lost is None and not self._transport.is_closing()
+
     def moved_at(self) -> float:
         """When the remote last did something, by the loop's clock: it completed a reply, or took data."""
         unsent = self._transport.get_write_buffer_size()

@@ -13,7 +13,7 @@ import structlog
 
 from router.decision import ACCEPTED, MX, PEER, Hop, OutcomeKind, Standing
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.client.transaction import OutboundTransaction
+from smtp_edge.client.delivery_client import Unfinished
 from smtp_edge.dispatch.attempt_record import describe_attempt
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.retry_lanes import RetryLanes
@@ -44,15 +44,15 @@ class QuickAttempter(Attempter, Protocol):
     """An outbound client that can also do without tasks."""
 
     def begin(
-        self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | OutboundTransaction], None]
+        self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | Unfinished], None]
     ) -> bool:
-        """Try once. `on_end` gets the result later, or a transaction that has to go on in a task (`go_on`).
+        """Try once. `on_end` gets the result later, or what has to go on in a task (`go_on`).
 
         False: nothing was done, call `attempt`.
         """
         ...
 
-    async def go_on(self, target: DeliveryTarget, job: DeliveryJob, begun: OutboundTransaction) -> AttemptResult:
+    async def go_on(self, target: DeliveryTarget, job: DeliveryJob, begun: Unfinished) -> AttemptResult:
         """Finish the attempt that `begin` has begun."""
         ...
 
@@ -154,7 +154,7 @@ class Attempts:
             return False
         job, began = self._job(waiting, target), self._now()
 
-        def end(result: AttemptResult | OutboundTransaction) -> None:
+        def end(result: AttemptResult | Unfinished) -> None:
             if isinstance(result, AttemptResult):
                 self._end(waiting, target.hop, result, began)
                 on_end(result)

@@ -12,10 +12,18 @@ import re
 
 from router.value import value
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Notify
-from smtp_edge.smtp.address import ADDRESS_BYTES_MAX, LABEL, SyntaxFault, beyond_ascii, parse_mailbox
+from smtp_edge.smtp.address import (
+    ADDRESS_BYTES_MAX,
+    ENVID_MAX,
+    LABEL,
+    ORCPT_MAX,
+    XTEXT,
+    SyntaxFault,
+    beyond_ascii,
+    parse_mailbox,
+)
 
 PARAMETERS_MAX = 20
-ENVID_MAX, ORCPT_MAX = 100, 500
 BODY_TYPES = {body_type.value: body_type for body_type in BodyType}
 NOTIFY_WORDS = {"SUCCESS": Notify.SUCCESS, "FAILURE": Notify.FAILURE, "DELAY": Notify.DELAY}
 
@@ -30,10 +38,8 @@ _PLAIN_PARAMETER = re.compile(r" ([A-Z]+)=([!-<>-~]+)(?= |\Z)")
 _KEYWORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]*")
 _ESMTP_VALUE = beyond_ascii("".join(chr(code) for code in range(33, 127) if chr(code) != "="))
 _VALUE = re.compile(f"{_ESMTP_VALUE}+")
-_XTEXT = re.compile(r"(?:[!-*,-<>-~]|\+[0-9A-Fa-f]{2})+")
-_ORCPT = re.compile(
-    rf"(?:(?!(?i:utf-8;))[A-Za-z0-9-]{{1,40}};(?:[!-*,-<>-~]|\+[0-9A-Fa-f]{{2}})+|(?i:utf-8;){_ESMTP_VALUE}+)"
-)
+_XTEXT = re.compile(XTEXT)
+_ORCPT = re.compile(rf"(?:(?!(?i:utf-8;))[A-Za-z0-9-]{{1,40}};{XTEXT}|(?i:utf-8;){_ESMTP_VALUE}+)")
 """xtext, but for the type of RFC 6533 section 3, which has an encoding of its own."""
 _FORBIDDEN_BYTES = re.compile(rb"[\x00-\x1f\x7f]")
 _UNUSABLE_BYTES = re.compile(rb"[^ -~]")

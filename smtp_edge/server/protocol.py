@@ -49,6 +49,7 @@ from smtp_edge.sinks.api import Verb
 from smtp_edge.smtp.address import SyntaxFault, can_exist
 from smtp_edge.smtp.missing_fields import has_empty_id, remove_empty_id
 from smtp_edge.smtp.peer_extension import KEYWORD, STATE, TransferFault, parse_transfer
+from smtp_edge.smtp.peer_stream import build_offer
 from smtp_edge.smtp.received import protocol_word
 
 log = structlog.get_logger()
@@ -201,7 +202,7 @@ class ProtocolState:
             words.append("AUTH PLAIN LOGIN")
         words += self.sink_keywords()
         if options.mesh:
-            words.append(f"{KEYWORD} {STATE}")
+            words.append(f"{KEYWORD} {STATE} {build_offer(options.mail_data.inline_bytes_max)}")
         return words
 
     def _limits_keyword(self) -> str:

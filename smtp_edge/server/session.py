@@ -7,6 +7,7 @@ aiosmtpd changes the case of parameters and has no enhanced status codes (RFC 20
     protocol.py         the state of the session, and commands that are answered at once
     data_commands.py    DATA and BDAT
     auth_command.py     AUTH
+    stream_receiver.py  the stream of a peer
     session_sinks.py    what sinks do in a session
 
 Simple commands and small messages are answered as they arrive. The session gets a task only when something has to be
@@ -42,8 +43,11 @@ from smtp_edge.server.read_buffer import LINE_TOO_LONG, ReadBuffer
 from smtp_edge.server.receive_memory import ReceiveMemory
 from smtp_edge.server.session_options import Acceptor, SessionOptions
 from smtp_edge.server.session_sinks import SessionSinks
+from smtp_edge.server.stream_receiver import StreamReceiver
 from smtp_edge.server.timeouts import SlowClientWatch
+from smtp_edge.smtp import peer_stream
 from smtp_edge.smtp.address import SyntaxFault
+from smtp_edge.smtp.peer_extension import KEYWORD
 
 log = structlog.get_logger()
 
@@ -65,6 +69,7 @@ BAD_CODES = frozenset({500, 501, 502, 503, 504, 555})
 BARE_LF = Reply(500, "lines end in CRLF", "5.5.2")
 PLAIN_COMMAND = re.compile(rb"([A-Za-z]+)(|(?: [ -~]*))\r\n")
 """The form of nearly all commands: a word, visible ASCII, CRLF."""
+BROKEN = Reply(421, "local error, closing", "4.3.0")
 OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0")
 
 
@@ -136,7 +141,7 @@ class SmtpSession(SMTP):
         """The same as `transport`, but still there when the connection is lost."""
         self._line_max = options.limits.command_line_bytes_max
         self._out = b""
-        self._running = self._busy = self._ending = self._draining = False
+        self._running = self._busy = self._ending = self._draining = self._streaming = False
         self._sinks: SessionSinks | None = None
         self._reply_to_review: tuple[bytes, Reply] | None = None
         """A verb and its reply, which the session's task shows to the sinks before the client gets it."""
@@ -219,18 +224,20 @@ class SmtpSession(SMTP):
     def close_soon(self) -> None:
         """End the session after the current command."""
         self._ending = True
-        if not (self._busy or self.receiver.in_data):
+        if self._streaming or not (self._busy or self.receiver.in_data):
             self._interrupt()
 
     def drain(self, draining: bool) -> None:
         """End the session as soon as no transaction is open; False revokes it."""
         self._draining = draining
-        idle = not self._busy and self.state.transaction is None
+        idle = self._streaming or (not self._busy and self.state.transaction is None)
         if draining and idle:
             self._interrupt()
 
     def _interrupt(self) -> None:
-        if self._running and self._handler_coroutine is not None:
+        if self._streaming:
+            self.read_buffer.fail(Goodbye(self._closing()))
+        elif self._running and self._handler_coroutine is not None:
             self._handler_coroutine.cancel()
         else:  # a task that is cancelled before its first step would not close the session
             self.read_buffer.fail(HangUp(self._closing()))
@@ -262,6 +269,8 @@ class SmtpSession(SMTP):
             b"AUTH": AuthCommand(self.state, self._exchange_auth, self._approve_login).run,
             b"BDAT": self.receiver.bdat,
         }
+        if self.options.mesh:
+            self._awaited_verbs[KEYWORD.encode()] = self._stream
         if self.options.sinks is not None:
             self._sinks = SessionSinks(self.options.sinks, self.state, self._demand_turn)
             self.receiver.hooks = self._sinks.hooks
@@ -281,7 +290,7 @@ class SmtpSession(SMTP):
             pass
         except Exception:
             log.exception("session.bug", client=self.address)
-            self._out += Reply(421, "local error, closing", "4.3.0").wire
+            self._out += BROKEN.wire
         finally:
             try:
                 self._close()
@@ -547,6 +556,32 @@ class SmtpSession(SMTP):
             out, self._out = self._out, b""
             if not self._wire.is_closing():
                 self._wire.write(out)
+
+    # -- the stream of a peer ------------------------------------------------------------------------------------------
+
+    async def _stream(self, argument: str) -> Reply:
+        """Returns only a refusal: no command follows a stream, whatever ends it."""
+        state = self.state
+        if argument.upper() != peer_stream.STREAM:
+            raise SyntaxFault(f"syntax: {KEYWORD} {peer_stream.STREAM}")
+        if not state.extended or state.transaction is not None:
+            return BAD_SEQUENCE
+        receiver = StreamReceiver(
+            state.described_client, self.options.mail_data, self._acceptor, self._registry.memory, self._send_streamed
+        )
+        self._streaming = True
+        self._send_streamed(peer_stream.GO_AHEAD.wire)
+        try:
+            await receiver.serve(self.read_buffer)
+        except Exception as error:
+            self._reply_to_error(error)
+            raise Goodbye(BROKEN) from error
+
+    def _send_streamed(self, replies: bytes) -> None:
+        self._out += replies
+        self._pass_turn()
+        if self._paused:  # it sends, and does not read
+            self.abort()
 
     # -- TLS and AUTH --------------------------------------------------------------------------------------------------
 

@@ -14,16 +14,17 @@ def read_whole(segment: bytes, options: MailDataOptions) -> tuple[MailData, byte
     None if the dot is not there, or anything has to be looked at more closely: the data may be good nevertheless.
     """
     dot = find_end(segment)
-    data = None if dot < 0 or segment.startswith(b".\r\n") else _check(segment[: dot + 2], options)
+    data = None if dot < 0 or segment.startswith(b".\r\n") else read_stuffed(segment[: dot + 2], options)
     return None if data is None else (data, segment[dot + len(END) :])
 
 
 def read_whole_chunk(chunk: bytes, options: MailDataOptions) -> MailData | None:
     """The same for text that comes in a single BDAT."""
-    return _check(stuff(chunk), options) if chunk.endswith(b"\r\n") else None
+    return read_stuffed(stuff(chunk), options) if chunk.endswith(b"\r\n") else None
 
 
-def _check(data: bytes, options: MailDataOptions) -> MailData | None:
+def read_stuffed(data: bytes, options: MailDataOptions) -> MailData | None:
+    """The same for dot-stuffed text that ends in CRLF."""
     size_bytes = len(data)
     if size_bytes > options.inline_bytes_max or size_bytes > options.size_bytes_max:
         return None

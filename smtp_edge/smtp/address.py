@@ -17,6 +17,9 @@ ADDRESS_BYTES_MAX = 900
 """An address, with the name of a header field, fits in a line of 998 octets."""
 DOMAIN_BYTES_MAX = 253
 LABEL_BYTES_MAX = 63
+ENVID_MAX, ORCPT_MAX = 100, 500
+XTEXT = r"(?:[!-*,-<>-~]|\+[0-9A-Fa-f]{2})+"
+"""The encoding of ENVID and ORCPT (RFC 3461 section 4)."""
 
 
 def beyond_ascii(characters: str) -> str:
@@ -39,6 +42,9 @@ LABEL = f"{_END}(?:{beyond_ascii(f'{_ALPHANUMERIC}_-')}*{_END})?"
 _DOMAIN = re.compile(rf"{LABEL}(?:\.{LABEL})*\.?")
 _LOOSE_DOTS = re.compile(f"{beyond_ascii(f'{_ATEXT}.')}+")
 """Atoms with dots anywhere."""
+_ASCII_ATOM, _ASCII_LABEL = f"[{re.escape(_ATEXT)}]++", "[A-Za-z0-9][A-Za-z0-9-]*+(?<!-)"
+ASCII_MAILBOX = rf"{_ASCII_ATOM}(?:\.{_ASCII_ATOM})*+@(?=.{{1,255}}+\Z){_ASCII_LABEL}(?:\.{_ASCII_LABEL})*+"
+"""A regular expression for mailboxes that `parse_mailbox` returns unchanged: ASCII, no quotes, no brackets."""
 
 
 class SyntaxFault(ValueError):

@@ -14,6 +14,11 @@ def stuff(whole: bytes) -> bytes:
     return DotStuffing().feed(whole) if whole.startswith(b".") or whole.rfind(DOT_LINE) >= 0 else whole
 
 
+def is_stuffed(whole: bytes) -> bool:
+    """True if mail data ends in CRLF, and has no line that DATA would take for its end."""
+    return whole.endswith(b"\r\n") and not whole.startswith(b".\r\n") and whole.rfind(b"\r\n.\r\n") < 0
+
+
 def unstuff(whole: bytes) -> bytes:
     """Mail data in one piece, without the dots that begin its lines."""
     return (whole.replace(DOT_LINE, b"\r\n") if whole.rfind(DOT_LINE) >= 0 else whole).removeprefix(b".")

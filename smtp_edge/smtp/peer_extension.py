@@ -1,11 +1,11 @@
 """`XSMTPMESH`: what peers say to each other beside the envelope, in parameters of MAIL and in the final reply. Pure.
 
-    250-XSMTPMESH STATE
+    250-XSMTPMESH STATE STREAM=BYTES
     MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
     250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT CLASS=COUNT
 
 The last three tell the state of mail that was deferred before. They are sent to a peer whose EHLO says STATE, and where
-they say something; another one gets the mail without them.
+they say something; another one gets the mail without them. For STREAM see peer_stream.py.
 
 Offered and understood on the mesh listener only, where both ends have shown a certificate of the cluster.
 """
@@ -23,12 +23,15 @@ KEYWORD, STATE = "XSMTPMESH", "STATE"
 TRACE_MAX = 100
 """Relays in a trace; the router stops passing a message on long before."""
 TOKEN_MAX = 200
+NUMBER_MAX = 999_999_999
 BACKLOGS_MAX = 16
+NODE = r"[0-9a-f]{32}"
+TOKEN = rf"{NODE}/[0-9A-Za-z]{{1,32}}/[0-9A-Za-z.]{{1,120}}"
 
 NOTHING: Mapping[str, int] = MappingProxyType({})
 
-_TOKEN = re.compile(r"[0-9a-f]{32}/[0-9A-Za-z]{1,32}/[0-9A-Za-z.]{1,120}")
-_NODE = re.compile(r"[0-9a-f]{32}")
+_TOKEN = re.compile(TOKEN)
+_NODE = re.compile(NODE)
 _NUMBER = re.compile(r"[0-9]{1,9}")
 _BACKLOG = re.compile(r"; backlog ([^;]*)$")
 _ITEM = re.compile(r"([^=\s]{1,260})=(\d{1,12})")

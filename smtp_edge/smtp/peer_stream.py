@@ -1,0 +1,167 @@
+"""The stream between relays: many messages in flight on one connection, answered in any order. Pure.
+
+    S: 250 XSMTPMESH STATE STREAM=102400            in the reply to EHLO, with the largest mail data
+    C: XSMTPMESH STREAM
+    S: 354 send frames
+    C: frame 0, frame 1, frame 2 ...                until the connection ends
+    S: 250 2.0.0 #1 Ok: queued as ...               the reply to a frame begins with its number
+    S: 450 4.5.0 #0 send it in a transaction
+
+A frame is a message with all that MAIL and RCPT would say: its length in four bytes, then `Frame` as a MessagePack
+array. Plain SMTP allows as much (RFC 3030 section 4.2), but its replies keep their order: a message that waits for a
+slow exit would hold up all behind it.
+
+The stream is for usual mail that is accepted. A message with any other reply has not been taken; the sender repeats it
+in a transaction, which shows why. A reply without a number is the last one, and says that no frame without a reply was
+taken. If the connection ends without it, those frames are in doubt.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from smtp_edge.envelope import NOTIFY_DEFAULT, SEVEN_BIT, BodyType, Envelope, Notify, Recipient, Transfer
+from smtp_edge.reply import Reply
+from smtp_edge.smtp.address import ADDRESS_BYTES_MAX, ASCII_MAILBOX, ENVID_MAX, ORCPT_MAX, XTEXT
+from smtp_edge.smtp.peer_extension import KEYWORD, NODE, NUMBER_MAX, TOKEN, TOKEN_MAX, TRACE_MAX
+
+STREAM = "STREAM"
+COMMAND = f"{KEYWORD} {STREAM}\r\n".encode()
+GO_AHEAD = Reply(354, "send frames")
+DECLINED = Reply(450, "send it in a transaction", "4.5.0")
+DATA_BYTES_MAX = 100 * 1024
+"""Larger mail would delay the messages behind it, and has little to gain."""
+RECIPIENTS_MAX = 50
+WRITE_COUNT_MAX = 4
+"""Frames or replies in one write. With more, the relays of a row would work by turns instead of side by side."""
+LENGTH_BYTES = 4
+FRAME_BYTES_MAX = 256 * 1024
+"""More than the largest mail data with the largest envelope."""
+
+_OFFER = re.compile(rf"\b{STREAM}=([0-9]{{1,9}})\b", re.IGNORECASE)
+_NUMBERED = re.compile(r"#([0-9]{1,12}) ")
+_NOTIFY = tuple(map(Notify, range(16)))
+
+Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+Mailbox = Annotated[str, Meta(max_length=ADDRESS_BYTES_MAX, pattern=rf"\A{ASCII_MAILBOX}\Z")]
+Orcpt = Annotated[str, Meta(max_length=ORCPT_MAX, pattern=rf"\A[A-Za-z0-9-]{{1,40}};{XTEXT}\Z")]
+ForwardPath = tuple[Mailbox, Orcpt | None, Annotated[int, Meta(ge=0, lt=len(_NOTIFY))] | None]
+"""Address, ORCPT and NOTIFY; None = the parameter is absent."""
+
+
+class Frame(msgspec.Struct, array_like=True, gc=False):
+    """A message. Decoding checks the envelope as the parser of commands does; None = absent or null."""
+
+    sender: Mailbox | None
+    recipients: Annotated[list[ForwardPath], Meta(min_length=1, max_length=RECIPIENTS_MAX)]
+    eight_bit: bool
+    envid: Annotated[str, Meta(max_length=ENVID_MAX, pattern=rf"\A{XTEXT}\Z")] | None
+    ret: Annotated[str, Meta(pattern=r"\A(?:FULL|HDRS)\Z")] | None
+    token: Annotated[str, Meta(max_length=TOKEN_MAX, pattern=rf"\A{TOKEN}\Z")]
+    trace: Annotated[tuple[Annotated[str, Meta(pattern=rf"\A{NODE}\Z")], ...], Meta(max_length=TRACE_MAX)]
+    age_s: Count
+    attempts: Count
+    due_s: Count
+    delay_notified: bool
+    data: bytes
+    """Dot-stuffed, and not checked."""
+
+
+class FrameFault(ValueError):
+    """The bytes are no frame: nothing after them can be read."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Frame).decode
+
+
+def build_offer(data_bytes_max: int) -> str:
+    """The word in the reply to EHLO."""
+    return f"{STREAM}={min(data_bytes_max, DATA_BYTES_MAX)}"
+
+
+@lru_cache(maxsize=16)
+def parse_offer(features: str) -> int:
+    """The largest mail data that a peer takes in a stream; 0 = it has none."""
+    found = _OFFER.search(features)
+    return min(int(found[1]), DATA_BYTES_MAX) if found else 0
+
+
+def fits(envelope: Envelope) -> bool:
+    """True if a frame can say all of an envelope. The receiver may still decline an unusual address."""
+    plain = not (envelope.smtputf8 or envelope.requiretls) and len(envelope.recipients) <= RECIPIENTS_MAX
+    return plain and (envelope.body_type is SEVEN_BIT or envelope.body_type is BodyType.EIGHT_BIT_MIME)
+
+
+def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
+    """A message whose envelope `fits`, with its length."""
+    paths: list[ForwardPath] = [
+        (item.address, item.orcpt or None, None if item.notify is NOTIFY_DEFAULT else item.notify.value)
+        for item in envelope.recipients
+    ]
+    frame = _encode(
+        Frame(
+            envelope.sender or None,
+            paths,
+            envelope.body_type is not SEVEN_BIT,
+            envelope.envid or None,
+            envelope.ret or None,
+            transfer.token,
+            transfer.trace,
+            transfer.age_s,
+            transfer.attempts,
+            transfer.due_s,
+            transfer.delay_notified,
+            data,
+        )
+    )
+    return len(frame).to_bytes(LENGTH_BYTES) + frame
+
+
+def split_frames(received: bytes | bytearray) -> tuple[list[bytes | bytearray], int]:
+    """The whole frames without their lengths, and how many bytes they took. FrameFault."""
+    frames, at, size = [], 0, len(received)
+    while (start := at + LENGTH_BYTES) <= size:
+        length = int.from_bytes(received[at:start])
+        if length > FRAME_BYTES_MAX:
+            raise FrameFault(f"a frame of {length} bytes")
+        if start + length > size:
+            break
+        at = start + length
+        frames.append(received[start:at])
+    return frames, at
+
+
+def parse_frame(raw: bytes | bytearray) -> tuple[Envelope, Transfer, bytes] | None:
+    """What a frame says; None if it has to be declined."""
+    try:
+        frame = _decode(raw)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    recipients = [
+        Recipient(address, orcpt or "", NOTIFY_DEFAULT if notify is None else _NOTIFY[notify])
+        for address, orcpt, notify in frame.recipients
+    ]
+    body_type = BodyType.EIGHT_BIT_MIME if frame.eight_bit else SEVEN_BIT
+    return (
+        Envelope(frame.sender or "", tuple(recipients), body_type, False, frame.envid or "", frame.ret or ""),
+        Transfer(frame.token, frame.trace, frame.age_s, frame.attempts, frame.due_s, frame.delay_notified),
+        frame.data,
+    )
+
+
+def build_numbered(number: int, reply: Reply) -> str:
+    """The reply to a frame, as a line."""
+    text = reply.text.replace("\n", " ")
+    return f"{reply.code} {reply.status or f'{reply.code // 100}.0.0'} #{number} {text}\r\n"
+
+
+def parse_number(reply: Reply) -> int | None:
+    """The frame that a reply is about; None for the last reply of a stream."""
+    found = _NUMBERED.match(reply.text)
+    return int(found[1]) if found else None
