@@ -13,7 +13,9 @@ import asyncio
 import socket
 import ssl
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
@@ -128,10 +130,13 @@ class ListenerSocket:
     async def serve(self) -> None:
         """Accept connections, including those that arrived since `bind`."""
         assert self._socket is not None
-        self._loops += map(asyncio.create_task, (self._accept(self._socket), self._check_sessions()))
+        self._loops.append(asyncio.create_task(self._check_sessions()))
+        self._watch_socket()
 
     async def pause(self) -> None:
         """Stop accepting until `serve` is called. New connections wait in the kernel's backlog."""
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket)
         loops, self._loops = self._loops, []
         for task in loops:
             task.cancel()
@@ -243,22 +248,36 @@ class ListenerSocket:
 
     # -- accepting -----------------------------------------------------------------------------------------------------
 
-    async def _accept(self, listening: socket.socket) -> None:
-        """Accept connections until `pause` cancels it, which can only happen while it waits."""
-        while True:
-            await _readable(listening)
-            for _ in range(ACCEPTS_PER_TURN_MAX):
-                if self._options.has_handshake:
-                    await self._await_handshake_slot()
-                try:
-                    accepted, address = listening.accept()
-                except (BlockingIOError, ConnectionAbortedError):
-                    break
-                except OSError as error:  # for example too many open files, until sessions end
-                    log.error("listener.accept_failed", listener=self.name, reason=str(error))
-                    await asyncio.sleep(ACCEPT_PAUSE_S)
-                    break
-                self._admit(accepted, address[0])
+    def _watch_socket(self) -> None:
+        assert self._socket is not None
+        asyncio.get_running_loop().add_reader(self._socket, self._accept, self._socket)
+
+    def _accept(self, listening: socket.socket) -> None:
+        """Connections are waiting."""
+        options = self._options
+        for _ in range(ACCEPTS_PER_TURN_MAX):
+            if options.has_handshake and len(self._pending) >= options.session.limits.handshakes_max:
+                self._rest(listening, self._await_handshake_slot)
+                break
+            try:
+                accepted, address = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                break
+            except OSError as error:  # for example too many open files, until sessions end
+                log.error("listener.accept_failed", listener=self.name, reason=str(error))
+                self._rest(listening, partial(asyncio.sleep, ACCEPT_PAUSE_S))
+                break
+            self._admit(accepted, address[0])
+
+    def _rest(self, listening: socket.socket, wait: Callable[[], Awaitable[None]]) -> None:
+        """Accept nothing until `wait` returns."""
+
+        async def rest() -> None:
+            await wait()
+            self._watch_socket()
+
+        asyncio.get_running_loop().remove_reader(listening)
+        self._loops = [*(task for task in self._loops if not task.done()), asyncio.create_task(rest())]
 
     def _admit(self, accepted: socket.socket, address: str) -> None:
         task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self._options))
@@ -277,7 +296,7 @@ class ListenerSocket:
         """Read the PROXY header, count the connection, do the TLS handshake and begin the session."""
         connection: CountedConnection | None = None
         try:
-            proxied = await self._read_proxy(accepted, address, options)
+            proxied = await self._read_proxy(accepted, options) if options.proxies.hold(address) else None
             client = proxied.address if proxied is not None else address
             connection = self._count(client, accepted.fileno())
             refusal = connection.refusal
@@ -313,10 +332,8 @@ class ListenerSocket:
             timeout_s = options.session.limits.handshake_timeout_s
             await loop.connect_accepted_socket(build, accepted, ssl=tls, ssl_handshake_timeout=timeout_s)
 
-    async def _read_proxy(self, accepted: socket.socket, address: str, options: SocketOptions) -> ProxiedClient | None:
-        """The client that a load balancer names; None if it names none or is no load balancer. ProxyFault, OSError."""
-        if not options.proxies.hold(address):
-            return None
+    async def _read_proxy(self, accepted: socket.socket, options: SocketOptions) -> ProxiedClient | None:
+        """The client that a load balancer names; None if it names none. ProxyFault, OSError."""
         accepted.setblocking(False)
         loop, header = asyncio.get_running_loop(), b""
         try:
@@ -354,19 +371,3 @@ class ListenerSocket:
                 if number % CHECKS_PER_TURN_MAX == CHECKS_PER_TURN_MAX - 1:
                     await asyncio.sleep(0)
             self.memory.unread_bytes[id(self)] = unread
-
-
-async def _readable(listening: socket.socket) -> None:
-    """Wait for a connection."""
-    loop = asyncio.get_running_loop()
-    ready: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(listening, _set_done, ready)
-    try:
-        await ready
-    finally:
-        loop.remove_reader(listening)
-
-
-def _set_done(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)

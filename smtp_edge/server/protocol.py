@@ -12,11 +12,9 @@ policy behind it; both are in the log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
-from operator import attrgetter
-from typing import Any
 
 import msgspec
 import structlog
@@ -104,25 +102,8 @@ class ProtocolState:
         self._extended = False
         self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
         self.transaction: InboundTransaction | None = None
-        self.verbs: dict[bytes, Callable[[str], Reply]] = {
-            b"HELO": self.helo,
-            b"EHLO": self.ehlo,
-            b"MAIL": self.mail,
-            b"RCPT": self.rcpt,
-            b"RSET": self.rset,
-            b"NOOP": self.noop,
-            b"VRFY": self.vrfy,
-            b"EXPN": self.refuse_verb,
-            b"TURN": self.refuse_verb,
-            b"ETRN": self.refuse_verb,
-            b"SEND": self.refuse_verb,
-            b"SOML": self.refuse_verb,
-            b"SAML": self.refuse_verb,
-            b"HELP": self.help,
-            b"QUIT": self.quit,
-            b"XCLIENT": self.refuse_trust,
-            b"XFORWARD": self.refuse_trust,
-        }
+        self.verbs = VERBS
+        """Commands that are answered at once, without DATA."""
 
     @property
     def extended(self) -> bool:
@@ -184,7 +165,7 @@ class ProtocolState:
             name = name.encode("ascii", "replace").decode()[:HELO_MAX] or f"[{self.client.address}]"
         self.count_idle_command()
         self.transaction, self._extended = None, extended
-        self.client = _amend(self.client, helo=name)
+        self.client = _amend(self.client, name, self.client.protocol)
         if not self.options.access.rules:
             return None
         return self._decide(ClientFacts(self.client.address, name), AccessStage.HELO)
@@ -404,8 +385,8 @@ class ProtocolState:
         return NOT_IMPLEMENTED
 
     def quit(self, argument: str) -> Reply:
-        """QUIT."""
-        raise Goodbye(BYE)
+        """QUIT. The session ends after this reply."""
+        return BYE
 
     # -- commands of sinks ---------------------------------------------------------------------------------------------
 
@@ -496,7 +477,7 @@ class ProtocolState:
             extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=mail.smtputf8
         )
         if client.protocol != word:
-            client = self.client = _amend(client, protocol=word)
+            client = self.client = _amend(client, client.helo, word)
         submitted = bool(client.user) or self.options.trusted.hold(client.address)
         completed = submitted and self.options.add_missing_headers
         if completed and data.inline is not None and has_empty_id(data.header):
@@ -516,12 +497,37 @@ class ProtocolState:
         )
 
 
-_read_client = attrgetter(*Client.__match_args__)
+VERBS: Mapping[bytes, Callable[[ProtocolState, str], Reply]] = {
+    b"HELO": ProtocolState.helo,
+    b"EHLO": ProtocolState.ehlo,
+    b"MAIL": ProtocolState.mail,
+    b"RCPT": ProtocolState.rcpt,
+    b"RSET": ProtocolState.rset,
+    b"NOOP": ProtocolState.noop,
+    b"VRFY": ProtocolState.vrfy,
+    b"HELP": ProtocolState.help,
+    b"QUIT": ProtocolState.quit,
+    **dict.fromkeys((b"EXPN", b"TURN", b"ETRN", b"SEND", b"SOML", b"SAML"), ProtocolState.refuse_verb),
+    **dict.fromkeys((b"XCLIENT", b"XFORWARD"), ProtocolState.refuse_trust),
+}
 
 
-def _amend(client: Client, **changes: Any) -> Client:
+def _amend(client: Client, helo: str, protocol: str) -> Client:
     """`dataclasses.replace` without its loop over the fields, for what changes in every session."""
-    return Client(**dict(zip(Client.__match_args__, _read_client(client), strict=True), **changes))
+    return Client(
+        client.address,
+        client.port,
+        client.name,
+        helo,
+        protocol,
+        client.user,
+        client.peer_id,
+        client.listener,
+        client.tls,
+        client.forwarded,
+        client.local_address,
+        client.local_port,
+    )
 
 
 @lru_cache(maxsize=64)

@@ -24,6 +24,7 @@ import contextlib
 import re
 import ssl
 import time
+from asyncio.streams import FlowControlMixin
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Any, Protocol, cast
@@ -94,7 +95,7 @@ class _SessionPrototype(_NoMethods, SMTP):
 
 @lru_cache(maxsize=16)
 def _attributes_of_smtp(hostname: str, loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
-    """The attributes that aiosmtpd's constructor sets. They are computed once, because it is slow."""
+    """The attributes that aiosmtpd's constructor sets. They are computed once; a session gets them with its task."""
     return vars(_SessionPrototype(_NoMethods(), hostname=hostname, enable_SMTPUTF8=True, loop=loop))
 
 
@@ -129,8 +130,8 @@ class SmtpSession(SMTP):
         connection: Any = None,
     ) -> None:
         """`connection` is the registry's own record of a client that it has counted already."""
-        vars(self).update(_attributes_of_smtp(options.hostname, loop))
-        asyncio.StreamReaderProtocol.__init__(self, None, loop=loop)  # type: ignore[arg-type]
+        FlowControlMixin.__init__(self, loop)
+        self.loop, self._handler_coroutine = loop, None
         self.options, self.connection = options, connection
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
         self.read_buffer = ReadBuffer(loop)
@@ -177,7 +178,6 @@ class SmtpSession(SMTP):
             self._flush,
             self._answer_message,
         )
-        self.state.verbs[b"DATA"] = self.receiver.data
         if self.options.greets_at_once:
             self._greet_inline()
         else:
@@ -190,7 +190,7 @@ class SmtpSession(SMTP):
 
     def connection_lost(self, error: Exception | None) -> None:
         """The session's task notices it at its next read: a message that is being stored is stored and counted."""
-        asyncio.StreamReaderProtocol.connection_lost(self, error)
+        FlowControlMixin.connection_lost(self, error)
         self.read_buffer.feed_eof()
         self.transport = None
 
@@ -259,6 +259,7 @@ class SmtpSession(SMTP):
         self._start_task(self._answer_next)
 
     def _start_task(self, first_step: Callable[[], Awaitable[None]]) -> None:
+        vars(self).update(_attributes_of_smtp(self.options.hostname, self.loop) | vars(self))
         self._writer = asyncio.StreamWriter(self._wire, self, None, self.loop)
         self._handler_coroutine = self.loop.create_task(self._run(first_step))
 
@@ -411,47 +412,46 @@ class SmtpSession(SMTP):
             return 0, True
         if receiver.passing:
             return 0, False
-        at, size = 0, len(data)
-        for _ in range(INLINE_COMMANDS_MAX):
-            command = PLAIN_COMMAND.match(data, at, at + self._line_max)
-            if command is None:
-                break
+        state, at, size, count = self.state, 0, len(data), 0
+        while command := PLAIN_COMMAND.match(data, at, at + self._line_max):
             verb, argument, end = command[1].upper(), command[2].decode().strip(), command.end()
-            answer = self.state.verbs.get(verb)
-            if answer is None or (end < size and verb in LAST_IN_GROUP):
+            answer = state.verbs.get(verb)
+            if (answer is None and verb != b"DATA") or (end < size and verb in LAST_IN_GROUP):
                 if verb == b"BDAT" and (taken := receiver.take_only_chunk(argument, data, end)):
                     return end + taken, receiver.arrived  # the replies so far go with the one to the message
                 break
-            at = end
+            at, count = end, count + 1
             try:
                 try:
-                    reply = answer(argument)
+                    reply = receiver.data(argument) if answer is None else answer(state, argument)
                 except Exception as error:
                     reply = self._reply_to_error(error)
+                if reply is BYE:
+                    self._quit_inline()
+                    return at, False
                 if receiver.hooks is not None and self._sinks is not None and self._sinks.may_refuse(verb, reply):
                     self._reply_to_review = verb, reply
                     return at, True
                 if reply.code in BAD_CODES:
-                    self.state.count_bad_command()
+                    state.count_bad_command()
                 self._out += reply.wire
                 if self._ending or self._draining:
                     self._end_if_asked()
             except Goodbye as goodbye:
-                self._end_inline(goodbye)
+                self.read_buffer.fail(goodbye)
                 return at, False
-            if at == size or reply.code >= 400:
+            if at == size or reply.code >= 400 or count == INLINE_COMMANDS_MAX:
                 break
         if at:
-            self.watch.await_client(time.monotonic(), data=receiver.in_data)
-            self._write_out()
+            self._pass_turn()
         return at, self._paused or (at < size and (size - at > self._line_max or data.find(b"\n", at) >= 0))
 
-    def _end_inline(self, goodbye: Goodbye) -> None:
-        if goodbye.reply is BYE and self._handler_coroutine is None:
+    def _quit_inline(self) -> None:
+        if self._handler_coroutine is None:
             self._out += BYE.wire
             self._close()
         else:
-            self.read_buffer.fail(goodbye)
+            self.read_buffer.fail(Goodbye(BYE))
 
     def _answer_message(self, reply: Reply) -> None:
         """Send the reply to a message without waking the session's task."""
@@ -500,9 +500,13 @@ class SmtpSession(SMTP):
         if verb in LAST_IN_GROUP:
             self._demand_turn(verb.decode("ascii"))
         answer = self.state.verbs.get(verb)
+        if verb == b"DATA":
+            return self.receiver.data(decode_line(argument))
         if answer is not None:
             odd = verb in HELLO_VERBS and self.state.takes_odd_names
-            reply = answer(decode_hello(argument) if odd else decode_line(argument))
+            reply = answer(self.state, decode_hello(argument) if odd else decode_line(argument))
+            if reply is BYE:
+                raise Goodbye(BYE)
             if self._sinks is not None and self._sinks.may_refuse(verb, reply):
                 return await self._sinks.review(verb, reply)
             return reply

@@ -85,8 +85,9 @@ class SessionSinks:
         found: dict[bytes, Callable[[str], Awaitable[Reply]]] = {}
         for verb in commands.verbs:
             name = verb.name.encode()
-            otherwise = state.verbs.pop(name, lambda _argument: UNKNOWN_VERB)
+            otherwise = partial(state.verbs.get(name, _refuse_unknown), state)
             found[name] = partial(self._answer, commands, verb, otherwise)
+        state.verbs = {name: answer for name, answer in state.verbs.items() if name not in found}
         return found
 
     async def _answer(self, commands: Commands, verb: Verb, otherwise: Callable[[str], Reply], argument: str) -> Reply:
@@ -110,3 +111,7 @@ class SessionSinks:
         if refusal is None and answer.anew:
             await self.connect()
         return refusal or answer.reply
+
+
+def _refuse_unknown(_state: ProtocolState, _argument: str) -> Reply:
+    return UNKNOWN_VERB
