@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 
 from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.client.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream
+from smtp_edge.client.reply_stream import OUT_OF_TURN, WITHHELD, ConnectionLost, ReplyStream
 from smtp_edge.envelope import MailData
 from smtp_edge.queue.spool_read import read_spooled
 from smtp_edge.reply import Reply
@@ -39,7 +39,7 @@ async def send_stuffed(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable
     if data.path is None and data.size_bytes <= CHUNK_BYTES:
         if stream.waiting:
             return await _read_early(stream)
-        send_end(stream, job, job.prefix, data.inline or b"", b".\r\n")
+        _send_end(stream, job, job.prefix, data.inline or b"", b".\r\n")
         on_doubt()
         if stream.full:
             await _drain_end(stream)
@@ -54,7 +54,7 @@ async def send_stuffed(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable
                 await stream.drain()
         if stream.waiting:
             return await _read_early(stream)
-        send_end(stream, job, b".\r\n")
+        _send_end(stream, job, b".\r\n")
     except ConnectionLost:
         if stream.waiting:  # it sent a reason
             return await _read_early(stream)
@@ -78,17 +78,17 @@ async def send_chunks(stream: ReplyStream, job: DeliveryJob, on_doubt: Callable[
             waiting += chunk
     if stream.waiting:
         return await _read_early(stream)
-    send_end(stream, job, f"BDAT {len(waiting)} LAST\r\n".encode(), waiting)
+    _send_end(stream, job, f"BDAT {len(waiting)} LAST\r\n".encode(), waiting)
     on_doubt()
     if stream.full:
         await _drain_end(stream)
     return None
 
 
-def send_end(stream: ReplyStream, job: DeliveryJob, *parts: bytes) -> None:
+def _send_end(stream: ReplyStream, job: DeliveryJob, *parts: bytes) -> None:
     """Write what completes the message. Withheld, ConnectionLost."""
     if not job.is_own():
-        raise Withheld("another relay may have taken over the message")
+        raise Withheld(WITHHELD)
     stream.write(*parts)
 
 

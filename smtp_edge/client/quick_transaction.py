@@ -21,9 +21,8 @@ from collections.abc import Callable
 from router.decision import ACCEPTED, PEER
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.client.connector import SmtpConnection
-from smtp_edge.client.mail_data import CHUNK_BYTES, send_end
+from smtp_edge.client.mail_data import CHUNK_BYTES
 from smtp_edge.client.parameters import build_mail, build_rcpt, size_of
-from smtp_edge.client.reply_stream import ConnectionLost
 from smtp_edge.client.transaction import OutboundTransaction
 from smtp_edge.client.transaction_result import TransactionProgress
 from smtp_edge.envelope import BINARY_MIME
@@ -90,10 +89,10 @@ class QuickTransaction:
         self.at_once = takes_all_at_once(connection, self.began) and job.is_own()
         if self.at_once:
             data = job.prefix + unstuff(job.data.inline or b"")
-            connection.stream.write(f"{commands}BDAT {len(data)} LAST\r\n".encode() + data)
+            connection.stream.write_soon(f"{commands}BDAT {len(data)} LAST\r\n".encode() + data, job.is_own)
             self.dot_sent, self.dot_at = True, self.began
         else:
-            connection.stream.write(f"{commands}DATA\r\n".encode())
+            connection.stream.write_soon(f"{commands}DATA\r\n".encode())
         connection.stream.follower = self._follow
 
     def break_off(self, reason: str) -> None:
@@ -133,11 +132,10 @@ class QuickTransaction:
         self.hand_over()
 
     def _send_data(self) -> bool:
-        data = self.job.data.inline or b""
-        try:
-            send_end(self.connection.stream, self.job, self.job.prefix, data, b".\r\n")
-        except ConnectionLost:
+        job, stream = self.job, self.connection.stream
+        if not (stream.is_open and job.is_own()):
             return False
+        stream.write_soon(b"".join((job.prefix, job.data.inline or b"", b".\r\n")), job.is_own)
         self.dot_sent, self.dot_at = True, time.monotonic()
         return True
 

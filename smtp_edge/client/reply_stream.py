@@ -26,6 +26,7 @@ REPLIES_WAITING_MAX = 2000
 TEXT_MAX = 1000
 HELLO_TEXT_MAX = 16 * 1024
 """Limit for the reply to EHLO, which is parsed and not shown to people."""
+WITHHELD = "another relay may have taken over the message"
 OUT_OF_TURN = "the remote answered what was not asked yet"
 
 _LINE = re.compile(rb"([2-5]\d\d)([ -]?)([^\r\n]*)\r?")
@@ -64,6 +65,8 @@ class ReplyStream(asyncio.Protocol):
         self.full = False
         """The socket takes no more for now: `drain` before writing more."""
         self._writable = asyncio.Event()
+        self._soon: list[tuple[bytes, Callable[[], bool] | None]] = []
+        """See `write_soon`."""
         transport.set_protocol(self)
 
     # -- protocol ------------------------------------------------------------------------------------------------------
@@ -162,9 +165,33 @@ class ReplyStream(asyncio.Protocol):
 
     def write(self, *parts: bytes | memoryview) -> None:
         """Send. ConnectionLost if the connection is known to be gone."""
+        if self._soon:
+            self.flush()
         if self.lost is not None or self._transport.is_closing():
             raise ConnectionLost(self.lost or "connection closed")
         self._transport.writelines(parts)
+
+    def write_soon(self, data: bytes, may_send: Callable[[], bool] | None = None) -> None:
+        """The same after this turn of the event loop, when the writes of all connections are made together.
+
+        `may_send` is asked right before; if it says no, the connection is broken off.
+        """
+        if self.lost is not None or self._transport.is_closing():
+            raise ConnectionLost(self.lost or "connection closed")
+        if not self._soon:
+            self._loop.call_soon(self.flush)
+        self._soon.append((data, may_send))
+
+    def flush(self) -> None:
+        """Send now what `write_soon` has got."""
+        pending, self._soon, parts = self._soon, [], []
+        for data, may_send in pending:
+            if may_send is not None and not may_send():
+                self.break_off(WITHHELD)
+                return
+            parts.append(data)
+        if parts and not self._transport.is_closing():
+            self._transport.write(b"".join(parts))
 
     async def drain(self) -> None:
         """Wait until the socket takes more."""

@@ -72,7 +72,6 @@ class StreamSender:
         """When the peer last accepted a message, here or in a transaction."""
         self._bytes_max = parse_offer(connection.extensions["xsmtpmesh"])
         self._ready = self.retired = self._closed = False
-        self._unsent: list[bytes] = []
         self.open: dict[int, StreamedJob] = {}
         """Messages without a reply, by the numbers of their frames."""
         self._count = 0
@@ -87,14 +86,12 @@ class StreamSender:
             return False
         if job.transfer is None or not job.is_own() or not self.connection.stream.is_open:
             return False
-        frame = build_frame(job.envelope, job.transfer, job.prefix + data.inline)
+        stream = self.connection.stream
+        stream.write_soon(build_frame(job.envelope, job.transfer, job.prefix + data.inline), job.is_own)
         self.open[self._count] = StreamedJob(job, on_end, now)
         self._count += 1
-        self._unsent.append(frame)
-        if len(self._unsent) >= WRITE_COUNT_MAX:
-            self._flush()
-        elif len(self._unsent) == 1:
-            self._loop.call_soon(self._flush)
+        if not self._count % WRITE_COUNT_MAX:
+            stream.flush()
         return True
 
     def hand_over(self) -> None:
@@ -112,11 +109,6 @@ class StreamSender:
         """End it now: what was sent is in doubt."""
         remote, tls = self.connection.remote, self.connection.tls
         self._close(AttemptResult(OutcomeKind.IN_DOUBT, reason=f"stream: {reason}", remote=remote, tls=tls))
-
-    def _flush(self) -> None:
-        frames, self._unsent = self._unsent, []
-        if frames and self.connection.stream.is_open:
-            self.connection.stream.write(b"".join(frames))
 
     def _follow(self) -> None:
         """Replies have arrived, or the connection is lost."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from smtp_edge.queue.cut_through import CutThroughResult
+from smtp_edge.queue.cut_through import HISTORY_COUNT_MAX, CutThroughResult
 from smtp_edge.queue.sql_connection import Connection
 from smtp_edge.queue.sql_insert import (
     INSERT_NOTE,
@@ -37,9 +37,9 @@ _INSERT_DELIVERY = (
 def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]) -> None:
     """Insert their history."""
     entries, deliveries, notes = build_history_rows(totals, passed)
-    insert_all(connection, _INSERT_ENTRY, entries)
-    insert_all(connection, _INSERT_DELIVERY, deliveries)
-    insert_all(connection, INSERT_NOTE, notes)
+    insert_all(connection, _INSERT_ENTRY, entries, HISTORY_COUNT_MAX)
+    insert_all(connection, _INSERT_DELIVERY, deliveries, HISTORY_COUNT_MAX)
+    insert_all(connection, INSERT_NOTE, notes, HISTORY_COUNT_MAX)
 
 
 def build_history_rows(

@@ -61,7 +61,7 @@ def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
     return f"{accept_token} {digest[:16]}"
 
 
-def insert_all(connection: Connection, insert: str, rows: Sequence[Row]) -> None:
+def insert_all(connection: Connection, insert: str, rows: Sequence[Row], count_max: int = ROWS_TOGETHER) -> None:
     """Insert many rows with few statements.
 
     Each statement releases the interpreter's lock and takes it again. With one for each row, this thread and the event
@@ -71,7 +71,7 @@ def insert_all(connection: Connection, insert: str, rows: Sequence[Row]) -> None
     into, _, values = insert.partition(" VALUES ")
     start = 0
     while left := len(rows) - start:
-        count = min(ROWS_TOGETHER, 1 << (left.bit_length() - 1))
+        count = min(count_max, 1 << (left.bit_length() - 1))
         together = f"{into} VALUES {', '.join([values] * count)}"
         connection.execute(together, reduce(iadd, rows[start : start + count], list[object]()))
         start += count

@@ -542,9 +542,12 @@ class SmtpSession(SMTP):
     # -- replies -------------------------------------------------------------------------------------------------------
 
     def _pass_turn(self) -> None:
-        """Send the collected replies, and start the client's clock."""
+        """Start the client's clock, and send the collected replies after this turn of the event loop.
+
+        A write wakes the client, which may take the processor and its caches: better once, when all work is done.
+        """
         self.watch.await_client(time.monotonic(), data=self.receiver.in_data)
-        self._write_out()
+        self.loop.call_soon(self._write_out)
 
     async def _flush(self) -> None:
         self._write_out()
@@ -583,7 +586,8 @@ class SmtpSession(SMTP):
 
     def _send_streamed(self, replies: bytes) -> None:
         self._out += replies
-        self._pass_turn()
+        self.watch.await_client(time.monotonic())
+        self._write_out()
         if self._paused:  # it sends, and does not read
             self.abort()
 

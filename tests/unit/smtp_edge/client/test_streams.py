@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -122,7 +123,7 @@ async def test_a_slow_message_holds_up_none_behind_it(link: Link) -> None:
         job(Recipient('"a b"@example.org')),
         job(requiretls=True),
         job(body=BODY + b"x" * 110_000 + b"\r\n"),
-        replace(job(), is_own=iter([False, True]).__next__),
+        replace(job(), is_own=itertools.chain([False], itertools.repeat(True)).__next__),
     ],
     ids=["declined", "requiretls", "large", "in question"],
 )
@@ -132,6 +133,18 @@ async def test_unusual_mail_goes_in_a_transaction(link: Link, what: DeliveryJob)
     assert (result.kind, is_streamed(result)) == (OutcomeKind.ACCEPTED, False)
     assert [message.envelope for message in link.acceptor.messages] == [what.envelope]
     assert is_streamed(await link.send())
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+async def test_mail_that_is_lost_to_another_relay_before_the_write_is_not_sent(link: Link, streamed: bool) -> None:
+    await (link.open_stream() if streamed else link.send())
+    link.acceptor.messages.clear()
+    own = [True]
+    attempt = link.send(replace(job(), is_own=lambda: own[0]))
+    own[0] = False
+    assert (await attempt).reason.endswith("another relay may have taken over the message")
+    await until(lambda: not link.door.listener.session_count)
+    assert link.acceptor.messages == []
 
 
 async def test_a_refusal_is_that_of_a_transaction(link: Link) -> None:

@@ -298,6 +298,8 @@ class SessionOrdeal:
         raise AssertionError("the session hangs")
 
     def _waits(self) -> bool:
+        if self.session._out:
+            return False
         task = cast("asyncio.Task[None] | None", self.session._handler_coroutine)
         if task is None:
             return (self.session.transport is None) == self._transport.closing and not self.session.receiver.passing

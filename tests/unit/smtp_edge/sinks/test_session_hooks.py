@@ -428,7 +428,9 @@ async def test_recipients_whom_no_sink_wants_are_answered_as_they_come() -> None
     await spoken.begin()
     spoken.hear("MAIL FROM:<sue@example.net>")
     spoken.hear("RCPT TO:<ann@here.test>")
-    assert spoken.said() == ["250", "250"], "without a turn of the loop"
+    assert not spoken.session.read_buffer._waiter.done(), "the session's task is not woken"
+    await asyncio.sleep(0)
+    assert spoken.said() == ["250", "250"]
     assert sink.asked == []
     spoken.hear("QUIT")
     await spoken.turn()
