@@ -132,7 +132,7 @@ class Backlogs:
         known = self._acknowledged.setdefault(node_id, {})
         for class_id, count in backlogs.items():
             known.pop(class_id, None)
-            known[class_id] = Heard(max(0, count), now, ACKNOWLEDGEMENT)
+            known[class_id] = Heard(count if count > 0 else 0, now, ACKNOWLEDGEMENT)
         while len(known) > HEARD_CLASSES_MAX:
             known.pop(next(iter(known)))
 

@@ -146,7 +146,7 @@ class RoutingEngine:
             self._backlogs.forget(node_id)
             self._digests.forget(node_id)
         self._views.take_database(snapshot)
-        self._forwarding.node_count = len(snapshot.nodes)
+        self._forwarding.count_nodes(len(snapshot.nodes))
         others = [node for node in snapshot.nodes if node.node_id != self._node_id]
         met = self._adjacency.meet(self._node_id, snapshot, now)
         for node in others:

@@ -93,17 +93,16 @@ class ClassView:
 
 
 class ForwardingRule:
-    """The rule of one node. `node_count` is that of the database: it bounds the transfers of a message."""
+    """The rule of one node."""
 
     def __init__(self, node_id: str, settings: RouterSettings, backlogs: Backlogs) -> None:
         self._node_id, self._settings, self._backlogs = node_id, settings, backlogs
-        self.node_count = 1
+        self.count_nodes(1)
         self.draining = False
 
-    @property
-    def hops_max(self) -> int:
-        """Transfers that one message may make; a walk with all its steps back needs 2 (N - 1)."""
-        return min(self._settings.hops_max, 2 * max(2, self.node_count))
+    def count_nodes(self, node_count: int) -> None:
+        """The nodes of the database bound the transfers of a message: a walk with all steps back needs 2 (N - 1)."""
+        self.hops_max = min(self._settings.hops_max, 2 * max(2, node_count))
 
     def choose(
         self,
@@ -189,7 +188,7 @@ class ForwardingRule:
         if best is None and backups and _needs_backup(avoid, view):
             free = [edge for edge in view.exits if edge.offer(now) < math.inf and edge.hop not in avoid]
             best = min(free, key=lambda edge: edge.offer(now), default=None)
-        if best is None and self.in_panic(view):
+        if best is None and view.exits and self.in_panic(view):
             return self._choose_in_panic(query, view, now)
         return best
 

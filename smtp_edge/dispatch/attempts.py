@@ -225,7 +225,7 @@ class Attempts:
 
     def _transfer(self, waiting: WaitingDelivery) -> Transfer:
         entry, delivery, at = waiting.claim.entry, waiting.claim.delivery, self._clock()
-        age_s = max(0, int((at - entry.received_at).total_seconds()))
+        age_s = int((at - entry.received_at).total_seconds()) if at > entry.received_at else 0
         due_at = delivery.next_attempt_at
         due_s = math.ceil((due_at - at).total_seconds()) if due_at is not None and due_at > at else 0
         return Transfer(

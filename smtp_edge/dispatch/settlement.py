@@ -90,15 +90,16 @@ def plan_settlement(
     `spared`: the hop refuses all mail, so its refusal bounces none.
     """
     if result.kind is ACCEPTED and _all_is_said(claim, hop, result):  # nearly always
+        delivery, note = claim.delivery, note_of_attempt(hop, result, at)
         return Settlement(
-            queue_id=claim.delivery.queue_id,
-            copy=claim.delivery.copy,
-            token=claim.token,
-            state=IS_RELAYED,
+            delivery.queue_id,
+            delivery.copy,
+            claim.token,
+            IS_RELAYED,
             hop=hop.id,
-            reply=result.reply.line if result.reply else "",
-            delay_notified=claim.delivery.delay_notified,
-            notes=(*notes, note_of_attempt(hop, result, at, claim.delivery.recipients)),
+            reply=note.reply,
+            delay_notified=delivery.delay_notified,
+            notes=(*notes, note),
         )
     if _goes_on_at_once(claim, hop, result, tries, notes, at):
         return None

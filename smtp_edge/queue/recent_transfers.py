@@ -26,7 +26,7 @@ class RecentTransfers:
         if now - self._turned_at >= KEPT_S:
             self._old = self._young if now - self._turned_at < 2 * KEPT_S else set()
             self._young, self._turned_at = set(), now
-        key, limit_s = hash(token), min(KEPT_S, now - self._since)
-        first = age_s + INACCURATE_S < limit_s and key not in self._young and key not in self._old
+        key, oldest_s = hash(token), age_s + INACCURATE_S
+        first = oldest_s < KEPT_S and oldest_s < now - self._since and key not in self._young and key not in self._old
         self._young.add(key)
         return first

@@ -34,6 +34,9 @@ def read_stuffed(data: bytes, options: MailDataOptions) -> MailData | None:
     header = data[:blank] if blank > 2 and not data.startswith(b"\r\n") else b""
     if not header or blank > HEADER_KEPT_MAX or blank > options.header_bytes_max:
         return None
-    if header.count(b"\n") > options.header_fields_max or header.lower().count(b"received") >= options.hops_max:
+    lines_count = header.count(b"\n")
+    if lines_count > options.header_fields_max:
+        return None
+    if lines_count >= options.hops_max and header.lower().count(b"received") >= options.hops_max:
         return None
     return MailData(size_bytes, data, None, header)
