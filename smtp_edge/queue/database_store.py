@@ -127,8 +127,7 @@ class DatabaseStore(MessageStore):
         """
         self._writer = writer
         writer.start()
-        self._now = asyncio.get_running_loop().time
-        self._recent = RecentTransfers(self._now())
+        self._recent = RecentTransfers(asyncio.get_running_loop().time())
         self._cut = CutThrough(
             self._keep_passing, self._record, self._clock, self._totals.note_passing, self._offers.note
         )
@@ -176,7 +175,7 @@ class DatabaseStore(MessageStore):
         if self._recent is None:
             return False
         age_s = (self._clock() - new.entry.received_at).total_seconds()
-        first = self._recent.add(accept_token, age_s, self._now())
+        first = self._recent.add(accept_token, age_s, asyncio.get_running_loop().time())
         return first and not new.deliveries[0].attempts
 
     async def _write_down(self, accept_token: str) -> None:
