@@ -90,7 +90,7 @@ PEER: Final = HopKind.PEER
 MX: Final = HopKind.MX
 UP: Final = HopState.UP
 ACCEPTED: Final = OutcomeKind.ACCEPTED
-"""Members that each message needs many times: Python 3.11 finds a constant ten times as fast as a member."""
+"""Members that each message needs many times: Python 3.11 finds a constant sooner than a member."""
 
 
 class Standing(enum.StrEnum):

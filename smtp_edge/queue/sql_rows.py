@@ -114,7 +114,7 @@ class CorruptRow(Exception):
 
 def to_us(at: datetime) -> int:
     """Microseconds since 1970 of an aware time."""
-    since = at - _EPOCH_AT  # to divide it by a microsecond takes three times as long
+    since = at - _EPOCH_AT  # to divide it by a microsecond is slower
     return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
 
 

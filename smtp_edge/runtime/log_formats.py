@@ -129,7 +129,7 @@ def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
 
 
 def _is_plain(text: str) -> bool:
-    """Printable ASCII; several times as fast as `isprintable`."""
+    """Printable ASCII; for long text quicker than `isprintable`."""
     return text.isascii() and not text.encode().translate(None, _PRINTABLE)
 
 

@@ -138,7 +138,7 @@ def record_writer(log: Any) -> Callable[[Record], None]:
 
 
 def round_s(seconds: float, parts: int = 10_000) -> float:
-    """A duration for a record, in whole parts of a second; `round` takes five times as long."""
+    """A duration for a record, in whole parts of a second; `round` is slower."""
     return (seconds * parts + 0.5) // 1 / parts
 
 
