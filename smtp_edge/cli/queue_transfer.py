@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import click
+from msgspec.structs import replace
 
 from smtp_edge.cli.common import EXIT_NOT_DONE, fail, load_for_reading, warnings_only
 from smtp_edge.cli.tables import count_of
@@ -49,7 +50,7 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     given = load_for_reading(config)
     worker = Worker(number, given.node.workers)
     settings = worker.derive(given)
-    queue = settings.queue.model_copy(update={"entries_max": 0})  # it takes over no mail of dead relays
+    queue = replace(settings.queue, entries_max=0)  # it takes over no mail of dead relays
     store = create_store(settings.node.data_dir / "queue", queue, name=worker.queue_name(settings.node.name))
 
     async def run() -> T:

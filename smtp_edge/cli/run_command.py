@@ -80,11 +80,13 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
     if supervisor is not None and not end_with(supervisor):
         return EXIT_NOT_DONE
     settings = load_settings(config, warn=supervisor is None)  # the supervisor has shown the warnings
+    from msgspec.structs import replace
+
     from smtp_edge.config.workers import Worker
 
     worker = Worker(number, count or settings.node.workers)
-    whole = settings.node.model_copy(update={"workers": worker.count})
-    return _run_process(worker.derive(settings.model_copy(update={"node": whole})), config, worker)
+    whole = replace(settings.node, workers=worker.count)
+    return _run_process(worker.derive(replace(settings, node=whole)), config, worker)
 
 
 @click.command()

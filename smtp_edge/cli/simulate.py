@@ -73,6 +73,8 @@ def simulate(
         raise click.UsageError("name what to simulate: a file MESH, or --from-live ADDRESS")
     if live is None and (load_mps is not None or write is not None):
         raise click.UsageError("--load and --write need --from-live; a file has its own loads")
+    from msgspec.structs import replace
+
     from smtp_edge.config.load import ConfigurationError
     from smtp_edge.simulation import MeshError
     from smtp_edge.simulation.plot import PlotError, check_plots, save
@@ -87,7 +89,7 @@ def simulate(
     try:
         topology, events = (load_mesh(mesh), ()) if mesh is not None else _take(live or "", config, load_mps, write)
         story = load_scenario(scenario) if scenario is not None else ScenarioFile()
-        built = build(topology, story.model_copy(update={"event": (*events, *story.event)}), seed=seed)
+        built = build(topology, replace(story, event=(*events, *story.event)), seed=seed)
     except (ConfigurationError, MeshError) as error:
         _fail(str(error), EXIT_BAD_CONFIGURATION)
     with built:

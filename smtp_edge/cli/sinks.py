@@ -126,7 +126,7 @@ def _find_bindings(name: str, given: tuple[str, ...], config: Path) -> Any:
             settings[key] = tomllib.loads(f"value = {value}")["value"]
         except tomllib.TOMLDecodeError:
             settings[key] = value
-    return load_bindings([SinkSettings.model_validate({"use": name, "with": settings})])
+    return load_bindings([SinkSettings(use=name, with_=settings)])
 
 
 def _load_chain(config: Path) -> Any:

@@ -14,8 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.settings import Settings
-from smtp_edge.config.types import Section
+from msgspec.structs import asdict, replace
+
+from smtp_edge.config.section import Section, list_keys
+from smtp_edge.config.settings import Settings, SmartHostSettings
 
 RESTART = (
     "node.name",  # stands on every line of the log and in the certificate
@@ -60,16 +62,16 @@ def hold_back(before: Settings, after: Settings) -> Settings:
         old = getattr(before, section)
         if key:
             new = updates.get(section, getattr(after, section))
-            updates[section] = new.model_copy(update={key: getattr(old, key)})
+            updates[section] = replace(new, **{key: getattr(old, key)})
         else:
             updates[section] = old
-    return after.model_copy(update=updates)
+    return replace(after, **updates)
 
 
 def find_files(settings: Settings) -> Mapping[str, Path]:
     """Name of a setting -> the file (or folder of revocations) that it means."""
     found = {"cluster.revocations": settings.cluster.revocations_folder}
-    for section in type(settings).model_fields:
+    for section in list_keys(Settings):
         found |= _files_of(section, getattr(settings, section))
     return {name: path for name, path in found.items() if name not in NO_FILES}
 
@@ -79,7 +81,7 @@ def _files_of(name: str, value: object) -> dict[str, Path]:
         case Path():
             return {name: value}
         case Section():
-            parts = [_files_of(f"{name}.{key}", getattr(value, key)) for key in type(value).model_fields]
+            parts = [_files_of(f"{name}.{key}", item) for key, item in asdict(value).items()]
         case tuple():
             parts = [_files_of(_spell(name, number, item), item) for number, item in enumerate(value)]
         case _:
@@ -96,7 +98,7 @@ def _needs_restart(name: str) -> bool:
 
 
 def _compare(before: Settings, after: Settings) -> Iterator[str]:
-    for section in Settings.model_fields:
+    for section in list_keys(Settings):
         old, new = getattr(before, section), getattr(after, section)
         if old == new:
             continue
@@ -124,6 +126,13 @@ def _compare_named(section: str, old: Sequence[Any], new: Sequence[Any]) -> Iter
 
 
 def _compare_keys(name: str, old: Section, new: Section) -> Iterator[str]:
-    for key, field in type(old).model_fields.items():
-        if getattr(old, key) != getattr(new, key):
-            yield f"{name}.{field.alias or key}"
+    for key, field in list_keys(type(old)).items():
+        if _find_meaning(old, field.name) != _find_meaning(new, field.name):
+            yield f"{name}.{key}"
+
+
+def _find_meaning(section: Section, name: str) -> object:
+    """A value, and for a smart host's limit of connections also whom it is for."""
+    if isinstance(section, SmartHostSettings) and name == "connections_max":
+        return section.connections_max, section.shares_connections
+    return getattr(section, name)

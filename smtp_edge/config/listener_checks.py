@@ -93,7 +93,7 @@ def _check_trust(key: str, listener: ListenerSettings) -> Iterator[Problem]:
     if "*" in listener.relay_domains:
         text = '"*" would make this an open relay; list your own domains, or trusted clients in allow_networks'
         yield Problem(f"{key}.relay_domains", text)
-    if listener.limits is not None and "buffer_bytes_max" in listener.limits.model_fields_set:
+    if listener.limits is not None and "buffer_bytes_max" in listener.limits.given:
         yield Problem(f"{key}.limits.buffer_bytes_max", "applies to the whole node; set it in [limits]")
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import asdict, replace
+
 from gossip.linkstate import TlsLevel
 from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
 from router.policy import MX_VIA, RouteRule, RouteTable, split_class_id
@@ -54,7 +56,7 @@ def build_table(settings: Settings) -> RouteTable:
 
 def build_router_settings(settings: Settings) -> RouterSettings:
     """The router's constants, with those that the file sets."""
-    return RouterSettings(**settings.router.model_dump())
+    return RouterSettings(**asdict(settings.router))
 
 
 def build_exits(settings: Settings) -> list[ExitHop]:
@@ -103,7 +105,7 @@ def limit_sizes(listeners: Iterable[ListenerSettings], table: RouteTable) -> lis
     largest = table.size_bytes_max() - TRACE_ROOM_BYTES
     if largest <= 0:
         return list(listeners)
-    return [item.model_copy(update={"size_bytes_max": min(item.size_bytes_max, largest)}) for item in listeners]
+    return [replace(item, size_bytes_max=min(item.size_bytes_max, largest)) for item in listeners]
 
 
 def find_classes(table: RouteTable, hop: Hop, waiting: Iterable[str]) -> tuple[str, ...]:

@@ -12,9 +12,10 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from msgspec import Meta, field
 
 from smtp_edge.config.listener_settings import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
+from smtp_edge.config.section import Explicit, Section
 from smtp_edge.config.types import (
     LOCAL_NETWORKS,
     DatabaseUrl,
@@ -27,7 +28,6 @@ from smtp_edge.config.types import (
     Pattern,
     Port,
     Seconds,
-    Section,
     Server,
     Source,
     Tags,
@@ -48,7 +48,7 @@ class NodeSettings(Section):
     tags: Tags = ()
     """What this relay is (a region, a provider), for the policies of routes on all nodes."""
     data_dir: Path = Path("data")
-    workers: Annotated[int, Field(ge=1, le=WORKERS_MAX)] = 1
+    workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)] = 1
     """Processes that share the client listeners; each is a relay of its own (workers.py)."""
 
 
@@ -85,7 +85,7 @@ class MeshSection(Section):
     transit: bool = True
 
 
-class SmartHostSettings(Section):
+class SmartHostSettings(Explicit):
     """[[smart_host]]: an exit. Nodes that use the same name mean the same host."""
 
     name: Name
@@ -111,26 +111,26 @@ class SmartHostSettings(Section):
     """Local addresses of connections, at most one of each family; empty = the system's choice."""
     helo: Hostname = ""
     """Name in EHLO; empty = node.hostname."""
-    cost: Annotated[int, Field(ge=0, le=1000)] = 0
+    cost: Annotated[int, Meta(ge=0, le=1000)] = 0
     """From `router.decision.BACKUP_COST` on the host is a backup."""
     backup: bool = False
-    messages_per_minute: Annotated[int, Field(ge=0)] = 0
+    messages_per_minute: Annotated[int, Meta(ge=0)] = 0
     """That it takes from the whole cluster; 0 = any number."""
-    recipients_max: Annotated[int, Field(ge=0)] = 0
+    recipients_max: Annotated[int, Meta(ge=0)] = 0
     """Of a transaction; 0 = as the host says. The others follow in further ones."""
     tags: Tags = ()
-    size_bytes_max: Annotated[int, Field(ge=0)] = 0
+    size_bytes_max: Annotated[int, Meta(ge=0)] = 0
     """Larger messages never go there; 0 = any, else at least 65536."""
-    reserve: Annotated[float, Field(ge=0, le=0.9)] = 0.0
+    reserve: Annotated[float, Meta(ge=0, le=0.9)] = 0.0
     """Share of its capacity that planning leaves alone."""
-    connections_max: Annotated[int, Field(ge=1, le=1000)] = 20
+    connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
     """Of each node; a value in the file is for the whole cluster."""
-    messages_per_connection_max: Annotated[int, Field(ge=1)] = 1000
+    messages_per_connection_max: Annotated[int, Meta(ge=1)] = 1000
 
     @property
     def shares_connections(self) -> bool:
         """The file limits the connections, and all nodes mean the same server: no sink or socket of their own."""
-        return "connections_max" in self.model_fields_set and bool(self.host)
+        return "connections_max" in self.given and bool(self.host)
 
 
 class OAuthSettings(Section):
@@ -150,6 +150,8 @@ class OAuthSettings(Section):
 class RouteSettings(Section):
     """[[route]]: which exits serve which destinations; the first match wins."""
 
+    via: tuple[str, ...]
+    """Smart-host names, or the one word `mx`."""
     name: Name = "default"
     domains: tuple[Domain, ...] = ("*",)
     senders: tuple[Pattern, ...] = ()
@@ -157,8 +159,6 @@ class RouteSettings(Section):
     users: tuple[Pattern, ...] = ()
     """Authenticated users for whom the route is; empty = any client. Other relays do not know the user, so such mail
     leaves from this node."""
-    via: tuple[str, ...]
-    """Smart-host names, or the one word `mx`."""
     require_tags: Tags = ()
     """An exit or relay that lacks one is outside: mail neither leaves by it nor passes through it."""
     forbid_tags: Tags = ()
@@ -173,11 +173,11 @@ class DnsSettings(Section):
 
     servers: tuple[Server, ...] = ()
     """Addresses of resolvers, asked in order; empty = those of /etc/resolv.conf."""
-    timeout_s: Annotated[float, Field(gt=0, le=60)] = 5
+    timeout_s: Annotated[float, Meta(gt=0, le=60)] = 5
     """For one question with all its repetitions."""
     trust_ad: bool = False
     """The resolvers validate DNSSEC, and their answers cannot be changed on the way. DANE requires both."""
-    cache_max: Annotated[int, Field(ge=0, le=1_000_000)] = 10_000
+    cache_max: Annotated[int, Meta(ge=0, le=1_000_000)] = 10_000
     """Answers remembered, as long as they say."""
 
 
@@ -185,11 +185,11 @@ class DomainSettings(Section):
     """[[domain]]: what the exchangers of one domain take from the whole cluster."""
 
     name: Domain
-    messages_per_minute: Annotated[int, Field(ge=0)] = 0
+    messages_per_minute: Annotated[int, Meta(ge=0)] = 0
     """0 = any number."""
-    recipients_max: Annotated[int, Field(ge=0)] = 0
+    recipients_max: Annotated[int, Meta(ge=0)] = 0
     """Of a transaction; 0 = as they say."""
-    connections_max: Annotated[int, Field(ge=0, le=1000)] = 0
+    connections_max: Annotated[int, Meta(ge=0, le=1000)] = 0
     """0 = `mx.connections_max` for each node."""
 
 
@@ -197,9 +197,9 @@ class MxSettings(Section):
     """[mx]: delivery to the exchangers of a domain (`via = ["mx"]`)."""
 
     port: Port = 25
-    hosts_max: Annotated[int, Field(ge=1, le=100)] = 10
+    hosts_max: Annotated[int, Meta(ge=1, le=100)] = 10
     """Exchangers tried in one attempt."""
-    addresses_max: Annotated[int, Field(ge=1, le=100)] = 20
+    addresses_max: Annotated[int, Meta(ge=1, le=100)] = 20
     """Addresses of all of them that are tried in one attempt."""
     family: Literal["any", "ipv4", "ipv6"] = "any"
     source: tuple[Source, ...] = ()
@@ -210,9 +210,9 @@ class MxSettings(Section):
     """Names of this machine in MX records, besides node.hostname."""
     refuse_networks: tuple[Network, ...] = tuple(ip_network(network) for network in LOCAL_NETWORKS)
     """Addresses of exchangers that are never called."""
-    connections_max: Annotated[int, Field(ge=1, le=1000)] = 20
+    connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
     """To the exchangers of one domain."""
-    messages_per_connection_max: Annotated[int, Field(ge=1)] = 100
+    messages_per_connection_max: Annotated[int, Meta(ge=1)] = 100
     dane: bool = True
     """Use TLSA records where `dns.trust_ad` allows it."""
 
@@ -242,9 +242,9 @@ class MtaStsSettings(Section):
     """[mta_sts]: policies of recipients' domains (RFC 8461)."""
 
     enabled: bool = True
-    timeout_s: Annotated[float, Field(gt=0, le=60)] = 10
+    timeout_s: Annotated[float, Meta(gt=0, le=60)] = 10
     """For fetching a policy; the first mail to a domain waits so long at most."""
-    policies_max: Annotated[int, Field(ge=1, le=1_000_000)] = 10_000
+    policies_max: Annotated[int, Meta(ge=1, le=1_000_000)] = 10_000
     """Domains remembered; beyond it those used least recently are forgotten."""
     port: Port = 443
     ca: Path | None = None
@@ -254,7 +254,7 @@ class MtaStsSettings(Section):
 class DsnSettings(Section):
     """[dsn]: delivery status notifications."""
 
-    return_bytes_max: Annotated[int, Field(ge=0, le=16 * 1024 * 1024)] = 1024 * 1024
+    return_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 1024 * 1024
     """With RET=FULL, messages up to this size come back whole, of larger ones the header."""
     double_bounces_to: str = ""
     """Mailbox that gets reports which cannot be delivered to the sender; empty = they are logged and dropped."""
@@ -266,57 +266,57 @@ class QueueSettings(Section):
     store: DatabaseUrl = ""
     """Where mail waits: `postgresql://USER@HOST/DATABASE`; empty = in data_dir."""
     store_password_file: Path | None = None
-    copies: Annotated[int, Field(ge=1, le=2)] = 1
+    copies: Annotated[int, Meta(ge=1, le=2)] = 1
     """On so many relays is waiting mail on disk before the client hears 250 (smtp_edge/copies)."""
     copies_missing: Literal["accept", "defer"] = "accept"
     """What happens to new mail while no other relay can keep a copy."""
     copies_takeover: Literal["majority", "alone"] = "majority"
     """Whether the relay that has the copies needs others to hold their owner for dead."""
-    inline_bytes_max: Annotated[int, Field(ge=0, le=16 * 1024 * 1024)] = 100 * 1024
+    inline_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 100 * 1024
     """Larger mail data goes to spool files."""
     cut_through: bool = True
     """Mail that the next hop takes at once, while its client waits, is not written to disk (queue/cut_through.py)."""
-    lifetime_s: Annotated[float, Field(ge=60)] = 5 * 86400
+    lifetime_s: Annotated[float, Meta(ge=60)] = 5 * 86400
     delay_notice_s: Seconds = 4 * 3600
-    retry_first_s: Annotated[float, Field(gt=0)] = 10
-    retry_factor: Annotated[float, Field(ge=1, le=10)] = 2
-    retry_max_s: Annotated[float, Field(gt=0)] = 3600
+    retry_first_s: Annotated[float, Meta(gt=0)] = 10
+    retry_factor: Annotated[float, Meta(ge=1, le=10)] = 2
+    retry_max_s: Annotated[float, Meta(gt=0)] = 3600
     history_s: Seconds = 86400
     """Finished messages and transfer tokens are remembered this long."""
-    history_max: Annotated[int, Field(ge=0)] = 1_000_000
+    history_max: Annotated[int, Meta(ge=0)] = 1_000_000
     """At most this many of them are remembered."""
     in_doubt_hold_s: Seconds = 30
     """After a lost final reply only the same next hop is tried for this long, if it comes back."""
-    free_bytes_min: Annotated[int, Field(ge=0)] = 64 * 1024 * 1024
+    free_bytes_min: Annotated[int, Meta(ge=0)] = 64 * 1024 * 1024
     """Below this free space on data_dir new mail is answered 452."""
-    memory_bytes_max: Annotated[int, Field(ge=0)] = 0
+    memory_bytes_max: Annotated[int, Meta(ge=0)] = 0
     """Resident memory above which new mail is answered 452; 0 = nine tenths of what the machine or its group allows."""
-    entries_max: Annotated[int, Field(ge=1)] = 1_000_000
-    active_max: Annotated[int, Field(ge=1)] = 2000
+    entries_max: Annotated[int, Meta(ge=1)] = 1_000_000
+    active_max: Annotated[int, Meta(ge=1)] = 2000
     """Deliveries claimed at once; the rest wait on disk."""
-    attempt_timeout_s: Annotated[float, Field(gt=0)] = 300
+    attempt_timeout_s: Annotated[float, Meta(gt=0)] = 300
     """Of silence; a transaction that moves may take any time."""
-    final_timeout_s: Annotated[float, Field(gt=0)] = 600
+    final_timeout_s: Annotated[float, Meta(gt=0)] = 600
     """The same after the final dot, if that is longer."""
-    connect_timeout_s: Annotated[float, Field(gt=0)] = 10
-    greeting_timeout_s: Annotated[float, Field(gt=0)] = 300
+    connect_timeout_s: Annotated[float, Meta(gt=0)] = 10
+    greeting_timeout_s: Annotated[float, Meta(gt=0)] = 300
     """For hosts that accept the connection and greet late."""
 
 
 class RouterSection(Section):
     """[router]: some of the constants in router/settings.py, under the same names."""
 
-    beta_messages: Annotated[float, Field(ge=0)] = 12
-    window_max: Annotated[int, Field(ge=1, le=1000)] = 20
-    probe_interval_s: Annotated[float, Field(gt=0)] = 60
-    refused_first_s: Annotated[float, Field(gt=0)] = 5
-    refused_max_s: Annotated[float, Field(gt=0)] = 45
+    beta_messages: Annotated[float, Meta(ge=0)] = 12
+    window_max: Annotated[int, Meta(ge=1, le=1000)] = 20
+    probe_interval_s: Annotated[float, Meta(gt=0)] = 60
+    refused_first_s: Annotated[float, Meta(gt=0)] = 5
+    refused_max_s: Annotated[float, Meta(gt=0)] = 45
     """Pauses before a smart host that refuses sessions is asked again."""
-    refused_domain_first_s: Annotated[float, Field(gt=0)] = 10
-    refused_domain_max_s: Annotated[float, Field(gt=0)] = 900
+    refused_domain_first_s: Annotated[float, Meta(gt=0)] = 10
+    refused_domain_max_s: Annotated[float, Meta(gt=0)] = 900
     """The same for the servers of a domain."""
-    login_first_s: Annotated[float, Field(gt=0)] = 60
-    login_max_s: Annotated[float, Field(gt=0)] = 3600
+    login_first_s: Annotated[float, Meta(gt=0)] = 60
+    login_max_s: Annotated[float, Meta(gt=0)] = 3600
     """Pauses between logins that fail."""
 
 
@@ -352,10 +352,10 @@ class SinkSettings(Section):
     name: str = ""
     """Unique; empty = `use`, with a number if there are more of that."""
     rule: str = ""
-    priority: Annotated[int, Field(ge=0, le=32767)] = 24575
+    priority: Annotated[int, Meta(ge=0, le=32767)] = 24575
     timeout: str = ""
     on_failure: Literal["tempfail", "accept", "quarantine"] = "tempfail"
-    with_: dict[str, Any] = Field(default_factory=dict, alias="with")
+    with_: dict[str, Any] = field(default_factory=dict, name="with")
 
 
 class Settings(Section):

@@ -7,16 +7,29 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Annotated, Literal
 from urllib.parse import parse_qs, urlsplit
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
+from msgspec import Meta
 
 from gossip.linkstate import TAG_PATTERN, TAGS_MAX
 from smtp_edge.config.endpoints import DNS_PORT, Endpoint
+from smtp_edge.config.section import show_value
 
 _DOMAIN = re.compile(r"(?:\*|(?:\*\.)?[^\s@*.:/,]+(?:\.[^\s@*.:/,]+)*|\[[0-9A-Fa-f.:IPv]+\])")
 _TAG = re.compile(TAG_PATTERN)
 _HOSTNAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?)*")
+_STATUS = re.compile(r"[45]\.\d{1,3}\.\d{1,3}")
+REPLY_CHARACTERS_MAX = 200
 NAME_CHARACTERS_MAX = 63
 NAME_PATTERN = rf"^[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_CHARACTERS_MAX - 1}}}$"
+
+
+def parse_name(given: str) -> str:
+    """The name of a node, host, route or the like. ValueError."""
+    if not re.fullmatch(NAME_PATTERN, given):
+        raise ValueError(
+            f"{show_value(given)} is not a name; "
+            f"use at most {NAME_CHARACTERS_MAX} letters, digits, dots, dashes and underscores"
+        )
+    return given
 
 
 def parse_network(given: object) -> IPv4Network | IPv6Network:
@@ -105,6 +118,20 @@ def parse_dialled(given: str) -> str:
     return given
 
 
+def parse_status(given: str) -> str:
+    """The enhanced status code of a refusal (RFC 3463), or an empty text. ValueError."""
+    if given and not _STATUS.fullmatch(given):
+        raise ValueError(f"{show_value(given)} is not a status code; write it like 5.7.1 or 4.7.1")
+    return given
+
+
+def parse_reply_text(given: str) -> str:
+    """What a reply says after its codes. ValueError."""
+    if not (given.isascii() and given.isprintable()) or len(given) > REPLY_CHARACTERS_MAX:
+        raise ValueError(f"must be one line of at most {REPLY_CHARACTERS_MAX} characters of ASCII")
+    return given
+
+
 def parse_source(given: str) -> str:
     """A local IP address. ValueError."""
     try:
@@ -113,26 +140,20 @@ def parse_source(given: str) -> str:
         raise ValueError(f"{given!r} is not an IP address") from None
 
 
-Seconds = Annotated[float, Field(ge=0)]
-Name = Annotated[str, Field(pattern=NAME_PATTERN)]
-Network = Annotated[IPv4Network | IPv6Network, BeforeValidator(parse_network)]
-Domain = Annotated[str, AfterValidator(parse_domain)]
-Tags = Annotated[tuple[Annotated[str, AfterValidator(parse_tag)], ...], Field(max_length=TAGS_MAX)]
-Host = Annotated[str, AfterValidator(parse_host)]
-Hostname = Annotated[str, AfterValidator(parse_hostname)]
-Word = Annotated[str, AfterValidator(parse_word)]
-DatabaseUrl = Annotated[str, AfterValidator(parse_database_url)]
-Dialled = Annotated[str, AfterValidator(parse_dialled)]
-Source = Annotated[str, AfterValidator(parse_source)]
-Server = Annotated[str, AfterValidator(parse_server)]
-Port = Annotated[int, Field(ge=1, le=65535)]
+Seconds = Annotated[float, Meta(ge=0)]
+Name = Annotated[str, parse_name]
+Network = Annotated[IPv4Network | IPv6Network, parse_network]
+Domain = Annotated[str, parse_domain]
+Tags = Annotated[tuple[Annotated[str, parse_tag], ...], Meta(max_length=TAGS_MAX)]
+Host = Annotated[str, parse_host]
+Hostname = Annotated[str, parse_hostname]
+Word = Annotated[str, parse_word]
+DatabaseUrl = Annotated[str, parse_database_url]
+Dialled = Annotated[str, parse_dialled]
+Source = Annotated[str, parse_source]
+Server = Annotated[str, parse_server]
+Port = Annotated[int, Meta(ge=1, le=65535)]
 TlsWord = Literal["none", "opportunistic", "encrypted", "starttls", "dane", "implicit"]
 LOCAL_NETWORKS = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/127", "fe80::/10", "ff00::/8")
 """No exchanger of another domain is here: unspecified, loopback, link-local, multicast and reserved addresses."""
-Pattern = Annotated[str, AfterValidator(parse_pattern)]
-
-
-class Section(BaseModel):
-    """A table of the file. Unknown keys are errors."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+Pattern = Annotated[str, parse_pattern]

@@ -24,9 +24,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from smtp_edge.config.endpoints import Endpoint
+from smtp_edge.config.section import Section
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.types import Section
 from smtp_edge.config.worker_files import move_port, number_file, worker_folder
 
 BUFFER_BYTES_MIN = 1024 * 1024
@@ -71,27 +73,21 @@ class Worker:
         ahead = self.number - 1
         node, gossip, mesh = settings.node, settings.gossip, settings.mesh
         admin, metrics = settings.admin, settings.metrics
-        updates = {
-            "node": node.model_copy(update={"name": self.name_of(node.name), "data_dir": self.data_dir(settings)}),
-            "cluster": _own_identity(settings, self.number),
-            "gossip": gossip.model_copy(
-                update={
-                    "listen": move_port(gossip.listen, ahead),
-                    "advertise": move_port(gossip.advertise, ahead),
-                    "join": (*gossip.join, *self._siblings(settings)),
-                }
+        return replace(
+            shared,
+            node=replace(node, name=self.name_of(node.name), data_dir=self.data_dir(settings)),
+            cluster=_own_identity(settings, self.number),
+            gossip=replace(
+                gossip,
+                listen=move_port(gossip.listen, ahead),
+                advertise=move_port(gossip.advertise, ahead),
+                join=(*gossip.join, *self._siblings(settings)),
             ),
-            "mesh": mesh.model_copy(
-                update={"listen": move_port(mesh.listen, ahead), "advertise": move_port(mesh.advertise, ahead)}
-            ),
-            "admin": admin.model_copy(
-                update={"listen": self._admin_listen(settings), "advertise": move_port(admin.advertise, ahead)}
-            ),
-            "metrics": metrics.model_copy(update={"listen": move_port(metrics.listen, ahead)}),
-        }
-        if self.retiring:
-            updates["listener"] = ()  # type: ignore[assignment]
-        return shared.model_copy(update=updates)
+            mesh=replace(mesh, listen=move_port(mesh.listen, ahead), advertise=move_port(mesh.advertise, ahead)),
+            listener=() if self.retiring else shared.listener,
+            admin=replace(admin, listen=self._admin_listen(settings), advertise=move_port(admin.advertise, ahead)),
+            metrics=replace(metrics, listen=move_port(metrics.listen, ahead)),
+        )
 
     def name_of(self, node: str) -> str:
         """`mx1-2` for the node mx1; one of one process is called as it always was."""
@@ -146,7 +142,7 @@ def share(settings: Settings, count: int) -> Settings:
         else:
             updates[section] = _share_section(value, keys, count)
     updates["listener"] = tuple(_share_own_limits(listener, count) for listener in updates["listener"])
-    return settings.model_copy(update=updates)
+    return replace(settings, **updates)
 
 
 def _share_own_limits(listener: Any, count: int) -> Any:
@@ -154,17 +150,15 @@ def _share_own_limits(listener: Any, count: int) -> Any:
     own = listener.limits
     if own is None:
         return listener
-    keys = tuple(key for key in SHARED["limits"] if key in own.model_fields_set)
-    return listener.model_copy(update={"limits": _share_section(own, keys, count)})
+    keys = tuple(key for key in SHARED["limits"] if key in own.given)
+    return replace(listener, limits=_share_section(own, keys, count))
 
 
 def _share_section(section: Model, keys: tuple[str, ...], count: int) -> Model:
     parts = {key: -(-getattr(section, key) // count) for key in keys}
     if "buffer_bytes_max" in parts:
         parts["buffer_bytes_max"] = max(parts["buffer_bytes_max"], BUFFER_BYTES_MIN)
-    copied = section.model_copy(update={key: part for key, part in parts.items() if part != getattr(section, key)})
-    copied.model_fields_set.intersection_update(section.model_fields_set)  # the file does not set the others
-    return copied
+    return replace(section, **parts)
 
 
 # -- private -----------------------------------------------------------------------------------------------------------
@@ -173,4 +167,4 @@ def _share_section(section: Model, keys: tuple[str, ...], count: int) -> Model:
 def _own_identity(settings: Settings, number: int) -> Section:
     cluster = settings.cluster
     files = {name: number_file(getattr(cluster, name), number) for name in ("certificate", "key")}
-    return cluster.model_copy(update=files)
+    return replace(cluster, **files)

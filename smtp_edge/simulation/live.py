@@ -12,11 +12,15 @@ Not taken: what waits in queues, estimates behind the scores, direct delivery to
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import asdict
+
 from router.decision import HopKind
+from smtp_edge.config.section import Section, list_keys
 from smtp_edge.simulation.modelled_client import ROUND_TRIPS
 from smtp_edge.simulation.scenario import (
     EventSection,
@@ -137,13 +141,11 @@ def _relay(node_id: str, name: str, exits: Iterable[pb.Link]) -> RelaySection:
 def _way(origin: str, to: str, link: pb.Link) -> WaySection:
     one_way_s = link.latency_s / (2 * ROUND_TRIPS) if link.latency_s else LATENCY_DEFAULT_S
     loss = 1 - link.reliability if link.samples >= SAMPLES_MIN else 0.0
-    return WaySection.model_validate(
-        {
-            "from": origin,
-            "to": to,
-            "latency_s": round(min(LATENCY_MAX_S, max(LATENCY_MIN_S, one_way_s)), 4),
-            "loss": round(loss, 3) if loss >= LOSS_MIN else 0.0,
-        }
+    return WaySection(
+        from_=origin,
+        to=to,
+        latency_s=round(min(LATENCY_MAX_S, max(LATENCY_MIN_S, one_way_s)), 4),
+        loss=round(loss, 3) if loss >= LOSS_MIN else 0.0,
     )
 
 
@@ -167,18 +169,22 @@ def _loads(
 
 def write_toml(live: LiveMesh) -> str:
     """The mesh as a file that `smtpmesh simulate` reads, to be changed by hand."""
-    values = live.mesh.model_dump(by_alias=True, exclude_none=True, exclude_defaults=True)
     lines = [f"# Taken from a running cluster: {live.summary()}."]
     if live.events:
         down = ", ".join(f"{event.what} -> {event.to}" for event in live.events)
         lines.append(f"# Down at that moment, and not written here (block them in a scenario): {down}.")
     lines.append(f"duration_s = {live.mesh.duration_s:g}")
-    for table, sections in values.items():
-        if not isinstance(sections, tuple | list):
-            continue
-        for section in sections:
-            lines += ["", f"[[{table}]]", *(f"{key} = {_toml(value)}" for key, value in section.items())]
+    for table, sections in asdict(live.mesh).items():
+        for section in sections if isinstance(sections, tuple) else ():
+            lines += ["", f"[[{table}]]", *_write_keys(section)]
     return "\n".join(lines) + "\n"
+
+
+def _write_keys(section: Section) -> Iterable[str]:
+    """A line for each key that does not have its default."""
+    for key, field in list_keys(type(section)).items():
+        if (value := getattr(section, field.name)) != field.default:
+            yield f"{key} = {_toml(value)}"
 
 
 def _count(items: Sequence[object], one: str, many: str = "") -> str:
@@ -189,7 +195,7 @@ def _toml(value: object) -> str:
     if isinstance(value, tuple | list):
         return f"[{', '.join(_toml(item) for item in value)}]"
     if isinstance(value, str):
-        return f'"{value}"'
+        return json.dumps(value, ensure_ascii=False)  # its escapes are also TOML's
     if isinstance(value, bool):
         return str(value).lower()
     return f"{value:.6g}" if isinstance(value, float) else str(value)

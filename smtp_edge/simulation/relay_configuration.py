@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from router.decision import ExitHop
 from router.policy import RouteTable
 from router.settings import RouterSettings
@@ -47,6 +49,6 @@ def read_node_file(path: Path) -> NodeFile:
             build_table(settings),
             {hop.label: hop for hop in build_exits(settings)},
             router,
-            settings.queue.model_copy(update={"free_bytes_min": 0}),
+            replace(settings.queue, free_bytes_min=0),
         ),
     )

@@ -19,12 +19,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import Field, ValidationError
+from msgspec import Meta, field
+from msgspec.structs import asdict, replace
 
-from smtp_edge.config.load import ConfigurationError, describe
+from smtp_edge.config.load import ConfigurationError
 from smtp_edge.config.problem import Problem
+from smtp_edge.config.section import Section, SectionError, parse_section
 from smtp_edge.config.text_files import TextFileError, read_text
-from smtp_edge.config.types import Name, Seconds, Section, Tags
+from smtp_edge.config.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
 from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.modelled_host import HostReply, Stage
@@ -32,19 +34,19 @@ from smtp_edge.simulation.modelled_server import CONNECTIONS_MAX
 from smtp_edge.simulation.relay import Strategy
 from smtp_edge.simulation.topology import MeshError
 
-Rate = Annotated[float, Field(gt=0, le=1_000_000)]
-Share = Annotated[float, Field(ge=0, le=1)]
+Rate = Annotated[float, Meta(gt=0, le=1_000_000)]
+Share = Annotated[float, Meta(ge=0, le=1)]
 Model = TypeVar("Model", bound=Section)
 
 
 class ReplySection(Section):
     """One of a host's `replies`."""
 
-    code: Annotated[int, Field(ge=400, le=599)]
+    code: Annotated[int, Meta(ge=400, le=599)]
     at: Stage = "rcpt"
     sender: str = "*"
     recipient: str = "*"
-    beyond_per_minute: Annotated[int, Field(ge=0)] = 0
+    beyond_per_minute: Annotated[int, Meta(ge=0)] = 0
     status: str = ""
     text: str = "Refused"
 
@@ -57,20 +59,20 @@ class HostSection(Section):
     """Without it, it takes everything at once."""
     error_rate: Share = 0.0
     tags: Tags = ()
-    size_bytes_max: Annotated[int, Field(ge=0)] = 0
+    size_bytes_max: Annotated[int, Meta(ge=0)] = 0
     """Larger messages never go there; 0 = any."""
     greylist_s: Seconds = 0.0
     """It defers mail of a sender to a recipient until so long after the first attempt."""
-    messages_per_minute: Annotated[int, Field(ge=0)] = 0
+    messages_per_minute: Annotated[int, Meta(ge=0)] = 0
     """All relays together keep to this limit, and it answers 450 to further ones; 0 = none."""
     replies: tuple[ReplySection, ...] = ()
     """What it refuses."""
     reply_delay_s: Seconds = 0.0
     """From the final dot to its reply."""
-    cost: Annotated[int, Field(ge=0, le=1000)] = 0
+    cost: Annotated[int, Meta(ge=0, le=1000)] = 0
     backup: bool = False
     """It carries mail only while no other host of the route takes any."""
-    connections_max: Annotated[int, Field(ge=1, le=1000)] = CONNECTIONS_MAX
+    connections_max: Annotated[int, Meta(ge=1, le=1000)] = CONNECTIONS_MAX
 
 
 class RelaySection(Section):
@@ -96,7 +98,7 @@ class RouteSection(Section):
 class WaySection(Section):
     """[[way]]: from a relay to a relay or host. What is not named is fast and sound."""
 
-    from_: Annotated[Name, Field(alias="from")]
+    from_: Name = field(name="from")
     to: Name
     capacity_mps: Rate | None = None
     latency_s: Seconds = 0.002
@@ -116,7 +118,7 @@ class LoadSection(Section):
     """Instead of an address at `domain`."""
     since: Seconds = 0.0
     until: Seconds | None = None
-    size_bytes: Annotated[int, Field(ge=0, le=1_000_000)] = 0
+    size_bytes: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     """Of each message; 0 = a short one."""
     fallback: tuple[Name, ...] = ()
     """Relays that the clients try next when one is dead or answers 4yz."""
@@ -126,7 +128,7 @@ class MeshFile(Section):
     """The contents of a mesh.toml."""
 
     seed: int = 1
-    duration_s: Annotated[float, Field(gt=0, le=604_800)] = 60.0
+    duration_s: Annotated[float, Meta(gt=0, le=604_800)] = 60.0
     host: tuple[HostSection, ...] = ()
     relay: tuple[RelaySection, ...] = ()
     route: tuple[RouteSection, ...] = ()
@@ -159,13 +161,13 @@ class EventSection(Section):
     """For block, unblock, pin, and a way that is degraded: the next hop."""
     class_id: str = "default"
     """For pin: name of the route whose mail it is."""
-    for_s: Annotated[float, Field(gt=0)] = 3600.0
+    for_s: Annotated[float, Meta(gt=0)] = 3600.0
     """For pin."""
     speed: Share = 0.2
     error_rate: Share = 0.5
-    every_s: Annotated[float, Field(gt=0)] | None = None
+    every_s: Annotated[float, Meta(gt=0)] | None = None
     """With `times`: the same again after so many seconds."""
-    times: Annotated[int, Field(ge=1, le=100_000)] = 1
+    times: Annotated[int, Meta(ge=1, le=100_000)] = 1
     replies: tuple[ReplySection, ...] = ()
     """For answer: what the host refuses from now on, and nothing else."""
     one: tuple[Name, ...] = ()
@@ -191,7 +193,7 @@ def load_scenario(path: Path) -> ScenarioFile:
 
 def _load(path: Path, model: type[Model]) -> Model:
     try:
-        return model.model_validate(tomllib.loads(read_text(path)))
+        return parse_section(model, tomllib.loads(read_text(path)))
     except FileNotFoundError:
         raise ConfigurationError(path, [Problem("", "there is no such file")]) from None
     except OSError as error:
@@ -200,8 +202,8 @@ def _load(path: Path, model: type[Model]) -> Model:
         raise ConfigurationError(path, [Problem("", str(error))]) from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(path, [Problem("", f"is not valid TOML: {error}")]) from None
-    except ValidationError as error:
-        raise ConfigurationError(path, describe(error, model)) from None
+    except SectionError as error:
+        raise ConfigurationError(path, error.problems) from None
 
 
 def read_mesh(topology: str | Path, scenario: str | Path | None = None, **arguments: Any) -> Mesh:
@@ -291,7 +293,7 @@ def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
         if event.times > 1 and event.every_s is None:
             raise MeshError(f"the event at {event.at:g} s ({event.do}) happens {event.times} times; say every_s, too")
         for number in range(event.times):
-            _plan(mesh, event.model_copy(update={"at": event.at + number * (event.every_s or 0.0)}))
+            _plan(mesh, replace(event, at=event.at + number * (event.every_s or 0.0)))
 
 
 def _plan(mesh: Mesh, event: EventSection) -> None:
@@ -326,7 +328,7 @@ def _plan(mesh: Mesh, event: EventSection) -> None:
 
 def _read_replies(sections: Sequence[ReplySection]) -> list[HostReply]:
     try:
-        return [HostReply(**section.model_dump()) for section in sections]
+        return [HostReply(**asdict(section)) for section in sections]
     except ValueError as error:
         raise MeshError(f"replies of a host: {error}") from None
 

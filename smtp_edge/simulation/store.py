@@ -14,6 +14,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.queue import sql_claim, sql_read
 from smtp_edge.queue.changes import Change
@@ -36,7 +38,7 @@ class MemoryStore(DatabaseStore):
     """A queue in memory. All mail data is inline, whatever its size."""
 
     def __init__(self, settings: QueueSettings, *, name: str, clock: Callable[[], datetime]) -> None:
-        inline = settings.model_copy(update={"inline_bytes_max": sys.maxsize})
+        inline = replace(settings, inline_bytes_max=sys.maxsize)
         super().__init__(NOWHERE, inline, incarnation=name, clock=clock, offers=PeerOffers())
         self._name, self._lives = name, 0
         self._connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)

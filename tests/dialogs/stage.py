@@ -23,6 +23,7 @@ from typing import Any, Protocol, assert_never
 from gossip.identity import Authority, Identity
 from smtp_edge.auth.users import hash_password
 from smtp_edge.config.listener_settings import AccessSettings
+from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
 from smtp_edge.server.listener import SharedListenerOptions
@@ -144,7 +145,7 @@ def build_scenery(directory: Path) -> Scenery:
 @asynccontextmanager
 async def _open(script: Script, door: Open, directory: Path, scenery: Scenery) -> AsyncIterator[Place]:
     settings = {key: value for key, value in script.settings.items() if key not in ("from", "whole")}
-    access = tuple(AccessSettings.model_validate(rule) for rule in settings.pop("access", ()))
+    access = tuple(parse_section(AccessSettings, rule) for rule in settings.pop("access", ()))
     sections = settings.pop("sink", ())
     sinks = chain_of(directory, *sections) if sections else None
     shared = SharedListenerOptions(HOSTNAME, QUEUE, access=access, sinks=sinks)

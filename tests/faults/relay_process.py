@@ -26,6 +26,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from msgspec.structs import replace
+
 from gossip.identity import Identity
 from router.decision import Hop, HopKind, Standing
 from router.policy import RouteRule, RouteTable
@@ -124,7 +126,7 @@ class Relay:
         target = DeliveryTarget(HOP, "127.0.0.1", host_port, tls="none")
         if mesh is not None and mesh.peer:
             target = DeliveryTarget(Hop(HopKind.PEER, mesh.peer), "127.0.0.1", host_port, tls="mesh")
-        queue = QUEUE.model_copy(update={"cut_through": cut_through})
+        queue = replace(QUEUE, cut_through=cut_through)
         self.store = SQLiteStore(directory, queue, incarnation=uuid.uuid4().hex, clock=lambda: datetime.now(UTC))
         self._client = DeliveryClient(
             hostname="relay.test", identity=identity, connect_timeout_s=5, attempt_timeout_s=10

@@ -14,11 +14,11 @@ from typing import Any, get_args
 
 import click
 from google.protobuf.descriptor import Descriptor
-from pydantic import BaseModel
 
 from smtp_edge.admin.metrics import build_families
 from smtp_edge.auth.backends import BUILT_IN as AUTHENTICATORS
 from smtp_edge.cli import cli
+from smtp_edge.config.section import Section, list_keys
 from smtp_edge.config.settings import Settings
 from smtp_edge.sinks.bindings import BUILT_IN as SINKS
 from smtpmesh.admin.v1 import admin_pb2
@@ -59,18 +59,18 @@ def list_commands(command: click.Command, path: str = "smtpmesh") -> Iterator[st
             yield from list_commands(member, f"{path} {name}")
 
 
-def list_configuration(model: type[BaseModel], path: str = "") -> Iterator[str]:
+def list_configuration(model: type[Section], path: str = "") -> Iterator[str]:
     """Sections and keys of node.toml."""
-    for name, field in model.model_fields.items():
-        key = f"{path}{field.alias or name}"
+    for name, field in list_keys(model).items():
+        key = f"{path}{name}"
         yield f"key {key}"
-        for kind in find_models(field.annotation):
+        for kind in find_models(field.type):
             yield from list_configuration(kind, f"{key}.")
 
 
-def find_models(annotation: Any) -> set[type[BaseModel]]:
+def find_models(annotation: Any) -> set[type[Section]]:
     """The sections inside an annotation such as `tuple[Section, ...]`."""
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+    if isinstance(annotation, type) and issubclass(annotation, Section):
         return {annotation}
     return {model for part in get_args(annotation) for model in find_models(part)}
 

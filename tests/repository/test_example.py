@@ -7,10 +7,10 @@ import tomllib
 from pathlib import Path
 from typing import Any, get_args
 
-from pydantic import BaseModel
-from pydantic_core import PydanticUndefined
+from msgspec import NODEFAULT
 
 from smtp_edge.config.diff import RESTART
+from smtp_edge.config.section import Section, list_keys, parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import SHARED
 
@@ -18,10 +18,10 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "deploy" / "node.example.toml"
 TEXT = EXAMPLE.read_text("utf-8")
 
 
-def section_model(name: str) -> type[BaseModel]:
-    annotation = Settings.model_fields[name].annotation
+def section_model(name: str) -> type[Section]:
+    annotation = list_keys(Settings)[name].type
     (model,) = [
-        kind for kind in (annotation, *get_args(annotation)) if isinstance(kind, type) and issubclass(kind, BaseModel)
+        kind for kind in (annotation, *get_args(annotation)) if isinstance(kind, type) and issubclass(kind, Section)
     ]
     return model
 
@@ -42,14 +42,11 @@ def keys_by_section() -> dict[str, set[str]]:
 
 
 def test_it_loads() -> None:
-    Settings.model_validate(tomllib.loads(TEXT))
+    parse_section(Settings, tomllib.loads(TEXT))
 
 
 def test_it_names_every_setting_and_no_other() -> None:
-    wanted = {
-        name: {field.alias or key for key, field in section_model(name).model_fields.items()}
-        for name in Settings.model_fields
-    }
+    wanted = {name: set(list_keys(section_model(name))) for name in list_keys(Settings)}
     assert keys_by_section() == wanted
 
 
@@ -70,9 +67,9 @@ def test_values_are_the_defaults_unless_they_are_called_examples() -> None:
     for name, value in raw.items():
         given = value[0] if isinstance(value, list) else value
         for key, shown in given.items():
-            default = section_model(name).model_fields[key].default
+            default = list_keys(section_model(name))[key].default
             line = next(line for line in TEXT.splitlines() if re.match(rf"{key} = ", line) and repr_of(shown) in line)
-            if default is PydanticUndefined or "example" in line.partition("#")[2]:
+            if default is NODEFAULT or "example" in line.partition("#")[2]:
                 continue
             if shown != plain(default):
                 wrong.append(f"{name}.{key}: {shown!r}, default {default!r}")

@@ -69,5 +69,5 @@ def test_every_test_folder_is_a_package() -> None:
 
 
 def test_the_command_starts_quickly_because_it_imports_little() -> None:
-    code = "import sys, smtp_edge.cli; print(sorted({'grpc', 'networkx', 'pydantic'} & set(sys.modules)))"
+    code = "import sys, smtp_edge.cli; print(sorted({'grpc', 'networkx', 'msgspec'} & set(sys.modules)))"
     assert run(sys.executable, "-c", code).stdout.strip() == "[]"

@@ -13,6 +13,7 @@ import pytest
 
 from smtp_edge.applications import archive
 from smtp_edge.applications.archive import Archive
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.bindings import load_bindings
@@ -172,4 +173,4 @@ async def test_a_folder_that_is_not_there_keeps_the_node_from_starting(tmp_path:
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
-        load_bindings([SinkSettings.model_validate({"use": "archive", "with": settings})])
+        load_bindings([parse_section(SinkSettings, {"use": "archive", "with": settings})])

@@ -19,6 +19,7 @@ from smtp_edge.applications.authres.results import MethodResult, build_value, cl
 from smtp_edge.applications.authres.signatures import find_body_keys, verify_arc, verify_dkim
 from smtp_edge.applications.authres.spf_check import check_spf
 from smtp_edge.applications.authres.verify import find_authors
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.bindings import load_bindings
 from smtp_edge.sinks.chain import SinkError
@@ -261,7 +262,7 @@ def test_any_signatures_have_results(fields: list[tuple[bytes, bytes]]) -> None:
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
-        load_bindings([SinkSettings.model_validate({"use": "authres", "with": settings})])
+        load_bindings([parse_section(SinkSettings, {"use": "authres", "with": settings})])
 
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -269,7 +270,7 @@ def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "publicsuffixlist", None)
     with pytest.raises(SinkError, match=r"publicsuffixlist is not installed; pip install 'smtpmesh\[authres\]'"):
-        load_bindings([SinkSettings.model_validate({"use": "authres", "with": {}})])
+        load_bindings([parse_section(SinkSettings, {"use": "authres", "with": {}})])
 
 
 def test_an_author_is_not_taken_for_the_owner_of_a_similar_domain() -> None:

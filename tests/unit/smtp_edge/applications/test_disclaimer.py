@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.applications.disclaimer import Disclaimer
 from smtp_edge.applications.footer import TEXT_BYTES_MAX, Footer, FooterAppender, TextPart, append
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.bindings import load_bindings
 from smtp_edge.sinks.chain import SinkError
@@ -295,4 +296,4 @@ def test_settings_that_mean_nothing_are_named(tmp_path: object) -> None:
         ({"txt": "x"}, "it takes: text, html, signed, certificate, key"),
     ):
         with pytest.raises(SinkError, match=reason):
-            load_bindings([SinkSettings.model_validate({"use": "disclaimer", "with": given_})])
+            load_bindings([parse_section(SinkSettings, {"use": "disclaimer", "with": given_})])

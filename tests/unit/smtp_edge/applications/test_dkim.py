@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from smtp_edge.applications.dkim import DKIM, find_domain, hash_body
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.bindings import load_bindings
 from smtp_edge.sinks.chain import SinkError
@@ -170,7 +171,7 @@ def load(directory: Path, *priorities: int, **given: object) -> None:
     with_ = {"domain": "example.org", "selector": "s", "key": str(directory / "key.pem"), **given}
     sections: list[dict[str, object]] = [{"use": "dkim", "with": with_, "priority": priorities[0]}]
     sections += [{"use": "clamav", "with": {"address": "a:1"}, "priority": priority} for priority in priorities[1:]]
-    load_bindings([SinkSettings.model_validate(section) for section in sections])
+    load_bindings([parse_section(SinkSettings, section) for section in sections])
 
 
 def test_nobody_is_asked_after_a_signer(tmp_path: Path, rsa_key: rsa.RSAPrivateKey) -> None:

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from smtp_edge.applications import mtahooks
 from smtp_edge.applications.mtahooks import MTAHooks
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.envelope import Client
 from smtp_edge.sinks.api import NodeServices
@@ -242,7 +243,7 @@ def test_a_rule_may_use_what_the_stages_know() -> None:
     def load(stages: list[str]) -> list[Binding]:
         settings = {"url": "https://filter.test/", "stages": stages}
         section = {"use": "mtahooks", "rule": "rcpt to=*@a.test", "with": settings}
-        return load_bindings([SinkSettings.model_validate(section)])
+        return load_bindings([parse_section(SinkSettings, section)])
 
     assert load(["rcpt", "data"])[0].handles("data")
     assert not load(["rcpt"])[0].handles("data")

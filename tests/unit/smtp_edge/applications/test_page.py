@@ -14,6 +14,7 @@ import pytest
 
 import smtp_edge
 from smtp_edge.cli import cli
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.bindings import BUILT_IN
 
@@ -76,6 +77,6 @@ def test_the_example_is_a_binding_with_known_settings(name: str) -> None:
     assert examples
     for example in examples:
         (section,) = tomllib.loads(example)["sink"]
-        SinkSettings.model_validate(section)
+        parse_section(SinkSettings, section)
         assert section["use"] == name
         assert set(section["with"]) <= set(settings_of(name))

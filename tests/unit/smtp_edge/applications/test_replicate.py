@@ -14,6 +14,7 @@ from smtp_edge.applications import replicate
 from smtp_edge.applications.applier import APPLIED, CONFLICTS_MAX, NOT_YET, REPEATED, Applier
 from smtp_edge.applications.replicate import Replicate
 from smtp_edge.applications.table_changes import build_message
+from smtp_edge.config.section import parse_section
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.sinks.api import Mail, Quarantine
 from tests.unit.smtp_edge.applications.deliveries import build_delivery
@@ -258,7 +259,7 @@ def test_applier_and_sender_are_made_by_their_names() -> None:
 
     common = {"database": "sqlite:/nowhere/x.db", "tables": TABLES}
     sections = [
-        SinkSettings.model_validate({"use": "applier", "with": common}),
-        SinkSettings.model_validate({"use": "replicate", "with": common | {"to": TO, "sender": SENDER}}),
+        parse_section(SinkSettings, {"use": "applier", "with": common}),
+        parse_section(SinkSettings, {"use": "replicate", "with": common | {"to": TO, "sender": SENDER}}),
     ]
     assert [type(binding.sink) for binding in load_bindings(sections)] == [Applier, Replicate]

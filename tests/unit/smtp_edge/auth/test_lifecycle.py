@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.lifecycle import start_authenticators, stop_authenticators
 from smtp_edge.config.listener_settings import AuthSettings
+from smtp_edge.config.section import parse_section
 
 HERE = f"{__name__}:Noted"
 events: list[str] = []
@@ -37,7 +38,7 @@ class Noted(Authenticator):
 
 
 def section(name: str, **words: str) -> AuthSettings:
-    return AuthSettings.model_validate({"name": name, "use": HERE, "timeout_s": 0.05, "with": {"name": name, **words}})
+    return parse_section(AuthSettings, {"name": name, "use": HERE, "timeout_s": 0.05, "with": {"name": name, **words}})
 
 
 @pytest.fixture(autouse=True)

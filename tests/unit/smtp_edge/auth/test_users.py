@@ -13,6 +13,7 @@ from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile, hash_password, verify_password
 from smtp_edge.cli import cli
 from smtp_edge.config.listener_settings import AuthSettings
+from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import Client
 
 CLIENT = Client("192.0.2.7", tls="TLSv1.3")
@@ -82,7 +83,7 @@ def test_a_bad_line_of_senders_is_named(tmp_path: Path, line: str) -> None:
 
 async def test_a_class_of_ones_own() -> None:
     section = {"name": "x", "use": f"{__name__}:Generous", "with": {"word": "please"}}
-    authenticator = load_authenticator(AuthSettings.model_validate(section))
+    authenticator = load_authenticator(parse_section(AuthSettings, section))
     assert await authenticator.verify("Sue", "please", CLIENT) == "sue"
 
 
@@ -100,4 +101,4 @@ async def test_a_class_of_ones_own() -> None:
 )
 def test_what_cannot_be_built_says_why(section: dict[str, object], text: str) -> None:
     with pytest.raises(AuthError, match=text):
-        load_authenticator(AuthSettings.model_validate({"name": "x", **section}))
+        load_authenticator(parse_section(AuthSettings, {"name": "x", **section}))

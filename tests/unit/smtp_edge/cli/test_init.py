@@ -21,6 +21,7 @@ from cryptography.x509.oid import NameOID
 from gossip.identity import Identity
 from smtp_edge.cli import cli
 from smtp_edge.config.load import load_configuration
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.lifecycle.node_plan import FILES
 from smtp_edge.lifecycle.preflight import find_warnings
@@ -283,5 +284,5 @@ def test_a_listeners_certificate_that_ends_soon_is_told(tmp_path: Path, days: in
     built = built.serial_number(1).not_valid_before(at - timedelta(days=90)).not_valid_after(ends_at)
     path.write_bytes(built.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM))
     listener = {"name": "mx", "tls": "starttls", "certificate": str(path)}
-    chosen = Settings.model_validate({"node": {"name": "mx1"}, "listener": [listener]})
+    chosen = parse_section(Settings, {"node": {"name": "mx1"}, "listener": [listener]})
     assert list(find_warnings(chosen, at)) == ([f"listener mx: {path} {words}"] if words else [])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[4]
-HEAVY = {"grpc", "networkx", "pydantic", "cryptography", "aiohttp", "aiosmtpd", "aiosmtplib", "dns", "rich",
+HEAVY = {"grpc", "networkx", "msgspec", "cryptography", "aiohttp", "aiosmtpd", "aiosmtplib", "dns", "rich",
          "google.protobuf", "prometheus_client", "structlog"}  # fmt: skip
 LIST_MODULES = """
 import json, sys
@@ -53,7 +53,7 @@ def test_a_command_does_not_import_the_others() -> None:
 
 
 def test_check_config_needs_no_grpc() -> None:
-    assert loaded("check-config", "--config", "/nowhere/node.toml") == {"pydantic"}
+    assert loaded("check-config", "--config", "/nowhere/node.toml") == {"msgspec"}
 
 
 def test_the_module_runs_as_a_program() -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner, Result
+from msgspec import structs
 from structlog.testing import capture_logs
 
 from gossip.identity import Authority
@@ -244,8 +245,8 @@ def networked(tmp_path: Path, authority: Authority) -> Iterator[Served]:
     """A server on every address whose configuration names one operator."""
     folder = tmp_path / "n"
     view = FakeView(folder, make_identity(folder, authority=authority))
-    admin = view.settings.admin.model_copy(update={"operators": ("ops",)})
-    view.settings = view.settings.model_copy(update={"admin": admin})
+    admin = structs.replace(view.settings.admin, operators=("ops",))
+    view.settings = structs.replace(view.settings, admin=admin)
     served = Served(view, "0.0.0.0:0")
     yield served
     served.close()
@@ -307,8 +308,8 @@ def test_an_operator_may_be_named_by_the_id_of_its_key(authority: Authority, tmp
     caller = make_identity(tmp_path / "x", "whoever", authority)
     folder = tmp_path / "n"
     view = FakeView(folder, make_identity(folder, authority=authority))
-    admin = view.settings.admin.model_copy(update={"operators": (str(caller.node_id),)})
-    view.settings = view.settings.model_copy(update={"admin": admin})
+    admin = structs.replace(view.settings.admin, operators=(str(caller.node_id),))
+    view.settings = structs.replace(view.settings, admin=admin)
     served = Served(view, "0.0.0.0:0")
     try:
         assert call_over_tls(served, caller).name == "relay-a"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from smtp_edge.client import mta_sts_cache
 from smtp_edge.client.mta_sts import (
@@ -159,7 +160,7 @@ async def keeper(
 ) -> AsyncIterator[MtaStsCache]:
     async with names(table) as resolver:
         # what the resolver remembers would hide what the zone says now
-        resolver._settings = resolver._settings.model_copy(update={"cache_max": 0})
+        resolver._settings = replace(resolver._settings, cache_max=0)
         made = MtaStsCache(
             resolver,
             hosts,

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
+from msgspec import structs
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.client.access_tokens import RETRY_S, AccessTokens, TokenFault
@@ -60,7 +61,7 @@ async def open_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     port = runner.addresses[0][1]
-    made.settings = made.settings.model_copy(update={"token_url": f"http://127.0.0.1:{port}/token"})
+    made.settings = structs.replace(made.settings, token_url=f"http://127.0.0.1:{port}/token")
     try:
         yield made
     finally:
@@ -103,7 +104,7 @@ async def test_a_token_is_renewed_ahead_and_the_old_one_bridges_an_outage(endpoi
 async def test_a_new_refresh_token_replaces_the_one_in_the_file(endpoint: Endpoint, tmp_path: Path) -> None:
     file = tmp_path / "refresh"
     file.write_text("r1\n")
-    settings = endpoint.settings.model_copy(update={"refresh_token_file": file, "client_secret_file": None})
+    settings = structs.replace(endpoint.settings, refresh_token_file=file, client_secret_file=None)
     endpoint.answer = {"refresh_token": "r2", "expires_in": "3600"}
     assert await AccessTokens().get(settings) == "t1"
     assert endpoint.forms[0]["refresh_token"] == "r1"

@@ -17,6 +17,7 @@ from smtp_edge.client.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.client.mta_sts import CachedPolicy, Mode, MtaStsPolicy, pack
 from smtp_edge.client.mta_sts_cache import FILE
 from smtp_edge.client.outbound import Outbound
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from tests.unit.smtp_edge.client.servers import HANG, Script, SmtpServer, smtp_server
@@ -28,8 +29,8 @@ BODY = b"Subject: x\r\n\r\nhello\r\n"
 def build_settings(folder: Path, **sections: object) -> Settings:
     host = {"name": "sink", "host": "127.0.0.1"}
     route = {"via": ["sink"]}
-    return Settings.model_validate(
-        {"node": {"name": "n", "data_dir": folder}, "smart_host": [host], "route": [route], **sections}
+    return parse_section(
+        Settings, {"node": {"name": "n", "data_dir": folder}, "smart_host": [host], "route": [route], **sections}
     )
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from smtp_edge.config.diff import ConfigurationDiff, compare, find_files, hold_back
 from smtp_edge.config.routes import find_other_machines
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 
 HOSTS = [{"name": "a", "host": "192.0.2.1"}, {"name": "b", "host": "192.0.2.2"}]
@@ -17,7 +18,7 @@ ROUTES = [{"name": "one", "domains": ["one.test"], "via": ["a"]}, {"name": "rest
 
 def build(**sections: Any) -> Settings:
     given = {"node": {"name": "mx1"}, "smart_host": HOSTS, "route": ROUTES, **sections}
-    return Settings.model_validate(given)
+    return parse_section(Settings, given)
 
 
 @pytest.mark.parametrize(
@@ -82,3 +83,14 @@ def test_every_file_is_found_under_the_name_of_its_setting() -> None:
 def test_a_host_elsewhere_is_another_machine_and_one_with_other_limits_is_not() -> None:
     moved = build(smart_host=[{**HOSTS[0], "port": 26}, {**HOSTS[1], "cost": 5, "connections_max": 3}])
     assert [hop.id for hop in find_other_machines(build(), moved)] == ["host:a"]
+
+
+def test_a_default_that_is_written_out_is_a_difference_where_that_changes_its_meaning() -> None:
+    for_the_cluster = build(smart_host=[{**HOSTS[0], "connections_max": 20}, HOSTS[1]])
+    assert compare(build(), for_the_cluster).live == ("smart_host[a].connections_max",)
+
+    inherits = build(limits={"hops_max": 9}, listener=[{"limits": {}}])
+    overrides = build(limits={"hops_max": 9}, listener=[{"limits": {"hops_max": 50}}])
+    assert compare(inherits, overrides).live == ("listener[smtp].limits",)
+
+    assert compare(build(), build(limits={"hops_max": 50}, queue={"copies": 1})) == ConfigurationDiff()

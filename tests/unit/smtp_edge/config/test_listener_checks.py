@@ -45,6 +45,8 @@ def load(folder: Path, text: str) -> list[str]:
         ('[limits]\nexempt_networks = ["10.0.0.1/8"]', "did you mean 10.0.0.0/8?"),
         ('[[auth]]\nname = "a"\nuse = "file"', "auth[0].path: is required"),
         (DOVECOT + DOVECOT, "auth[1].name: 'staff' is already the name of auth[0]"),
+        ('[[access]]\naction = "reject"\nstatus = "5.7"', "'5.7' is not a status code; write it like 5.7.1 or 4.7.1"),
+        ('[[access]]\naction = "reject"\ntext = "no\\n"', "must be one line of at most 200 characters of ASCII"),
         ('[[access]]\naction = "drop"', "must be one of 'permit', 'reject' or 'defer'"),
         ('[[access]]\naction = "reject"\ncode = 450', "must begin with 5"),
         ('[[access]]\naction = "defer"\nstatus = "5.7.1"', "must begin with 4"),

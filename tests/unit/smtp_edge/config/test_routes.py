@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from gossip.linkstate import TlsLevel
 from router.decision import Hop
@@ -16,6 +17,7 @@ from smtp_edge.config.routes import (
     find_classes,
     limit_sizes,
 )
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import ListenerSettings, NodeSettings, RouteSettings, Settings, SmartHostSettings
 
 
@@ -24,7 +26,7 @@ def settings(**hosts: dict[str, object]) -> Settings:
         node=NodeSettings(name="a"),
         listener=(ListenerSettings(size_bytes_max=200_000),),
         smart_host=tuple(
-            SmartHostSettings.model_validate({"name": name, "host": "x", **rest}) for name, rest in hosts.items()
+            parse_section(SmartHostSettings, {"name": name, "host": "x", **rest}) for name, rest in hosts.items()
         ),
         route=(
             RouteSettings(
@@ -71,7 +73,7 @@ def test_no_listener_takes_what_no_exit_takes() -> None:
     limited = settings(a={**good, "size_bytes_max": 100_000})
     (unlimited,) = limit_sizes(limited.listener, build_table(limited))
     assert unlimited.size_bytes_max == 200_000  # direct delivery takes any size
-    only = limited.model_copy(update={"route": limited.route[:1]})
+    only = replace(limited, route=limited.route[:1])
     (listener,) = limit_sizes(only.listener, build_table(only))
     assert listener.size_bytes_max == 100_000 - TRACE_ROOM_BYTES
 

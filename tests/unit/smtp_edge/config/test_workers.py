@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from smtp_edge.config.load import ConfigurationError, load_configuration
+from smtp_edge.config.section import list_keys, parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.worker_files import find_folders, move_port
 from smtp_edge.config.workers import SHARED, Worker, list_workers, share
@@ -33,7 +34,7 @@ WHOLE: dict[str, Any] = {
 
 
 def settings(**sections: Any) -> Settings:
-    return Settings.model_validate(WHOLE | sections)
+    return parse_section(Settings, WHOLE | sections)
 
 
 def test_one_process_is_the_node_itself() -> None:
@@ -151,7 +152,7 @@ def test_what_is_shared_exists() -> None:
     for section, keys in SHARED.items():
         found = getattr(settings(), section)
         value = found[0] if isinstance(found, tuple) else found
-        assert set(keys) <= set(type(value).model_fields)
+        assert set(keys) <= set(list_keys(type(value)))
 
 
 # -- what keeps them from running --------------------------------------------------------------------------------------

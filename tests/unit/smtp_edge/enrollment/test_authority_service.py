@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 from structlog.testing import capture_logs
 
 from gossip.identity import Authority, Identity, new_key, node_id_of
@@ -177,7 +178,7 @@ def renew(folder: Path, serving: Serving, days_left: int, identity: Identity, se
     done = []
 
     async def talk(address: str) -> None:
-        told = settings.model_copy(update={"authority": address})
+        told = structs.replace(settings, authority=address)
         at = find_end(identity.certificate_pem) - timedelta(days=days_left)
         renewal = CertificateRenewal(identity, lambda: told, lambda: None, clock=lambda: at)
         done.append(await renewal.renew_if_due())

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from smtp_edge.config import load
 from smtp_edge.config.load import load_configuration
@@ -30,8 +31,8 @@ def test_a_machine_without_a_full_name_that_delivers_to_the_internet_is_warned_o
     now = datetime.now(UTC)
     create_node(NodePlan(tmp_path / "mx1", "mx1", "mesh", "127.0.0.1", None), at=now)
     settings, _ = load_configuration(tmp_path / "mx1" / "node.toml")
-    settings = settings.model_copy(update={"node": settings.node.model_copy(update=keys)})
-    direct = settings.route[0].model_copy(update={"via": ("mx",)})
-    found = [text for text in find_warnings(settings.model_copy(update={"route": (direct,)}), now) if machine in text]
+    settings = replace(settings, node=replace(settings.node, **keys))
+    direct = replace(settings.route[0], via=("mx",))
+    found = [text for text in find_warnings(replace(settings, route=(direct,)), now) if machine in text]
     assert bool(found) == warned
     assert not any(machine in text for text in find_warnings(settings, now)), "a smart host knows this relay"

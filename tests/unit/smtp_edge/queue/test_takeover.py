@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.queue import sql_read
@@ -116,7 +117,7 @@ async def test_mail_of_a_stopped_relay_is_shared_by_the_others(
     await dead.put(large, claim=False)
     await dead.settle([build_end(stored[0][0]), build_deferral(stored[0][1], 10)])
     for store in others:
-        store._settings = store._settings.model_copy(update={"entries_max": 40})
+        store._settings = structs.replace(store._settings, entries_max=40)
     await dead.close()
     await until(lambda: sum(store.entries_count for store in others) == 61)
     claims = [(store, claim) for store in others for claim in await store.claim(200, AT)]
@@ -150,7 +151,7 @@ async def test_a_relay_that_was_cut_off_sends_nothing_and_keeps_what_is_left(
     assert cut.may_attempt(claims[0].entry.queue_id)
     assert cut.owns(claims[0].entry.queue_id)
     cut._lease.stop()  # its counter stands still, as if the network were down
-    other._settings = other._settings.model_copy(update={"entries_max": 5})
+    other._settings = structs.replace(other._settings, entries_max=5)
     await until(lambda: other.entries_count == 5)
     assert not cut.may_attempt(claims[9].entry.queue_id)
     assert not cut.owns(claims[9].entry.queue_id)
@@ -172,7 +173,7 @@ async def test_what_the_dead_relay_had_sent_to_another_one_is_not_sent_again(sta
     received = build_new()
     received = replace(received, entry=replace(received.entry, trace=(*sent.entry.trace, "mx1")))
     await peer.put(received, accept_token=sent.deliveries[0].transfer_token)
-    peer._settings = peer._settings.model_copy(update={"entries_max": 0})
+    peer._settings = structs.replace(peer._settings, entries_max=0)
     await dead.close()
     heir.suspect("mx1")
     await until(lambda: heir.on_ownership.taken == {"mx1": 2})  # type: ignore[attr-defined]

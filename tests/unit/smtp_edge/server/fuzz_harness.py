@@ -16,6 +16,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, cast
 
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 import smtp_edge.server
@@ -23,6 +24,7 @@ from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
 from smtp_edge.config.listener_settings import AccessSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.networks import ClientKeys
+from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage, Recipient
 from smtp_edge.queue.errors import StoreFull
 from smtp_edge.reply import Reply
@@ -210,14 +212,14 @@ def build_options(flags: int) -> SessionOptions:
     limits = LimitsSettings(bad_commands_max=200, idle_commands_max=1000, mail_line_bytes_max=2000, hops_max=5)
     if flags & SMALL:
         small = {"bad_commands_max": 3, "idle_commands_max": 6, "refused_recipients_max": 2, "header_fields_max": 10}
-        limits = limits.model_copy(update=small | {"messages_per_session_max": 2, "header_bytes_max": 1024})
+        limits = replace(limits, **small | {"messages_per_session_max": 2, "header_bytes_max": 1024})
     rules = [{"helo": ["refused.test"], "action": "reject"}, {"sender": ["refused.test"], "action": "defer"}]
     repair = "normalise" if flags & REPAIR else "refuse"
     keys = ClientKeys(32, 64)
     return SessionOptions(
         listener="ordeal",
         hostname=HOSTNAME,
-        policy=RelayPolicy(ListenerSettings.model_validate({"relay_domains": [OURS, NOWHERE]})),
+        policy=RelayPolicy(parse_section(ListenerSettings, {"relay_domains": [OURS, NOWHERE]})),
         mail_data=MailDataOptions(
             SIZE_BYTES_MAX,
             INLINE_BYTES_MAX,
@@ -230,7 +232,7 @@ def build_options(flags: int) -> SessionOptions:
         limits=limits,
         recipients_max=3 if flags & SMALL else 100,
         timeouts=build_timeouts(300, limits),
-        access=compile_rules([AccessSettings.model_validate(rule) for rule in rules], "ordeal"),
+        access=compile_rules([parse_section(AccessSettings, rule) for rule in rules], "ordeal"),
         login=PasswordCheck(_Users(), Guard(per_client=0, per_user=0), keys, timeout_s=10) if flags & TLS else None,
         sinks=trusting_chain() if flags & TRUSTED else None,
         pipelining="lenient" if flags & LENIENT else "strict",

@@ -14,6 +14,7 @@ from cryptography import x509
 
 from gossip.identity import Authority, Identity, write_new
 from smtp_edge.config.listener_settings import ListenerSettings
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import QueueSettings, SinkSettings
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient
 from smtp_edge.queue.spool import Spool, SpoolWriter
@@ -50,7 +51,7 @@ class Node:
 
 def chain_of(directory: Path, *sections: Mapping[str, Any]) -> SinkChain:
     """Sinks as [[sink]] has them, in a node of their own."""
-    bindings = load_bindings([SinkSettings.model_validate(section) for section in sections])
+    bindings = load_bindings([parse_section(SinkSettings, section) for section in sections])
     node = Node(directory)
     for binding in bindings:
         binding.sink.node = node
@@ -180,7 +181,7 @@ async def open_listener(
 ) -> AsyncIterator[OpenListener]:
     """A client listener; `settings` are those of [[listener]]."""
     acceptor = Remembering(directory)
-    section = ListenerSettings.model_validate({"listen": "127.0.0.1:0", "allow_networks": ["127.0.0.0/8"], **settings})
+    section = parse_section(ListenerSettings, {"listen": "127.0.0.1:0", "allow_networks": ["127.0.0.0/8"], **settings})
     listener = Listener(section, acceptor, shared or SharedListenerOptions(HOSTNAME, QUEUE))
     door = OpenListener(acceptor, await listener.start(), listener)
     try:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from smtp_edge.config.listener_settings import AccessSettings
+from smtp_edge.config.section import parse_section
 from smtp_edge.server.access_rules import AccessRules, AccessStage, ClientFacts, at_greeting, compile_rules
 
 
 def rules(*sections: dict[str, object], listener: str = "smtp") -> AccessRules:
-    return compile_rules([AccessSettings.model_validate(section) for section in sections], listener)
+    return compile_rules([parse_section(AccessSettings, section) for section in sections], listener)
 
 
 def reply(chosen: AccessRules, facts: ClientFacts, stage: AccessStage) -> str:

@@ -6,13 +6,14 @@ import pytest
 
 from smtp_edge.config.listener_settings import LimitsSettings
 from smtp_edge.config.networks import ClientKeys, Networks
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.types import parse_network
 from smtp_edge.server.client_limits import BUCKETS_MAX, ClientEvent, ClientLimits, ClientRates
 from smtp_edge.server.receive_memory import ReceiveMemory
 
 
 def build_crowd(connections_max: int = 100, per_client: int = 2, **limits: object) -> ClientLimits:
-    settings = LimitsSettings.model_validate(limits)
+    settings = parse_section(LimitsSettings, limits)
     return ClientLimits(settings, connections_max=connections_max, connections_per_client_max=per_client)
 
 

@@ -8,10 +8,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from gossip.identity import Authority
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.config.routes import build_table
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.envelope import Client
 from smtp_edge.server.inbound import Inbound
@@ -54,7 +56,7 @@ class Scene:
             "listen": listen, "tls": "starttls", "certificate": self.certificate, "key": self.key, "auth": "one",
         }  # fmt: skip
         auth = {"name": "one", "use": f"{__name__}:OnePassword", "with": {"password": password}}
-        return Settings.model_validate({"node": {"name": "a"}, "listener": [listener], "auth": [auth]})
+        return parse_section(Settings, {"node": {"name": "a"}, "listener": [listener], "auth": [auth]})
 
     async def go_by(self, settings: Settings) -> None:
         change = await self.inbound.prepare(settings, build_table(settings), hostname=HOSTNAME)
@@ -107,9 +109,9 @@ async def test_what_cannot_be_prepared_leaves_nothing_running(tmp_path: Path) ->
         assert running == ["first"]
         with pytest.raises(ListenerError, match=r"^listener smtp: cannot listen on 192\.0\.2\.1:1: "):
             await scene.go_by(scene.settings("second", "192.0.2.1:1"))
-        wrong = settings.auth[0].model_copy(update={"with_": {}})
+        wrong = replace(settings.auth[0], with_={})
         with pytest.raises(AuthError, match="auth one: the settings do not fit"):
-            await scene.go_by(settings.model_copy(update={"auth": (wrong,)}))
+            await scene.go_by(replace(settings, auth=(wrong,)))
         assert running == ["first"]
         client = await scene.client()
         assert (await client.say("AUTH PLAIN AHN1ZQBmaXJzdA==")).startswith("235 ")

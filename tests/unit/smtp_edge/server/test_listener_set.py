@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.config.listener_settings import LimitsSettings, ListenerSettings
+from smtp_edge.config.section import parse_section
 from smtp_edge.demo.cluster import find_port
 from smtp_edge.server.listen_address import ListenerError
 from smtp_edge.server.listener import Listener, SharedListenerOptions
@@ -30,8 +31,8 @@ AROUND = SharedListenerOptions(HOSTNAME, QUEUE)
 
 
 def section(name: str = "smtp", listen: str = "127.0.0.1:0", **settings: object) -> ListenerSettings:
-    return ListenerSettings.model_validate(
-        {"name": name, "listen": listen, "allow_networks": ["127.0.0.0/8"], **settings}
+    return parse_section(
+        ListenerSettings, {"name": name, "listen": listen, "allow_networks": ["127.0.0.0/8"], **settings}
     )
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.config.listener_settings import ListenerSettings
+from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.server.relay_policy import NO_RELAY, RelayPolicy
 from tests.unit.smtp_edge.server.listening import open_listener
@@ -15,7 +16,7 @@ STRANGER = Client("203.0.113.9")
 
 
 def policy(**settings: object) -> RelayPolicy:
-    return RelayPolicy(ListenerSettings.model_validate(settings))
+    return RelayPolicy(parse_section(ListenerSettings, settings))
 
 
 def test_an_empty_configuration_relays_for_nobody() -> None:
@@ -68,7 +69,7 @@ def test_strangers_reach_the_relay_domains_and_nothing_behind_them(address: str,
 def test_strangers_reach_the_postmaster_of_a_relay_that_is_at_home_in_its_relay_domains(
     hostname: str, allowed: bool
 ) -> None:
-    settings = ListenerSettings.model_validate({"relay_domains": ["ours.test", "*.below.test"]})
+    settings = parse_section(ListenerSettings, {"relay_domains": ["ours.test", "*.below.test"]})
     chosen = RelayPolicy(settings, hostname)
     assert (chosen.permits(STRANGER, Recipient("Postmaster")) is None) is allowed
     assert chosen.permits(STRANGER, Recipient("a@theirs.test")) == NO_RELAY

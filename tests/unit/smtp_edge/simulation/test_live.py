@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from smtp_edge.cli import cli
+from smtp_edge.config.section import parse_section
 from smtp_edge.simulation.live import LiveError, read_live, write_toml
 from smtp_edge.simulation.scenario import MeshFile, ScenarioFile, build
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -108,7 +109,7 @@ def test_a_cluster_without_smart_hosts_cannot_be_simulated() -> None:
 def test_the_file_that_is_written_is_the_same_mesh() -> None:
     live = read_live(NODES, LINKS)
     text = write_toml(live)
-    assert MeshFile.model_validate(tomllib.loads(text)) == live.mesh
+    assert parse_section(MeshFile, tomllib.loads(text)) == live.mesh
     assert "mx2 -> b" in text
 
 

@@ -9,6 +9,7 @@ import time
 import pytest
 import structlog
 
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import PRIORITY_MAX, Avoid, NextHop, Route, RouteRequest, Sink, Unreachable, offload
@@ -150,7 +151,7 @@ async def test_nobody_answering_makes_mail_wait() -> None:
 
 
 def test_a_binding_is_loaded_by_module_and_class_with_its_settings() -> None:
-    section = SinkSettings.model_validate({"use": f"{HERE}:Static", "with": {"host": "a"}, "timeout": "500ms"})
+    section = parse_section(SinkSettings, {"use": f"{HERE}:Static", "with": {"host": "a"}, "timeout": "500ms"})
     (binding,) = load_bindings([section])
     assert isinstance(binding.sink, Static)
     assert (binding.sink.host, binding.timeout_s, binding.priority) == ("a", 0.5, 24575)
@@ -171,7 +172,7 @@ def test_a_binding_is_loaded_by_module_and_class_with_its_settings() -> None:
 )
 def test_a_wrong_binding_is_named_with_the_way_out(section: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=r"^sink\[0\]") as caught:
-        load_bindings([SinkSettings.model_validate(section)])
+        load_bindings([parse_section(SinkSettings, section)])
     assert words in str(caught.value)
 
 
@@ -268,7 +269,7 @@ async def test_blocking_work_has_threads_of_its_own() -> None:
 
 def test_the_digest_says_which_sinks_are_bound_and_when() -> None:
     def digest(**more: object) -> str:
-        return digest_of([SinkSettings.model_validate({"use": "clamav", **more})])
+        return digest_of([parse_section(SinkSettings, {"use": "clamav", **more})])
 
     assert digest_of([]) == ""
     same = digest(**{"with": {"address": "here:1"}})

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip.identity import Authority
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Reply
@@ -72,7 +73,7 @@ def section(use: str = "Answers", *verbs: dict[str, object], **more: object) -> 
 
 
 def load(*sections: dict[str, object]) -> SinkChain:
-    return SinkChain(load_bindings([SinkSettings.model_validate(item) for item in sections]))
+    return SinkChain(load_bindings([parse_section(SinkSettings, item) for item in sections]))
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import pytest
 from smtp_edge import __version__
 from smtp_edge.applications.milter.connection import parse_address
 from smtp_edge.applications.milter.sink import Milter
+from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.envelope import Client
 from smtp_edge.sinks.api import NodeServices, Sink
@@ -309,11 +310,11 @@ def test_addresses_are_as_filters_and_postfix_have_them(text: str, address: obje
 )
 def test_settings_that_mean_nothing_are_refused(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
-        load_bindings([SinkSettings.model_validate({"use": "milter", "with": settings})])
+        load_bindings([parse_section(SinkSettings, {"use": "milter", "with": settings})])
 
 
 def test_it_is_found_by_its_name_and_may_sign() -> None:
     settings = {"use": "milter", "with": {"address": "unix:/x", "signs": True}}
-    (binding,) = load_bindings([SinkSettings.model_validate(settings)])
+    (binding,) = load_bindings([parse_section(SinkSettings, settings)])
     assert isinstance(binding.sink, Sink)
     assert binding.sink.signs
