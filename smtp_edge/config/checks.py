@@ -6,6 +6,7 @@ sections has errors of its own, so that a single typing error is not reported th
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -361,7 +362,7 @@ def _check_files(settings: Settings) -> Iterator[Problem]:
     for name in ("ca", "certificate", "key"):
         yield from _check_file(f"cluster.{name}", getattr(settings.cluster, name), "; `smtpmesh init` creates it")
     revocations = settings.cluster.revocations
-    if revocations is not None and not revocations.is_dir():
+    if revocations is not None and not os.path.isdir(revocations):
         yield Problem("cluster.revocations", f"{revocations} is not a folder; create it, or remove the key")
     for number, listener in enumerate(settings.listener):
         for name in ("certificate", "key", "auth_users", "senders"):

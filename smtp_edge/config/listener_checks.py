@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator, Sequence
 
 from smtp_edge.config.listener_settings import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.patterns import as_addresses, covers
-from smtp_edge.config.problem import Problem
+from smtp_edge.config.problem import Problem, suggest
 from smtp_edge.config.types import Network
 
 OPEN_PREFIX = 0
@@ -80,8 +79,7 @@ def _check_auth(key: str, listener: ListenerSettings, known: Sequence[str]) -> I
     if listener.auth and listener.auth_users is not None:
         yield Problem(f"{key}.auth", "cannot be combined with auth_users")
     if listener.auth and listener.auth not in known:
-        near = difflib.get_close_matches(listener.auth, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"known names: {', '.join(known) or 'none'}"
+        hint = suggest(listener.auth, known, "names")
         yield Problem(f"{key}.auth", f"no [[auth]] is named {listener.auth!r}; {hint}", depends_on=("auth",))
     if listener.auth_required and not offers:
         yield Problem(f"{key}.auth_required", "would refuse every client: neither auth nor auth_users is set")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from urllib.parse import urlsplit
 
-from smtp_edge.config.endpoints import Endpoint
+from smtp_edge.config.endpoints import is_loopback
 from smtp_edge.config.problem import Problem
 from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
 
@@ -36,11 +36,19 @@ def _check_section(key: str, section: OAuthSettings) -> Iterator[Problem]:
     if not section.token_url:
         yield Problem(f"{key}.token_url", "is required, or instead of it `command`, a program that prints a token")
         return
-    address = urlsplit(section.token_url)
-    if address.scheme != "https" and not (address.scheme == "http" and Endpoint(address.hostname or "", 0).is_local):
-        yield Problem(f"{key}.token_url", "must begin with https://, because secrets are sent there")
+    if fault := _find_url_fault(section.token_url):
+        yield Problem(f"{key}.token_url", fault)
     if not section.client_id:
         yield Problem(f"{key}.client_id", "is required with token_url")
     if section.client_secret_file is None and section.refresh_token_file is None:
         text = "is required, or refresh_token_file: without a secret the endpoint gives no token"
         yield Problem(f"{key}.client_secret_file", text)
+
+
+def _find_url_fault(url: str) -> str:
+    try:
+        address = urlsplit(url)
+    except ValueError as error:
+        return f"{url!r} is not a URL: {error}"
+    safe = address.scheme == "https" or (address.scheme == "http" and is_loopback(address.hostname or ""))
+    return "" if safe else "must begin with https://, because secrets are sent there"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 
@@ -16,3 +17,12 @@ class Problem:
 
     def __str__(self) -> str:
         return f"{self.key}: {self.text}" if self.key else self.text
+
+
+def suggest(wrong: str, known: Iterable[str], plural: str) -> str:
+    """`did you mean name?`, or `known keys: name, zone` if none is near."""
+    import difflib  # not kept in a node whose file is right
+
+    words = sorted(known)
+    near = difflib.get_close_matches(wrong, words, n=1, cutoff=0.5)
+    return f"did you mean {near[0]}?" if near else f"known {plural}: {', '.join(words) or 'none'}"

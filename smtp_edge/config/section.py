@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import FieldInfo
 
-from smtp_edge.config.problem import Problem
+from smtp_edge.config.problem import Problem, suggest
 
 SHOWN_CHARACTERS_MAX = 60
 TRUTH = {
@@ -151,13 +151,8 @@ def _is_section(kind: object) -> bool:
 
 
 def _explain_unknown(key: str, keys: Mapping[str, FieldInfo]) -> str:
-    import difflib  # not kept in a node whose file is right
-
-    if key in REPLACED:
-        return f"unknown key; use a {REPLACED[key]} instead"
-    if near := difflib.get_close_matches(key, keys, n=1, cutoff=0.5):
-        return f"unknown key; did you mean {near[0]}?"
-    return f"unknown key; known keys: {', '.join(sorted(keys))}"
+    hint = f"use a {REPLACED[key]} instead" if key in REPLACED else suggest(key, keys, "keys")
+    return f"unknown key; {hint}"
 
 
 # -- single values: ValueError says what one must be -------------------------------------------------------------------
@@ -170,7 +165,7 @@ def _convert_plain(kind: Any, value: object) -> Any:
     if get_origin(kind) is dict:
         return _demand(value, isinstance(value, dict), "a table")
     if kind is Path:
-        return Path(_demand(value, isinstance(value, str | Path), "a path in quotes"))
+        return Path(_demand(value, isinstance(value, str | Path) and "\0" not in str(value), "a path in quotes"))
     if kind is str:
         return _demand(value, isinstance(value, str), "text in quotes")
     return {bool: _convert_bool, int: _convert_int, float: _convert_float}[kind](value)

@@ -6,6 +6,7 @@ the file + K - 1.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from smtp_edge.config.problem import Problem
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.types import NAME_CHARACTERS_MAX
 from smtp_edge.config.worker_files import number_file
-from smtp_edge.config.workers import Worker, list_workers
+from smtp_edge.config.workers import list_workers
 
 MEMORY_BYTES_MIN = 128 * 1024 * 1024
 """What one process needs."""
@@ -134,9 +135,9 @@ def _check_identities(settings: Settings) -> Iterator[Problem]:
 
 def find_missing(settings: Settings) -> list[Path]:
     """Missing certificates and keys of all workers but the first."""
-    derived = [Worker(number, settings.node.workers).derive(settings) for number in range(2, settings.node.workers + 1)]
-    paths = [path for one in derived for path in (one.cluster.certificate, one.cluster.key)]
-    return [path for path in paths if not path.is_file()]
+    files = settings.cluster.certificate, settings.cluster.key
+    paths = [number_file(file, number) for number in range(2, settings.node.workers + 1) for file in files]
+    return [path for path in paths if not os.path.isfile(path)]
 
 
 def _read(path: Path) -> bytes:

@@ -62,6 +62,7 @@ def test_values_as_people_and_templates_write_them(key: str, written: object, st
         ({"share": 1}, "share: must be greater than 0 and less than 1, not 1"),
         ({"share": "nan"}, "share: must be a finite number, not 'nan'"),
         ({"on": 2}, "on: must be true or false, not 2"),
+        ({"file": "a\0b"}, r"file: must be a path in quotes, not 'a\x00b'"),
         ({"mode": True}, "mode: must be one of 'a', 'b' or 'c', not true"),
         ({"domains": ["a", "b", "c"]}, "domains: must have at most 2 items, not 3"),
         ({"domains": ["a", 3]}, "domains[1]: must be text in quotes, not 3"),

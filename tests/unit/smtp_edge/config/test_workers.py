@@ -202,6 +202,11 @@ def test_two_workers_may_run(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [
+        (
+            "127.0.0.1:7946",
+            "7946",
+            "gossip.listen: '7946' is not an IP address with a port; write it like 127.0.0.1:25 or [2001:db8::1]:25",
+        ),
         ("workers = 2", "workers = 0", "node.workers: must be at least 1 and at most 64, not 0"),
         (
             "127.0.0.1:7925",
