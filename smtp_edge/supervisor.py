@@ -16,7 +16,6 @@ until they have released their queues.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import select
 import signal
@@ -375,6 +374,8 @@ def end_with(supervisor: int) -> bool:
     Linux only: elsewhere a worker whose supervisor was killed goes on. A reload that is passed on before the worker can
     do it waits (`node.run` lets it through); it must not end it.
     """
+    import ctypes  # workers alone need it
+
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
 from collections.abc import Callable, Mapping
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +11,7 @@ from smtp_edge.auth.api import ENTRY_POINTS, Authenticator, AuthError
 from smtp_edge.auth.dovecot import Dovecot
 from smtp_edge.auth.users import UsersFile
 from smtp_edge.config.listener_settings import AuthSettings, ListenerSettings
+from smtp_edge.runtime.late_import import import_named
 
 BUILT_IN: Mapping[str, type[Authenticator]] = {"file": UsersFile, "dovecot": Dovecot}
 
@@ -49,13 +48,8 @@ def _build(factory: Callable[..., Authenticator], arguments: dict[str, Any]) -> 
 def _find(use: str) -> type[Authenticator]:
     if use in BUILT_IN:
         return BUILT_IN[use]
-    module_name, separator, class_name = use.partition(":")
     try:
-        if separator:
-            found = getattr(importlib.import_module(module_name), class_name)
-        else:
-            (entry,) = metadata.entry_points(group=ENTRY_POINTS, name=use)
-            found = entry.load()
+        found = import_named(use, ENTRY_POINTS)
     except (ImportError, AttributeError, ValueError) as error:
         known = ", ".join(BUILT_IN)
         text = f"{use!r} is neither {known}, nor an entry point of {ENTRY_POINTS}, nor module:Class ({error})"

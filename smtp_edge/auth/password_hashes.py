@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import ctypes
 import functools
 import hashlib
 import hmac
@@ -145,12 +144,16 @@ def _parse_crypt(hashed: str) -> Check:
 
 def _crypt(password: bytes, setting: bytes) -> bytes:
     """crypt_rn(3), which is safe with threads; empty for an unknown setting."""
+    import ctypes
+
     memory = ctypes.create_string_buffer(CRYPT_DATA_BYTES)
     return _load_libcrypt().crypt_rn(password, setting, memory, CRYPT_DATA_BYTES) or b""
 
 
 @functools.cache
 def _load_libcrypt() -> Any:
+    import ctypes  # few nodes have such hashes
+
     for name in LIBRARIES:
         try:
             library = ctypes.CDLL(name)

@@ -41,11 +41,16 @@ def run_node(config: Path, *, hold: bool = False) -> int:
 
 
 def _import_structlog() -> None:
-    """structlog imports rich where it finds it, for tracebacks that take a second each. A node shows plain ones."""
-    sys.modules["rich"] = None  # type: ignore[assignment]  # as if it were not installed
+    """Without two large packages that it imports where it finds them.
+
+    rich is for tracebacks that take a second each: a node shows plain ones. greenlet is for contexts that no node has.
+    """
+    hidden = {"rich", "greenlet"} - sys.modules.keys()
+    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None: as if it were not installed
     import structlog  # noqa: F401
 
-    del sys.modules["rich"]
+    for name in hidden:
+        del sys.modules[name]
 
 
 def _run_process(settings: Any, config: Path, *worker: Any) -> int:

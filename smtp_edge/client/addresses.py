@@ -19,16 +19,15 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Protocol
 
-from dns.rdtypes.ANY.TLSA import TLSA
-
 from router.decision import HopKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.connector import ServerAddress
 from smtp_edge.client.dane import NOT_APPLICABLE, DanePlan, Tlsa, TlsaLookup, judge
+from smtp_edge.client.dns_answer import LookupFailed
 from smtp_edge.client.failed_addresses import FailedAddresses
 from smtp_edge.client.mta_sts import MtaStsPolicy
 from smtp_edge.client.mx import NO_ADDRESS, NO_HOST, Exchangers, NoExchanger, find_exchangers
-from smtp_edge.client.resolver import LookupFailed, ResolvedAddresses, Resolver
+from smtp_edge.client.resolver import ResolvedAddresses, Resolver
 from smtp_edge.client.system_resolver import SystemResolver
 from smtp_edge.client.tls_policy import CLEAR, LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls
 from smtp_edge.config.settings import MxSettings, TlsSettings
@@ -241,10 +240,7 @@ class AddressFinder:
             return TlsaLookup.FAILED, ()
         if not answer.secure:
             return TlsaLookup.INSECURE, ()
-        found = [record for record in answer.records if isinstance(record, TLSA)]
-        return TlsaLookup.SECURE, tuple(
-            Tlsa(int(record.usage), int(record.selector), int(record.mtype), record.cert) for record in found
-        )
+        return TlsaLookup.SECURE, tuple(record for record in answer.records if isinstance(record, Tlsa))
 
 
 class FloorTable:

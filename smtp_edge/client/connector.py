@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import encodings.idna  # noqa: F401  # or the first connection imports it, which needs a free descriptor
 import os
 import socket
 import ssl

@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Protocol
 
 import structlog
-from dns.rdtypes.ANY.TXT import TXT
 
 from gossip.durable_file import replace_file
+from smtp_edge.client.dns_answer import LookupFailed
+from smtp_edge.client.dns_client import parse_name
 from smtp_edge.client.mta_sts import (
     ABSENT_S,
     CachedPolicy,
@@ -31,7 +32,7 @@ from smtp_edge.client.mta_sts import (
     parse_record,
     unpack,
 )
-from smtp_edge.client.resolver import LookupFailed, Resolver, parse_name
+from smtp_edge.client.resolver import Resolver
 
 log = structlog.get_logger()
 
@@ -176,8 +177,7 @@ class MtaStsCache:
             answer = await self._resolver.lookup(f"_mta-sts.{domain}", "TXT")
         except LookupFailed:
             return None
-        texts = [record for record in answer.records if isinstance(record, TXT)]
-        return parse_record([b"".join(text.strings).decode("utf-8", "replace") for text in texts])
+        return parse_record([str(record) for record in answer.records])
 
     def _note_nothing_new(self, domain: str) -> None:
         at, cached = self._clock(), self._known.get(domain)

@@ -10,10 +10,11 @@ from pathlib import Path
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from smtp_edge.client.dns_answer import LookupFailed
 from smtp_edge.client.mta_sts import POLICY_BYTES_MAX
 from smtp_edge.client.mta_sts_cache import FetchFailed
 from smtp_edge.client.reply_stream import clean_text
-from smtp_edge.client.resolver import LookupFailed, Resolver
+from smtp_edge.client.resolver import Resolver
 
 PATH = "/.well-known/mta-sts.txt"
 HEADERS = {"User-Agent": "smtpmesh", "Accept": "text/plain", "Accept-Encoding": "identity"}

@@ -21,9 +21,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 
-from dns.rdtypes.ANY.MX import MX
-
-from smtp_edge.client.resolver import LookupFailed, Resolver
+from smtp_edge.client.dns_answer import LookupFailed, MxRecord
+from smtp_edge.client.resolver import Resolver
 from smtp_edge.reply import Reply
 
 HOSTS_MAX = 10
@@ -118,6 +117,6 @@ async def find_exchangers(
         if answer.certain:
             raise NoExchanger(f"{domain} does not exist", NO_DOMAIN)
         raise NoExchanger(f"DNS: {domain} does not exist, says a resolver that does not know the root either")
-    records = [(record.preference, record.exchange.to_text()) for record in answer.records if isinstance(record, MX)]
+    records = [record for record in answer.records if isinstance(record, MxRecord)]
     hosts = order_exchangers(records, answer.canonical, rng, own_names=own_names, hosts_max=hosts_max)
     return Exchangers(answer.canonical, tuple(hosts), answer.secure, implicit=not records)

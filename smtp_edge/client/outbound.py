@@ -7,17 +7,20 @@ import random
 import time
 from collections.abc import Callable
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from gossip.identity import Identity
 from router.policy import MX_VIA, RouteTable
 from smtp_edge.client.addresses import AddressFinder
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.mta_sts_cache import FILE, MtaStsCache, PolicyFetcher
-from smtp_edge.client.resolver import Resolver
+from smtp_edge.client.resolver import DNS_CLIENT, Resolver
 from smtp_edge.client.tls_policy import Level
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
 from smtp_edge.runtime.late_import import import_late
+
+if TYPE_CHECKING:
+    from smtp_edge.client.mta_sts_cache import MtaStsCache, PolicyFetcher
 
 
 class Outbound:
@@ -54,6 +57,7 @@ class Outbound:
         if self._keeper is not None or not _heeds_policies(settings):
             return self._keeper
         await import_late("aiohttp")
+        await import_late(DNS_CLIENT)
         keeper = self._build_keeper(settings, self._resolver(settings))
         if keeper is not None and self._running:
             await keeper.start()
@@ -96,6 +100,8 @@ class Outbound:
     def _build_keeper(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
         if not _heeds_policies(settings):
             return None
+        from smtp_edge.client.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython
+
         return MtaStsCache(
             resolver,
             _fetcher(settings, resolver),

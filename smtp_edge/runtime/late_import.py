@@ -1,4 +1,4 @@
-"""Imports of large libraries that most nodes never need, after the start."""
+"""Imports of large libraries that most nodes never need, and of the classes that a configuration names."""
 
 from __future__ import annotations
 
@@ -9,3 +9,14 @@ import importlib
 async def import_late(name: str) -> None:
     """Import a module in a thread: it can take 0.2 s, and mail does not wait meanwhile."""
     await asyncio.to_thread(importlib.import_module, name)
+
+
+def import_named(name: str, group: str) -> object:
+    """What `module:Class` or an entry point of the group names. ImportError, AttributeError or ValueError."""
+    module, separator, attribute = name.partition(":")
+    if separator:
+        return getattr(importlib.import_module(module), attribute)
+    from importlib import metadata  # large, and only for what other packages bring
+
+    (entry,) = metadata.entry_points(group=group, name=name)
+    return entry.load()

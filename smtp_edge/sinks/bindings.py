@@ -6,13 +6,12 @@
 from __future__ import annotations
 
 import hashlib
-import importlib
 import inspect
 import re
 from collections.abc import Sequence
-from importlib import metadata
 
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
+from smtp_edge.runtime.late_import import import_named
 from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
 from smtp_edge.sinks.chain import TEMPFAIL, Binding, SinkError
 from smtp_edge.sinks.commands import check_sole, find_fault
@@ -151,13 +150,8 @@ def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: b
 
 def find_class(use: str) -> type[Sink]:
     """The class that `use` names. SinkError."""
-    module_name, separator, class_name = BUILT_IN.get(use, use).partition(":")
     try:
-        if separator:
-            found = getattr(importlib.import_module(module_name), class_name)
-        else:
-            (entry,) = metadata.entry_points(group=ENTRY_POINTS, name=use)
-            found = entry.load()
+        found = import_named(BUILT_IN.get(use, use), ENTRY_POINTS)
     except (ImportError, AttributeError, ValueError) as error:
         raise SinkError(
             f"no such sink: neither built in ({', '.join(BUILT_IN)}) nor an entry point of {ENTRY_POINTS} nor "

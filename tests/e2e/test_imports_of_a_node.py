@@ -11,7 +11,10 @@ from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept
 from tests.e2e.test_drain import smtpmesh
 
-UNUSED = {"aiohttp", "asyncpg", "networkx", "numpy", "prometheus_client", "psycopg", "rich.console", "sqlalchemy"}
+UNUSED = {
+    *("aiohttp", "asyncpg", "ctypes", "dns", "greenlet._greenlet", "importlib.metadata", "networkx", "numpy"),
+    *("prometheus_client", "psycopg", "rich.console", "sqlalchemy"),
+}
 """Large packages for some configurations, or for some questions of operators."""
 
 

@@ -7,8 +7,9 @@ from ipaddress import ip_network
 
 import pytest
 
+from smtp_edge.client.dns_answer import LookupFailed
 from smtp_edge.client.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
-from smtp_edge.client.resolver import LookupFailed, Resolver, interleave
+from smtp_edge.client.resolver import Resolver, interleave
 from smtp_edge.config.settings import DnsSettings
 from tests.unit.smtp_edge.client.names import BARE_NXDOMAIN, NXDOMAIN, SERVFAIL, SILENT, Table, names
 
