@@ -110,7 +110,7 @@ class _Parser:
             converted = self._convert(arguments[0], value, place)
             return converted if converted is _WRONG else _apply_rules(arguments[1:], converted, value)
         if origin in (Union, UnionType):  # an optional key, or several types of which a function makes one
-            return self._convert(arguments[0], value, place) if NoneType in arguments else value
+            return self._convert(arguments[0], value, place) if NoneType in arguments and value is not None else value
         if origin is tuple:
             return self._convert_list(arguments[0], value, place)
         if _is_section(kind):

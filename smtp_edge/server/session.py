@@ -1,9 +1,10 @@
-"""One inbound SMTP session: reading commands, writing replies, STARTTLS, and the end of the connection.
+"""One inbound SMTP session: the greeting, the turns of commands and replies, and the end.
 
-The session is a subclass of aiosmtpd's `SMTP`, of which it uses the transport, the writer and the task. It answers the
-commands itself, for speed (pipelined commands are answered in one write, mail data is read in large pieces) and because
-aiosmtpd changes the case of parameters and has no enhanced status codes (RFC 2034).
+The session answers the commands in place of aiosmtpd, for speed (pipelined commands are answered in one write, mail
+data is read in large pieces) and because aiosmtpd changes the case of parameters and has no enhanced status codes
+(RFC 2034).
 
+    connection.py       the transport under it
     protocol.py         the state of the session, and commands that are answered at once
     data_commands.py    DATA and BDAT
     auth_command.py     AUTH
@@ -20,32 +21,27 @@ message is being stored, even if its client is gone, so that every stored messag
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 import ssl
 import time
-from asyncio.streams import FlowControlMixin
 from collections.abc import Awaitable, Callable
-from functools import lru_cache
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 import structlog
-from aiosmtpd.smtp import SMTP
 
-from smtp_edge.envelope import Client
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 from smtp_edge.server.auth_command import RESPONSE_BYTES_MAX, AuthCommand
 from smtp_edge.server.client_limits import ClientEvent
 from smtp_edge.server.command_parser import decode_hello, decode_line, split_line
+from smtp_edge.server.connection import HangUp, InboundConnection
 from smtp_edge.server.data_commands import DataReceiver
 from smtp_edge.server.protocol import BAD_SEQUENCE, BYE, UNKNOWN_VERB, ProtocolState
 from smtp_edge.server.proxy_protocol import ProxiedClient
-from smtp_edge.server.read_buffer import LINE_TOO_LONG, ReadBuffer
+from smtp_edge.server.read_buffer import LINE_TOO_LONG
 from smtp_edge.server.receive_memory import ReceiveMemory
 from smtp_edge.server.session_options import Acceptor, SessionOptions
 from smtp_edge.server.session_sinks import SessionSinks
 from smtp_edge.server.stream_receiver import StreamReceiver
-from smtp_edge.server.timeouts import SlowClientWatch
 from smtp_edge.smtp import peer_stream
 from smtp_edge.smtp.address import SyntaxFault
 from smtp_edge.smtp.peer_extension import KEYWORD
@@ -64,39 +60,12 @@ LAST_IN_GROUP = frozenset({b"HELO", b"EHLO", b"DATA", b"AUTH"})
 HELLO_VERBS = frozenset({b"HELO", b"EHLO"})
 HTTP_VERBS = frozenset({b"GET", b"POST", b"PUT", b"HEAD", b"CONNECT", b"OPTIONS", b"DELETE"})
 """A web page can make a browser connect to this port; the session ends before the request can contain SMTP commands."""
-LINGER_S, LINGER_BYTES_MAX = 1.0, 4 * 1024 * 1024
-"""How long, and how much, a client may go on sending after the last reply; see `_linger`."""
 BAD_CODES = frozenset({500, 501, 502, 503, 504, 555})
 BARE_LF = Reply(500, "lines end in CRLF", "5.5.2")
 PLAIN_COMMAND = re.compile(rb"([A-Za-z]+)(|(?: [ -~]*))\r\n")
 """The form of nearly all commands: a word, visible ASCII, CRLF."""
 BROKEN = Reply(421, "local error, closing", "4.3.0")
 OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0")
-
-
-class HangUp(Exception):
-    """The server stops waiting for the client, which is too slow or must leave; `reply` is for the client."""
-
-    def __init__(self, reply: Reply) -> None:
-        super().__init__(str(reply))
-        self.reply = reply
-
-
-class _NoMethods:
-    """aiosmtpd searches handlers and sessions for methods by name; this hides them, because none would be used."""
-
-    def __dir__(self) -> list[str]:
-        return []
-
-
-class _SessionPrototype(_NoMethods, SMTP):
-    """A session that never runs, made for its attributes."""
-
-
-@lru_cache(maxsize=16)
-def _attributes_of_smtp(hostname: str, loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
-    """The attributes that aiosmtpd's constructor sets. They are computed once; a session gets them with its task."""
-    return vars(_SessionPrototype(_NoMethods(), hostname=hostname, enable_SMTPUTF8=True, loop=loop))
 
 
 class SessionRegistry(Protocol):
@@ -113,11 +82,8 @@ class SessionRegistry(Protocol):
         ...
 
 
-class SmtpSession(SMTP):
+class SmtpSession(InboundConnection):
     """A session with one client, from its connection to the end."""
-
-    _paused: bool
-    """Set by asyncio (`FlowControlMixin`) while the transport's buffer is full, because the client does not read."""
 
     def __init__(
         self,
@@ -130,18 +96,12 @@ class SmtpSession(SMTP):
         connection: Any = None,
     ) -> None:
         """`connection` is the registry's own record of a client that it has counted already."""
-        FlowControlMixin.__init__(self, loop)
-        self.loop, self._handler_coroutine = loop, None
-        self.options, self.connection = options, connection
+        super().__init__(options, loop)
+        self.connection = connection
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
-        self.read_buffer = ReadBuffer(loop)
-        self.watch = SlowClientWatch(options.timeouts, time.monotonic())
         self.state: ProtocolState
         """Set by `connection_made`."""
-        self._wire: asyncio.Transport
-        """The same as `transport`, but still there when the connection is lost."""
         self._line_max = options.limits.command_line_bytes_max
-        self._out = b""
         self._running = self._busy = self._ending = self._draining = self._streaming = False
         self._sinks: SessionSinks | None = None
         self._reply_to_review: tuple[bytes, Reply] | None = None
@@ -149,26 +109,11 @@ class SmtpSession(SMTP):
         self._awaited_verbs: dict[bytes, Callable[[str], Awaitable[Reply | None]]] = {}
         """Commands whose answer may have to wait; all others are in `state.verbs`."""
 
-    # -- transport -----------------------------------------------------------------------------------------------------
+    # -- called by the transport and the listener ----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the session. With implicit TLS the handshake is over."""
-        self.transport = self._wire = self.read_buffer.transport = cast("asyncio.Transport", transport)
-        peer = transport.get_extra_info("peername") or ("unknown", 0)
-        address, port = (peer[0], peer[1]) if isinstance(peer, tuple) else ("local", 0)
-        if self._proxied is not None:
-            address, port = self._proxied.address, self._proxied.port
-        local = transport.get_extra_info("sockname")
-        local_address, local_port = (local[0], local[1]) if isinstance(local, tuple) else ("", 0)
-        client = Client(
-            address,
-            port,
-            listener=self.options.listener,
-            tls=_describe_tls(transport),
-            local_address=local_address,
-            local_port=local_port,
-        )
-        self.state = ProtocolState(self.options, self._acceptor, client)
+        self.state = ProtocolState(self.options, self._acceptor, self._attach(transport, self._proxied))
         self.receiver = DataReceiver(
             self.state,
             self.read_buffer,
@@ -181,26 +126,7 @@ class SmtpSession(SMTP):
         if self.options.greets_at_once:
             self._greet_inline()
         else:
-            self._start_task(self._greet)
-
-    def data_received(self, data: bytes) -> None:
-        """Bytes from the client."""
-        self.watch.received_count += len(data)
-        self.read_buffer.feed(data)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        """The session's task notices it at its next read: a message that is being stored is stored and counted."""
-        FlowControlMixin.connection_lost(self, error)
-        self.read_buffer.feed_eof()
-        self.transport = None
-
-    def eof_received(self) -> bool:
-        """A client that has finished sending may still read its replies, except under TLS."""
-        self.read_buffer.feed_eof()
-        return not self.state.client.tls
-
-    def _reset_timeout(self, duration: float | None = None) -> None:
-        """Disables aiosmtpd's timer; the listener calls `check_timeout` instead."""
+            self._create_task(self._run(self._greet))
 
     @property
     def address(self) -> str:
@@ -216,10 +142,6 @@ class SmtpSession(SMTP):
         self.read_buffer.fail(HangUp(reply))
         if self._paused:
             self.abort()
-
-    def abort(self) -> None:
-        """Close the connection at once, without a reply."""
-        self._wire.abort()
 
     def close_soon(self) -> None:
         """End the session after the current command."""
@@ -256,12 +178,7 @@ class SmtpSession(SMTP):
             self.read_buffer.inline_handler = self._answer_inline
 
     def _take_over(self) -> None:
-        self._start_task(self._answer_next)
-
-    def _start_task(self, first_step: Callable[[], Awaitable[None]]) -> None:
-        vars(self).update(_attributes_of_smtp(self.options.hostname, self.loop) | vars(self))
-        self._writer = asyncio.StreamWriter(self._wire, self, None, self.loop)
-        self._handler_coroutine = self.loop.create_task(self._run(first_step))
+        self._create_task(self._run(self._answer_next))
 
     async def _run(self, first_step: Callable[[], Awaitable[None]]) -> None:
         self._running = True
@@ -299,20 +216,6 @@ class SmtpSession(SMTP):
             finally:
                 if self._sinks is not None:
                     await self._sinks.close()
-
-    async def _linger(self) -> None:
-        """Send the last reply, then discard for a moment what the client still sends.
-
-        Closing a socket with unread data resets the connection, and the client would lose the reply.
-        """
-        transport = self._wire
-        self.watch.stop()
-        self._write_out()
-        if transport.can_write_eof() and not transport.is_closing():
-            transport.write_eof()
-        with contextlib.suppress(ConnectionError, TimeoutError, HangUp):
-            async with asyncio.timeout(LINGER_S):
-                await self.read_buffer.discard(LINGER_BYTES_MAX)
 
     def _close(self) -> None:
         self.read_buffer.clear()
@@ -539,8 +442,6 @@ class SmtpSession(SMTP):
     def _closing(self) -> Reply:
         return Reply(421, f"{self.options.hostname} is closing", "4.3.2")
 
-    # -- replies -------------------------------------------------------------------------------------------------------
-
     def _pass_turn(self) -> None:
         """Start the client's clock, and send the collected replies after this turn of the event loop.
 
@@ -548,21 +449,6 @@ class SmtpSession(SMTP):
         """
         self.watch.await_client(time.monotonic(), data=self.receiver.in_data)
         self.loop.call_soon(self._write_out)
-
-    async def _flush(self) -> None:
-        self._write_out()
-        if self._paused:
-            await self._writer.drain()
-
-    def _write_out(self) -> None:
-        """Pass the collected replies to the transport.
-
-        They are dropped if it is closing: uvloop would raise an error.
-        """
-        if self._out:
-            out, self._out = self._out, b""
-            if not self._wire.is_closing():
-                self._wire.write(out)
 
     # -- the stream of a peer ------------------------------------------------------------------------------------------
 
@@ -607,18 +493,12 @@ class SmtpSession(SMTP):
         self._out += Reply(220, "ready to start TLS", "2.0.0").wire
         self._write_out()  # no drain: the handshake may begin as soon as this is read
         try:
-            async with asyncio.timeout(self.options.limits.handshake_timeout_s):
-                transport = await self.loop.start_tls(self._wire, self, context, server_side=True)
-        except (OSError, ssl.SSLError, TimeoutError) as error:
+            tls = await self._shake_hands(context)
+        except OSError as error:
             log.info("tls.failed", client=self.address, listener=self.options.listener, reason=_explain_tls(error))
             raise ConnectionError("no TLS") from error
-        self._replace_transport(transport)
+        self.state.begin_tls(tls)
         return None
-
-    def _replace_transport(self, transport: Any) -> None:
-        self.transport = self._wire = self.read_buffer.transport = transport
-        self._writer._transport = transport  # type: ignore[attr-defined]
-        self.state.begin_tls(_describe_tls(transport))
 
     async def _exchange_auth(self, challenge: str) -> bytes:
         """Send a challenge of AUTH and wait for the client's response."""
@@ -634,14 +514,6 @@ class SmtpSession(SMTP):
     async def _approve_login(self) -> Reply | None:
         """Ask the sinks about a client that has logged in: None, or the refusal."""
         return await self._sinks.auth() if self._sinks is not None else None
-
-
-def _describe_tls(transport: asyncio.BaseTransport) -> str:
-    tls = cast("ssl.SSLObject | None", transport.get_extra_info("ssl_object"))
-    if tls is None:
-        return ""
-    cipher = tls.cipher()
-    return f"{tls.version()} {cipher[0] if cipher else ''}".strip()
 
 
 def _explain_tls(error: BaseException) -> str:
