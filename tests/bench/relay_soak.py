@@ -86,8 +86,8 @@ def run(arguments: argparse.Namespace, folder: Path) -> tuple[Story, Ledger]:
         spent, began = relay.spent_s(), time.monotonic()
         with watching(relay, EVERY_S) as story.samples, sending(plan, folder / "sent") as sender:
             story.begun = int(sender.wait()["begun"])
+            story.seconds = time.monotonic() - began  # reading a million notes takes seconds
             steady = sender.sent()
-        story.seconds = time.monotonic() - began
         story.cores = (relay.spent_s() - spent) / story.seconds
         receiver.wait(sum(one.code == ACCEPTED for one in [*first, *steady]), STALL_S)
         receiver.settle(QUIET_S)

@@ -13,7 +13,7 @@ from tests.e2e.test_drain import smtpmesh
 
 UNUSED = {
     *("aiohttp", "asyncpg", "ctypes", "dns", "greenlet._greenlet", "importlib.metadata", "networkx", "numpy"),
-    *("prometheus_client", "psycopg", "rich.console", "sqlalchemy"),
+    *("prometheus_client", "psycopg", "pydantic", "rich.console", "sqlalchemy"),
 }
 """Large packages for some configurations, or for some questions of operators."""
 
