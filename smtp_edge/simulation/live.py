@@ -171,7 +171,7 @@ def write_toml(live: LiveMesh) -> str:
     """The mesh as a file that `smtpmesh simulate` reads, to be changed by hand."""
     lines = [f"# Taken from a running cluster: {live.summary()}."]
     if live.events:
-        down = ", ".join(f"{event.what} -> {event.to}" for event in live.events)
+        down = ", ".join(f"{event.what} -> {event.to}" for event in live.events).replace("\n", " ")
         lines.append(f"# Down at that moment, and not written here (block them in a scenario): {down}.")
     lines.append(f"duration_s = {live.mesh.duration_s:g}")
     for table, sections in asdict(live.mesh).items():

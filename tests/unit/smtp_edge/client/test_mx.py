@@ -185,3 +185,12 @@ async def test_a_resolver_that_nobody_reaches_is_a_reason_to_wait() -> None:
     resolver = Resolver(DnsSettings(servers=("127.0.0.1:1",), timeout_s=0.3))
     with pytest.raises(LookupFailed):
         await resolver.lookup("good.test", "MX")
+
+
+async def test_a_first_question_without_a_free_descriptor_is_a_reason_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(name: str) -> None:
+        raise OSError(24, "Too many open files")
+
+    monkeypatch.setattr("smtp_edge.client.resolver.import_late", fail)
+    with pytest.raises(LookupFailed, match="DNS: Too many open files"):
+        await Resolver(DnsSettings(servers=("127.0.0.1:1",))).lookup("good.test", "MX")

@@ -13,8 +13,8 @@ from click.testing import CliRunner
 
 from smtp_edge.cli import cli
 from smtp_edge.config.section import parse_section
-from smtp_edge.simulation.live import LiveError, read_live, write_toml
-from smtp_edge.simulation.scenario import MeshFile, ScenarioFile, build
+from smtp_edge.simulation.live import LiveError, LiveMesh, read_live, write_toml
+from smtp_edge.simulation.scenario import EventSection, MeshFile, RelaySection, ScenarioFile, build
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -111,6 +111,12 @@ def test_the_file_that_is_written_is_the_same_mesh() -> None:
     text = write_toml(live)
     assert parse_section(MeshFile, tomllib.loads(text)) == live.mesh
     assert "mx2 -> b" in text
+
+
+def test_names_from_the_cluster_stay_text_in_the_file() -> None:
+    odd = 'a"\nseed = 7'
+    live = LiveMesh(MeshFile(relay=(RelaySection(name=odd),)), (EventSection(at=0, do="block", what="a\nseed = 7 #"),))
+    assert tomllib.loads(write_toml(live)) == {"duration_s": 60, "relay": [{"name": odd}]}
 
 
 def test_it_runs_and_loses_nothing() -> None:
