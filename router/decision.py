@@ -90,6 +90,7 @@ PEER: Final = HopKind.PEER
 MX: Final = HopKind.MX
 UP: Final = HopState.UP
 ACCEPTED: Final = OutcomeKind.ACCEPTED
+CANCELLED: Final = OutcomeKind.CANCELLED
 """Members that each message needs many times: Python 3.11 finds a constant sooner than a member."""
 
 

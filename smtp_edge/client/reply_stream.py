@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any, cast
 
 from smtp_edge.reply import Reply
+from smtp_edge.runtime.end_of_turn import end_of_turn
 
 LINE_MAX = 4096
 SHORT_BYTES_MAX = 512
@@ -47,6 +48,7 @@ class ReplyStream(asyncio.Protocol):
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport, self._loop = transport, asyncio.get_running_loop()
+        self._end_of_turn = end_of_turn(self._loop)
         self.text_max = TEXT_MAX
         """Characters of a reply that are kept."""
         self._buffer = b""
@@ -179,7 +181,7 @@ class ReplyStream(asyncio.Protocol):
         if self.lost is not None or self._transport.is_closing():
             raise ConnectionLost(self.lost or "connection closed")
         if not self._soon:
-            self._loop.call_soon(self.flush)
+            self._end_of_turn.call(self.flush)
         self._soon.append((data, may_send))
 
     def flush(self) -> None:

@@ -147,8 +147,10 @@ class QueueAcceptor:
         if passage is None:
             return self._keep(message, new, sorter, claim=at_once)
         passage.answers_refusals = message.stranger
+        if message.transfer is None:
+            self._observer.arrived(new.deliveries[0].class_id)
+        self._dispatcher.submit_soon(passage.claims[0])
         if message.data.path is not None:  # a refusal has to remove the file
-            self._take_over(new, passage.claims, submitted=message.transfer is None)
             return self._await_passage(message, new, sorter, passage)
 
         def answer(outcome: bool | StoreError) -> None:
@@ -160,7 +162,6 @@ class QueueAcceptor:
                 on_reply(self._reply_passed(message, new, relayed=outcome))
 
         passage.on_answer = answer
-        self._take_over(new, passage.claims, submitted=message.transfer is None)
         return None
 
     async def _await_passage(

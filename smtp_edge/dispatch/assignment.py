@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
+from itertools import takewhile
 
 from router.forwarding import NO_PATH, NO_SLOT, OVER_RATE
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.dispatch.active_set import ActiveSet
 from smtp_edge.dispatch.after_attempt import AfterAttempt
-from smtp_edge.dispatch.attempts import AttemptObserver, Attempts
+from smtp_edge.dispatch.attempts import Attempter, AttemptObserver, Attempts
 from smtp_edge.dispatch.blocked_queues import BlockedQueues
 from smtp_edge.dispatch.class_queues import ClassQueue, ClassQueues, Line, Turn, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
@@ -45,6 +46,7 @@ class Assigner:
     def __init__(
         self,
         store: MessageStore,
+        client: Attempter,
         lines: ClassQueues,
         places: ActiveSet,
         tasks: Tasks,
@@ -75,8 +77,9 @@ class Assigner:
         self.blocked = BlockedQueues(lines, tasks, now, self.kick)
         self._turns = RetryTurns(tasks, self.kick)
         self._after = AfterAttempt(endings, observer, tasks, self.requeue, now, clock, rng)
-        self._quick = QuickLane(
+        self.quick = QuickLane(
             store,
+            client,
             attempts,
             observer,
             endings,
@@ -85,6 +88,7 @@ class Assigner:
             target_of=target_of,
             ask_again=self.blocked.ask_after_attempt,
             finish=self._finish,
+            now=now,
             clock=clock,
             rng=rng,
         )
@@ -92,11 +96,18 @@ class Assigner:
     def append(self, waiting: WaitingDelivery) -> None:
         """Take over a delivery: it waits after the others of its class, if there are any."""
         first = self._lines.get(waiting.line) is None and not self._tasks.stopping
-        if first and self._quick.begin(waiting) is BEGUN:
+        if first and self.quick.begin(waiting) is BEGUN:
             return
         queue = self._lines.open(waiting.line, waiting.since)
         queue.waiting.append(waiting)
         self.kick(waiting.line, queue)
+
+    def append_all(self, arrived: Sequence[WaitingDelivery]) -> None:
+        """The same for deliveries that have come together."""
+        alone = takewhile(lambda waiting: self._lines.get(waiting.line) is None, arrived)
+        begun_count = 0 if self._tasks.stopping else self.quick.begin_all(alone)
+        for waiting in arrived[begun_count:]:
+            self.append(waiting)
 
     def requeue(self, waiting: WaitingDelivery) -> None:
         """Take back a delivery: it waits before the others."""
@@ -114,7 +125,7 @@ class Assigner:
             queue.again = True
         elif not queue.yields and not self._tasks.stopping:
             while queue.waiting:
-                start = self._quick.begin(queue.waiting[0])
+                start = self.quick.begin(queue.waiting[0])
                 if start is Start.NO_SLOT and are_alike(queue.heads(HEADS_SCANNED_MAX)):
                     queue.held_because = NO_SLOT
                     return
@@ -210,7 +221,7 @@ class Assigner:
             waiting.notes.append(note_of_attempt(*waiting.failed, self._clock()))
             waiting.failed = None
         self._attempts.take_slot(waiting, target)
-        if is_fresh(waiting) and not self._tasks.stopping and self._quick.attempt(waiting, target):
+        if is_fresh(waiting) and not self._tasks.stopping and self.quick.attempt(waiting, target):
             return
         if queue.waiting:
             self._tasks.spawn(self._attempt(waiting, target))

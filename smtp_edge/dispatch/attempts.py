@@ -7,13 +7,12 @@ import math
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from datetime import datetime
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 import structlog
 
-from router.decision import ACCEPTED, MX, PEER, Hop, OutcomeKind, Standing
+from router.decision import ACCEPTED, CANCELLED, MX, PEER, Hop, OutcomeKind, Standing
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.client.delivery_client import Unfinished
 from smtp_edge.dispatch.attempt_record import describe_attempt
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.retry_lanes import RetryLanes
@@ -28,7 +27,7 @@ log = structlog.get_logger()
 
 MAY_HAVE_IT = frozenset({ACCEPTED, OutcomeKind.IN_DOUBT})
 """Results after which the hop may have the message; the settlement says more."""
-ABANDONED = AttemptResult(OutcomeKind.CANCELLED, reason="abandoned")
+ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
 
 
 class Attempter(Protocol):
@@ -36,28 +35,6 @@ class Attempter(Protocol):
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try once. Network errors and refusals are results, not exceptions."""
-        ...
-
-
-@runtime_checkable
-class QuickAttempter(Attempter, Protocol):
-    """An outbound client that can also do without tasks."""
-
-    def begin(
-        self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | Unfinished], None]
-    ) -> bool:
-        """Try once. `on_end` gets the result later, or what has to go on in a task (`go_on`).
-
-        False: nothing was done, call `attempt`.
-        """
-        ...
-
-    async def go_on(self, target: DeliveryTarget, job: DeliveryJob, begun: Unfinished) -> AttemptResult:
-        """Finish the attempt that `begin` has begun."""
-        ...
-
-    def hand_over(self) -> None:
-        """End all that has no task, in that way."""
         ...
 
 
@@ -109,7 +86,6 @@ class Attempts:
         self._retries = RetryLanes()
         self._store = store
         self._client = client
-        self._quick_client = client if isinstance(client, QuickAttempter) else None
         self._observer = observer
         self._node_id = node_id
         self._now = now
@@ -134,52 +110,18 @@ class Attempts:
 
     async def run(self, waiting: WaitingDelivery, target: DeliveryTarget, sinks: SinkChain) -> AttemptResult:
         """One transaction in a slot that was taken. MailDataLost: the hop has not accepted anything."""
-        self._note_offer(waiting, target.hop)
         if target.sink:
-            return await self._await(waiting, target, deliver(sinks, target.sink, waiting.claim))
-        return await self._await(waiting, target, self._client.attempt(target, self._job(waiting, target)))
+            return await self.await_end(waiting, target, deliver(sinks, target.sink, waiting.claim))
+        return await self.await_end(waiting, target, self._client.attempt(target, self.prepare(waiting, target)))
 
-    def begin(
-        self,
-        waiting: WaitingDelivery,
-        target: DeliveryTarget,
-        on_end: Callable[[AttemptResult | Coroutine[None, None, AttemptResult]], None],
-    ) -> bool:
-        """The same without a task. False: nothing was sent, call `run`.
-
-        `on_end` gets the result later, or what has to be awaited for it.
-        """
-        client = self._quick_client
-        if client is None or target.sink:
-            return False
-        job, began = self._job(waiting, target), self._now()
-
-        def end(result: AttemptResult | Unfinished) -> None:
-            if isinstance(result, AttemptResult):
-                self._end(waiting, target.hop, result, began)
-                on_end(result)
-            else:
-                on_end(self._await(waiting, target, client.go_on(target, job, result), began))
-
-        self._note_offer(waiting, target.hop)
-        return client.begin(target, job, end)
-
-    def hand_over(self) -> None:
-        """Have all attempts without a task end in one."""
-        if self._quick_client is not None:
-            self._quick_client.hand_over()
-
-    def _note_offer(self, waiting: WaitingDelivery, hop: Hop) -> None:
-        if hop.kind is PEER:
-            self._store.note_offer(*waiting.key, hop.id)
-
-    async def _await(
+    async def await_end(
         self,
         waiting: WaitingDelivery,
         target: DeliveryTarget,
         attempt: Coroutine[None, None, AttemptResult],
         began: float | None = None,
     ) -> AttemptResult:
+        """The result of a transaction; whatever happens, its slot is free afterwards."""
         began, result = self._now() if began is None else began, ABANDONED
         try:
             result = await attempt
@@ -187,11 +129,13 @@ class Attempts:
             log.error("queue.mail_data_lost", queue_id=waiting.claim.delivery.queue_id, reason=str(error))
             raise
         finally:
-            self._end(waiting, target.hop, result, began)
+            self.free_slot(waiting, target.hop, result, began)
+            if result is not ABANDONED:
+                self.log(waiting, target.hop, result, self._now() - began, self._clock())
         return result
 
-    def _end(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
-        """The slot is free."""
+    def free_slot(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
+        """A transaction has ended."""
         self.inflight[hop.id] -= 1
         if waiting.retry:
             self._retries.end(hop.id)
@@ -203,13 +147,19 @@ class Attempts:
             return
         if hop.kind is PEER and result.kind not in MAY_HAVE_IT:
             self._store.withdraw_offer(*waiting.key)
-        waiting.tries += result.kind is not OutcomeKind.CANCELLED
-        self._info(describe_attempt(waiting.claim, hop, result, self._now() - began, self._clock()))
+        waiting.tries += result.kind is not CANCELLED
 
-    def _job(self, waiting: WaitingDelivery, target: DeliveryTarget) -> DeliveryJob:
+    def log(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, took_s: float, at: datetime) -> None:
+        """Write the line of an attempt."""
+        self._info(describe_attempt(waiting.claim, hop, result, took_s, at))
+
+    def prepare(self, waiting: WaitingDelivery, target: DeliveryTarget) -> DeliveryJob:
+        """What the client is to send now. The store hears if a peer may get it."""
         entry, delivery = waiting.claim.entry, waiting.claim.delivery
-        transfer = self._transfer(waiting) if target.hop.kind is PEER else None
-        envelope = entry.envelope
+        envelope, transfer = entry.envelope, None
+        if target.hop.kind is PEER:
+            self._store.note_offer(delivery.queue_id, delivery.copy, target.hop.id)
+            transfer = self._transfer(waiting)
         if envelope.recipients != delivery.recipients:
             envelope = replace(envelope, recipients=delivery.recipients)
         last_resort = target.hop.kind is MX or target.hop.id in waiting.avoid

@@ -36,6 +36,7 @@ from smtp_edge.dispatch.tasks import Tasks
 from smtp_edge.queue.entry import Claim, HistoryNote, utc_now
 from smtp_edge.queue.store import MessageStore, StoreError
 from smtp_edge.runtime.counters import Counters
+from smtp_edge.runtime.end_of_turn import Batch
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.chain import SinkChain
 from smtp_edge.sinks.reports import Reports
@@ -97,6 +98,7 @@ class Dispatcher:
         self._endings.sinks = lambda: self.sinks
         self._assigner = Assigner(
             store,
+            client,
             self._lines,
             self._places,
             self._tasks,
@@ -110,6 +112,7 @@ class Dispatcher:
             clock=clock,
             rng=rng,
         )
+        self._arrived = Batch(self._assigner.append_all)
 
     def configure(self, reporting: Reporting, limits: DispatcherLimits) -> None:
         """Use these settings from the next result of an attempt on."""
@@ -124,12 +127,12 @@ class Dispatcher:
 
     async def finish(self, grace_s: float) -> None:
         """Start nothing more, and let attempts in flight finish within `grace_s`. May be repeated before `stop`."""
-        self._attempts.hand_over()
+        self._assigner.quick.hand_over()
         await self._tasks.finish(grace_s)
 
     async def stop(self, grace_s: float) -> None:
         """Start nothing more, let attempts in flight finish within `grace_s`, abandon the rest (they stay claimed)."""
-        self._attempts.hand_over()
+        self._assigner.quick.hand_over()
         await self._tasks.stop(grace_s)
 
     def abandon(self) -> None:
@@ -149,6 +152,12 @@ class Dispatcher:
         for claim in claims:
             self._admit(WaitingDelivery(claim, self._now()))
 
+    def submit_soon(self, claim: Claim) -> None:
+        """Take over the claim of a new message, to be routed with the others of this turn of the event loop."""
+        waiting = WaitingDelivery(claim, self._now())
+        self._places.enter(waiting)
+        self._arrived.add(waiting)
+
     def submit_early(self, claims: Iterable[Claim]) -> None:
         """Take over claims of deliveries that are not due, for peers only."""
         for claim in claims:
@@ -166,6 +175,7 @@ class Dispatcher:
 
     def take_out(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
         """Give up unwanted deliveries that wait: the caller takes over their claims. Attempts under way continue."""
+        self._arrived.flush()
         taken = self._lines.take(unwanted)
         for waiting in taken:
             self._places.leave(waiting)

@@ -19,6 +19,7 @@ from aiosmtpd.smtp import SMTP
 
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Reply
+from smtp_edge.runtime.end_of_turn import end_of_turn
 from smtp_edge.server.proxy_protocol import ProxiedClient
 from smtp_edge.server.read_buffer import ReadBuffer
 from smtp_edge.server.session_options import SessionOptions
@@ -62,7 +63,7 @@ class InboundConnection(SMTP):
     def __init__(self, options: SessionOptions, loop: asyncio.AbstractEventLoop) -> None:
         FlowControlMixin.__init__(self, loop)
         self.options, self.loop, self._handler_coroutine = options, loop, None
-        self.read_buffer = ReadBuffer(loop)
+        self.read_buffer, self._end_of_turn = ReadBuffer(loop), end_of_turn(loop)
         self.watch = SlowClientWatch(options.timeouts, time.monotonic())
         self._wire: asyncio.Transport
         """The same as `transport`, but still there when the connection is lost."""

@@ -443,12 +443,9 @@ class SmtpSession(InboundConnection):
         return Reply(421, f"{self.options.hostname} is closing", "4.3.2")
 
     def _pass_turn(self) -> None:
-        """Start the client's clock, and send the collected replies after this turn of the event loop.
-
-        A write wakes the client, which may take the processor and its caches: better once, when all work is done.
-        """
+        """Start the client's clock, and send the collected replies at the end of this turn of the event loop."""
         self.watch.await_client(time.monotonic(), data=self.receiver.in_data)
-        self.loop.call_soon(self._write_out)
+        self._end_of_turn.call(self._write_out)
 
     # -- the stream of a peer ------------------------------------------------------------------------------------------
 

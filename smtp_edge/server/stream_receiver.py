@@ -14,8 +14,9 @@ from typing import NoReturn
 
 import structlog
 
-from smtp_edge.envelope import Client, ReceivedMessage
+from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Transfer
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
+from smtp_edge.runtime.end_of_turn import end_of_turn
 from smtp_edge.runtime.logs import record_writer
 from smtp_edge.server.mail_data import MailDataOptions
 from smtp_edge.server.read_buffer import ReadBuffer
@@ -73,17 +74,17 @@ class StreamReceiver:
             log.warning("mesh.bad_stream", peer=self._client.peer_id, reason=str(fault))
             raise Goodbye(NO_FRAME) from None
         del self._unread[:size]
-        for frame in frames:
-            number, message = self._count, self._read(frame)
+        parsed = list(map(parse_frame, frames))
+        for message in list(map(self._read, parsed)):
+            number = self._count
             self._count += 1
             if message is None or self._open_count >= OPEN_COUNT_MAX or not self._memory.take(message.data.size_bytes):
                 self._reply(number, DECLINED)
             else:
                 self._receive(number, message)
 
-    def _read(self, frame: bytes | bytearray) -> ReceivedMessage | None:
+    def _read(self, parsed: tuple[Envelope, Transfer, bytes] | None) -> ReceivedMessage | None:
         """The message of a frame, if a transaction would accept all of it up to the final dot."""
-        parsed = parse_frame(frame)
         if parsed is None:
             return None
         envelope, transfer, text = parsed
@@ -135,7 +136,7 @@ class StreamReceiver:
         if len(self._replies) >= WRITE_COUNT_MAX:
             self._flush()
         elif len(self._replies) == 1:
-            self._loop.call_soon(self._flush)
+            end_of_turn(self._loop).call(self._flush)
 
     def _flush(self) -> None:
         if self._replies:
