@@ -80,7 +80,8 @@ class Adjacency:
     ) -> None:
         """`tags`: of this node."""
         self._settings, self._rng = settings, rng
-        self._edges: dict[Hop, MeasuredLink] = {}
+        self._edges: dict[str, MeasuredLink] = {}
+        """By hop id."""
         self._reported: dict[Hop, Reported] = {}
         """The last reports, by exit: only a change of them matters."""
         self.revealed: dict[str, list[RevealedLimits]] = {}
@@ -118,14 +119,15 @@ class Adjacency:
         self._classes = {}
         self._table, self._direct_terms = table, Terms(tuple(sorted(tags)), KEEPS_ANY_FLOOR)
         direct, wanted = any(rule.direct for rule in table.rules), {exit_hop.hop for exit_hop in exits}
-        for hop, edge in list(self._edges.items()):
+        for edge in list(self._edges.values()):
+            hop = edge.hop
             if hop.kind is HopKind.MX:
                 edge.terms = self._direct_terms
             if edge.breaker.state is HopState.REFUSING:
                 self._note(edge, HopState.REFUSING, edge.breaker.regain("the configuration was loaded again", now), now)
             leaves = not direct if self._is_on_demand(hop) else hop not in wanted or hop in anew
             if leaves and hop.kind is not HopKind.PEER:
-                del self._edges[hop]
+                del self._edges[hop.id]
                 self._reported.pop(hop, None)
         self._configured = wanted
         return tuple(exit_hop.hop for exit_hop in exits if self._configure(exit_hop, now, begins=exit_hop.hop in anew))
@@ -136,7 +138,7 @@ class Adjacency:
 
     def _configure(self, exit_hop: ExitHop, now: float, *, begins: bool) -> bool:
         """True if the exit is new."""
-        edge = self._edges.get(exit_hop.hop)
+        edge = self._edges.get(exit_hop.hop.id)
         new = edge is None
         if edge is None:
             edge = self.add(exit_hop.hop, exit_hop.label, now, window_max=exit_hop.window_max)
@@ -163,11 +165,11 @@ class Adjacency:
 
     def get(self, hop: Hop) -> MeasuredLink | None:
         """The link to a hop, if there is one."""
-        return self._edges.get(hop)
+        return self._edges.get(hop.id)
 
     def peer(self, node_id: str) -> MeasuredLink | None:
         """The link to a relay, if there is one."""
-        return self._edges.get(Hop(HopKind.PEER, node_id))
+        return self.get(Hop(HopKind.PEER, node_id))
 
     def add(
         self,
@@ -179,7 +181,7 @@ class Adjacency:
         terms: Terms = NO_TERMS,
     ) -> MeasuredLink:
         """Add a link without measurements."""
-        edge = self._edges[hop] = build_edge(
+        edge = self._edges[hop.id] = build_edge(
             hop, label, window_max=window_max, settings=self._settings, rng=self._rng, now=now, terms=terms
         )
         if hop.kind is not HopKind.MX:
@@ -190,9 +192,9 @@ class Adjacency:
         """Add a link to the exchangers of a domain; also the links that were removed to stay within the limit."""
         forgotten: list[Hop] = []
         if len(self._edges) >= DIRECT_EDGES_MAX:
-            forgotten = [hop for hop, edge in self._edges.items() if self._is_on_demand(hop) and not edge.open_count]
+            forgotten = [edge.hop for edge in self.all() if self._is_on_demand(edge.hop) and not edge.open_count]
             for hop in forgotten:
-                del self._edges[hop]
+                del self._edges[hop.id]
         return self.add(Hop(HopKind.MX, domain), domain, now, terms=self._direct_terms), tuple(forgotten)
 
     def meet(self, self_id: NodeId, snapshot: Snapshot, now: float) -> bool:
@@ -201,7 +203,7 @@ class Adjacency:
         peers = [edge for edge in self._edges.values() if edge.hop.kind is HopKind.PEER]
         gone = [edge.hop for edge in peers if edge.hop.name not in members and not edge.open_count]
         for hop in gone:
-            del self._edges[hop]
+            del self._edges[hop.id]
         before = len(self._edges)
         for node in snapshot.nodes:
             if node.node_id == self_id:
@@ -216,7 +218,7 @@ class Adjacency:
 
     def record(self, outcome: AttemptOutcome, now: float) -> RoutingChanges:
         """Take the result of an attempt or a probe; it is ignored if the link no longer exists."""
-        edge = self._edges.get(outcome.hop)
+        edge = self._edges.get(outcome.hop.id)
         if edge is None or outcome.began < edge.began_at:
             return RoutingChanges()
         before = edge.breaker.state
@@ -245,7 +247,7 @@ class Adjacency:
 
     def drain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
         """Start nothing new on this link, by order of the operator; transactions in flight continue."""
-        edge = self._edges.get(hop)
+        edge = self._edges.get(hop.id)
         if edge is None:
             return RoutingChanges()
         before = edge.breaker.state
@@ -253,7 +255,7 @@ class Adjacency:
 
     def undrain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
         """Allow its use again, after a trial."""
-        edge = self._edges.get(hop)
+        edge = self._edges.get(hop.id)
         if edge is None:
             return RoutingChanges()
         before = edge.breaker.state
@@ -299,14 +301,14 @@ class Adjacency:
             elif not self._is_active(edge):
                 self._active.discard(edge)
         while self._pauses and self._pauses[0][0] <= now:
-            found = self._edges.get(heapq.heappop(self._pauses)[2])
+            found = self.get(heapq.heappop(self._pauses)[2])
             if found is not None:
                 before = found.breaker.state
                 transitions += self._note(found, before, found.breaker.on_timer(now), now, trial=True)
         return tuple(transitions), self._drifted(now)
 
     def _is_active(self, edge: MeasuredLink) -> bool:
-        if self._edges.get(edge.hop) is not edge:
+        if self._edges.get(edge.hop.id) is not edge:
             return False
         state = edge.breaker.state
         return bool(edge.inflight) or edge.probing or state is HopState.UNKNOWN or state in ON_TRIAL
@@ -332,7 +334,7 @@ class Adjacency:
         while self._pauses and self._is_over(*self._pauses[0]):
             heapq.heappop(self._pauses)
         pauses = [self._pauses[0][0]] if self._pauses else []
-        active = [edge for edge in self._active if self._edges.get(edge.hop) is edge]
+        active = [edge for edge in self._active if self._edges.get(edge.hop.id) is edge]
         trials = [
             edge.used_at + self._settings.trial_interval_s
             for edge in active
@@ -342,7 +344,7 @@ class Adjacency:
         return min([*pauses, *trials, *stalls], default=None)
 
     def _is_over(self, at: float, _: str, hop: Hop) -> bool:
-        edge = self._edges.get(hop)
+        edge = self._edges.get(hop.id)
         return edge is None or edge.breaker.retry_at != at
 
     def take_probes(self, now: float) -> tuple[Hop, ...]:

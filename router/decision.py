@@ -89,7 +89,9 @@ class OutcomeKind(enum.StrEnum):
 PEER: Final = HopKind.PEER
 MX: Final = HopKind.MX
 UP: Final = HopState.UP
+HALF_OPEN: Final = HopState.HALF_OPEN
 ACCEPTED: Final = OutcomeKind.ACCEPTED
+TLS_FAILED: Final = OutcomeKind.TLS_FAILED
 CANCELLED: Final = OutcomeKind.CANCELLED
 """Members that each message needs many times: Python 3.11 finds a constant sooner than a member."""
 

@@ -11,7 +11,18 @@ from math import exp
 from gossip.linkstate import NO_LIMITS, LinkState, LinkStatus
 from router.breaker import USABLE, Breaker
 from router.congestion_window import CongestionWindow
-from router.decision import ACCEPTED, PEER, UP, AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
+from router.decision import (
+    ACCEPTED,
+    HALF_OPEN,
+    PEER,
+    TLS_FAILED,
+    UP,
+    AttemptOutcome,
+    Hop,
+    HopKind,
+    HopState,
+    OutcomeKind,
+)
 from router.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability
 from router.host_limits import HostLimits
 from router.policy_terms import NO_TERMS, Terms
@@ -127,7 +138,7 @@ class MeasuredLink:
         A domain's exchangers are not probed, so there the message itself is the trial.
         """
         breaker = self.breaker
-        return breaker.state is HopState.HALF_OPEN and breaker.on_first_trial and self.hop.kind is not HopKind.MX
+        return breaker.state is HALF_OPEN and breaker.on_first_trial and self.hop.kind is not HopKind.MX
 
     @property
     def open(self) -> bool:
@@ -290,7 +301,7 @@ class MeasuredLink:
         if not self.breaker.failures:
             self.breaker.usual_loss = 1 - self.reliability.value
         kind = outcome.kind
-        if kind is OutcomeKind.TLS_FAILED and self.hop.kind is HopKind.SMART_HOST:
+        if kind is TLS_FAILED and self.hop.kind is HopKind.SMART_HOST:
             kind = OutcomeKind.HOP_TEMPFAIL  # a session that comes to nothing costs the host as much as one it refuses
         reason = self.breaker.record(kind, outcome.reason, now, began=outcome.began, message=outcome.message)
         self._estimate(outcome, now)

@@ -20,7 +20,7 @@ from smtp_edge.runtime.end_of_turn import end_of_turn
 
 LINE_MAX = 4096
 SHORT_BYTES_MAX = 512
-"""Segments and lines up to this size are cached with their replies."""
+"""Segments up to this size are cached with their replies."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_WAITING_MAX = 2000
 """Replies that may have arrived unread: more than the largest pipelined group."""
@@ -277,7 +277,6 @@ def _parse_segment(data: bytes) -> tuple[Reply, ...]:
     return replies if len(replies) == len(lines) and not rest else ()
 
 
-@lru_cache(maxsize=256)
 def _parse_plain(line: bytes) -> Reply | None:
     """A reply of one line of visible ASCII; None for any other line."""
     match = _PLAIN_LINE.fullmatch(line.decode("latin-1"))

@@ -124,6 +124,7 @@ class QuickLane:
 
     def begin(self, waiting: WaitingDelivery) -> Start:
         """Attempt a delivery now, if that is simple."""
+        self._observer.note_backlog(waiting.line[0])
         target = self._take_slot(waiting)
         if not isinstance(target, DeliveryTarget):
             return target
@@ -132,8 +133,11 @@ class QuickLane:
 
     def begin_all(self, deliveries: Iterable[WaitingDelivery]) -> int:
         """The same for several, until it is not simple; how many were attempted."""
-        chosen = []
+        chosen, class_id = [], ""
         for waiting in deliveries:
+            if waiting.line[0] != class_id:
+                class_id = waiting.line[0]
+                self._observer.note_backlog(class_id)
             target = self._take_slot(waiting)
             if not isinstance(target, DeliveryTarget):
                 break
@@ -198,7 +202,6 @@ class QuickLane:
         entry, delivery, mesh = waiting.claim.entry, waiting.claim.delivery, self._sinks().mesh
         if mesh is None or not is_fresh(waiting) or not self._store.may_attempt(delivery.queue_id):
             return Start.ASK
-        self._observer.note_backlog(delivery.class_id)
         hop, rule = mesh.pick(delivery.class_id, entry.trace, entry.data.size_bytes)
         if rule == NO_SLOT:
             return Start.NO_SLOT

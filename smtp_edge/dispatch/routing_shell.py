@@ -92,63 +92,59 @@ class DeliveryTargets:
 
     def __init__(self, settings: Settings) -> None:
         self._peers: dict[str, DeliveryTarget] = {}
+        """By hop id, as `_hosts` is."""
         self._peer_connections_max = settings.router.window_max
         self.configure(settings)
 
     def configure(self, settings: Settings) -> None:
         """Replace smart hosts and exchangers; the addresses of peers come from gossip."""
         oauth = {section.name: section for section in settings.oauth}
-        self._hosts = {
-            host.name: _host_target(host, oauth.get(host.oauth)) for host in settings.smart_host if not host.elsewhere
-        }
-        self._recipients_set = {host.name: host.recipients_max for host in settings.smart_host}
+        own = [(host, _host_target(host, oauth.get(host.oauth))) for host in settings.smart_host if not host.elsewhere]
+        self._hosts = {target.hop.id: target for _, target in own}
+        self._recipients_set = {target.hop.id: host.recipients_max for host, target in own}
         self._mx = settings.mx
         self._domains = {domain.name: domain for domain in settings.domain}
 
     def limit_recipients(self, known: Mapping[str, RevealedLimits]) -> None:
         """Put no more recipients into a message than smart hosts take; by hop id."""
-        for name, host in self._hosts.items():
-            limits = known.get(host.hop.id, NO_LIMITS)
-            most = min(filter(None, (self._recipients_set.get(name, 0), limits.recipients_max)), default=0)
+        for hop_id, host in self._hosts.items():
+            limits = known.get(hop_id, NO_LIMITS)
+            most = min(filter(None, (self._recipients_set.get(hop_id, 0), limits.recipients_max)), default=0)
             if most != host.recipients_max:
-                self._hosts[name] = replace(host, recipients_max=most)
+                self._hosts[hop_id] = replace(host, recipients_max=most)
 
     def learn(self, snapshot: Snapshot) -> None:
         """Take the mesh addresses of peers from a snapshot."""
         for node in snapshot.nodes:
             endpoint = Endpoint.find(node.info.mesh_address)
             if endpoint is not None:
-                self._peers[node.node_id] = DeliveryTarget(
-                    Hop.parse(f"{HopKind.PEER}:{node.node_id}"),
-                    endpoint.host,
-                    endpoint.port,
-                    tls="mesh",
-                    connections_max=self._peer_connections_max,
-                )
+                hop, most = Hop(PEER, node.node_id), self._peer_connections_max
+                target = DeliveryTarget(hop, endpoint.host, endpoint.port, tls="mesh", connections_max=most)
+                if target != self._peers.get(hop.id):  # connections recognise the same object sooner than an equal one
+                    self._peers[hop.id] = target
 
     def find(self, hop_id: str) -> DeliveryTarget | None:
         """The target of a hop id; None if it is not known here."""
+        return self._hosts.get(hop_id) or self._peers.get(hop_id) or self._find_domain(hop_id)
+
+    def _find_domain(self, hop_id: str) -> DeliveryTarget | None:
         try:
             hop = Hop.parse(hop_id)
         except ValueError:
             return None
-        match hop.kind:
-            case HopKind.SMART_HOST:
-                return self._hosts.get(hop.name)
-            case HopKind.PEER:
-                return self._peers.get(hop.name)
-            case HopKind.MX:
-                limits = self._domains.get(hop.name, ANY_DOMAIN)
-                return DeliveryTarget(
-                    hop,
-                    hop.name,
-                    self._mx.port,
-                    source=self._mx.source,
-                    helo=self._mx.helo,
-                    connections_max=limits.connections_max or self._mx.connections_max,
-                    recipients_max=limits.recipients_max,
-                    messages_per_connection_max=self._mx.messages_per_connection_max,
-                )
+        if hop.kind is not HopKind.MX:
+            return None
+        limits = self._domains.get(hop.name, ANY_DOMAIN)
+        return DeliveryTarget(
+            hop,
+            hop.name,
+            self._mx.port,
+            source=self._mx.source,
+            helo=self._mx.helo,
+            connections_max=limits.connections_max or self._mx.connections_max,
+            recipients_max=limits.recipients_max,
+            messages_per_connection_max=self._mx.messages_per_connection_max,
+        )
 
 
 def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> DeliveryTarget:

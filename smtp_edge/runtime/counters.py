@@ -37,6 +37,6 @@ class Counters:
     def record_attempt(self, class_id: str, hop: str, outcome: str) -> None:
         """Count one that has ended."""
         key = class_id, hop, outcome
-        if key not in self.attempts and len(self.attempts) >= NAMES_MAX:
+        if len(self.attempts) >= NAMES_MAX and key not in self.attempts:
             key = OTHER, OTHER, outcome
         self.attempts[key] += 1

@@ -9,8 +9,8 @@ from email.utils import format_datetime
 MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
 _MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
+_EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>)?[ \t]*\r\n)(?![ \t])", re.IGNORECASE)
 """For a header with LF put before it: a pattern that begins with `^` would be tried at every byte."""
-_EMPTY_ID = re.compile(rb"^Message-ID[ \t]*:[ \t]*(?:<[ \t]*>)?[ \t]*\r\n(?![ \t])", re.IGNORECASE | re.MULTILINE)
 
 
 def build_missing(header: bytes, *, queue_id: str, hostname: str, at: datetime) -> bytes:
@@ -31,13 +31,13 @@ def find_message_id(header: bytes) -> str:
 
 def has_empty_id(header: bytes) -> bool:
     """True if the Message-ID field holds nothing."""
-    return _EMPTY_ID.search(header) is not None
+    return _EMPTY_ID.search(b"\n" + header) is not None
 
 
 def remove_empty_id(content: bytes, header: bytes) -> tuple[bytes, bytes]:
     """A message and its header without a Message-ID field that holds nothing; a server may refuse a second one."""
-    found = _EMPTY_ID.search(header)
+    found = _EMPTY_ID.search(b"\n" + header)
     if found is None or not content.startswith(header):
         return content, header
-    left = header[: found.start()] + header[found.end() :]
+    left = header[: found.start()] + header[found.start() + len(found[1]) :]
     return left + content[len(header) :], left
