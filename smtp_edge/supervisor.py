@@ -374,9 +374,9 @@ def end_with(supervisor: int) -> bool:
     Linux only: elsewhere a worker whose supervisor was killed goes on. A reload that is passed on before the worker can
     do it waits (`node.run` lets it through); it must not end it.
     """
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     import ctypes  # workers alone need it
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     except (OSError, AttributeError):

@@ -133,6 +133,7 @@ class QuickLane:
 
     def begin_all(self, deliveries: Iterable[WaitingDelivery]) -> int:
         """The same for several, until it is not simple; how many were attempted."""
+        self._accepted.flush()  # their slots are free
         chosen, class_id = [], ""
         for waiting in deliveries:
             if waiting.line[0] != class_id:
@@ -155,9 +156,9 @@ class QuickLane:
 
     def hand_over(self) -> None:
         """Have all attempts without a task end in one."""
+        self._accepted.flush()  # first: it may begin others
         if self._client is not None:
             self._client.hand_over()
-        self._accepted.flush()
 
     def _end(self, attempt: QuickAttempt, end: AttemptResult | Unfinished) -> None:
         if isinstance(end, AttemptResult):

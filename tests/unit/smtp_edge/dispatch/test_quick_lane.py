@@ -1,0 +1,125 @@
+"""Passing messages that come, or are accepted, in the same turn of the event loop."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from router.decision import Hop
+from router.forwarding import NO_SLOT, PLANNED
+from smtp_edge.queue import cut_through
+from smtp_edge.sinks.api import Unreachable
+from smtp_edge.sinks.mesh_router import MeshRouter
+from tests.unit.smtp_edge.dispatch.fakes import Bench, ScriptedClient, accepted, message
+
+SLOTS = 2
+
+
+class FirstFree(MeshRouter):
+    """Names the first of its hops that has a free slot."""
+
+    def __init__(self) -> None:
+        self.hops, self.observer = [Hop.parse("host:a")], None
+
+    def pick(self, class_id, trace, size_bytes):
+        return next(((hop, PLANNED) for hop in self.hops if self.observer.free_slots(hop)), (None, NO_SLOT))
+
+    async def route(self, delivery):
+        return Unreachable(NO_SLOT)
+
+
+class QuickClient(ScriptedClient):
+    """Its attempts end when the test says so."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open, self.handed_over = {}, []
+
+    def begin(self, target, job, on_end):
+        self.attempts.append((target.hop.id, job))
+        self.open[job.queue_id] = lambda: on_end(accepted(target.hop.id, job))
+        return True
+
+    async def go_on(self, target, job, begun):
+        raise AssertionError("no attempt needs a task")
+
+    def hand_over(self):
+        self.handed_over += self.open
+
+
+class Lane(Bench):
+    def __init__(self, directory: Path) -> None:
+        self.quick, self.replies = QuickClient(), []
+        super().__init__(directory, FirstFree(), connections_max=SLOTS, client=self.quick, cut_through=True)
+        self.sink.observer = self.observer
+
+    def receive(self, count: int) -> None:
+        for _ in range(count):
+            assert self.acceptor.receive(message(), lambda reply: self.replies.append(reply.line[-1])) is None
+
+    def accept(self, *numbers: int) -> None:
+        for number in numbers:
+            self.quick.open.pop(f"Q{number:011d}")()
+
+    @property
+    def sent(self) -> list[str]:
+        """Hop and number of each attempt."""
+        return [hop[-1] + job.queue_id[-1] for hop, job in self.quick.attempts]
+
+
+@pytest.fixture
+async def lane(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lane]:
+    monkeypatch.setattr(cut_through, "PASS_S", 60)
+    monkeypatch.setattr(cut_through, "PASS_MAX_S", 60)
+    async with Lane(tmp_path) as made:
+        yield made
+
+
+async def test_more_messages_than_slots_wait_and_keep_their_order(lane: Lane) -> None:
+    lane.receive(5)
+    await asyncio.sleep(0)
+    assert lane.sent == ["a1", "a2"]
+    lane.receive(1)
+    lane.accept(2, 1)
+    await asyncio.sleep(0)
+    assert lane.sent == ["a1", "a2", "a3", "a4"]
+    assert lane.replies == ["2", "1"]
+    lane.accept(3, 4)
+    await asyncio.sleep(0)
+    lane.accept(5, 6)
+    await asyncio.sleep(0)
+    assert lane.replies == ["2", "1", "3", "4", "5", "6"]
+    assert (lane.counters.passed, lane.dispatcher.active_count, lane.observer.busy) == (6, 0, {"host:a": 0})
+
+
+async def test_a_slot_that_is_freed_in_the_same_turn_is_not_taken_for_busy(lane: Lane) -> None:
+    lane.sink.hops.append(Hop.parse("host:b"))
+    lane.receive(SLOTS)
+    await asyncio.sleep(0)
+    lane.receive(2)
+    lane.accept(1)
+    await asyncio.sleep(0)
+    assert lane.sent == ["a1", "a2", "a3", "b4"]
+
+
+async def test_a_message_that_was_accepted_just_before_the_stop_is_not_stored(lane: Lane) -> None:
+    lane.receive(1)
+    await asyncio.sleep(0)
+    lane.accept(1)
+    await lane.dispatcher.finish(0)
+    assert (lane.replies, lane.counters.passed) == (["1"], 1)
+
+
+async def test_a_stop_waits_for_the_attempt_that_took_the_last_freed_slot(lane: Lane) -> None:
+    lane.receive(SLOTS + 1)
+    await asyncio.sleep(0)
+    lane.accept(1)
+    await lane.dispatcher.finish(0)
+    assert lane.quick.handed_over == list(lane.quick.open) == ["Q00000000002", "Q00000000003"]
+
+
+async def test_a_message_that_has_just_come_can_be_taken_out(lane: Lane) -> None:
+    lane.receive(SLOTS + 1)
+    taken = lane.dispatcher.take_out(lambda _claim: True)
+    assert [waiting.key for waiting in taken] == [("Q00000000003", 0)]

@@ -1,0 +1,54 @@
+"""Work at the end of a turn of the event loop."""
+
+import asyncio
+
+from smtp_edge.runtime.end_of_turn import Batch, end_of_turn
+
+
+async def test_what_a_call_asks_for_is_done_in_the_same_turn() -> None:
+    loop, done = asyncio.get_running_loop(), []
+    turn = end_of_turn(loop)
+
+    def first() -> None:
+        loop.call_soon(done.append, "next turn")
+        turn.call(lambda: done.append("third"))
+        done.append("first")
+
+    turn.call(first)
+    turn.call(lambda: done.append("second"))
+    assert done == []
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert done == ["first", "second", "third", "next turn"]
+
+
+async def test_a_call_that_fails_is_reported_and_holds_up_no_other() -> None:
+    loop, done, errors = asyncio.get_running_loop(), [], []
+    loop.set_exception_handler(lambda _loop, context: errors.append(type(context["exception"])))
+    for number in (1, 2):
+        end_of_turn(loop).call(lambda: 1 / 0)
+        end_of_turn(loop).call(lambda number=number: done.append(number))
+        await asyncio.sleep(0)
+    assert done == [1, 2]
+    assert errors == [ZeroDivisionError] * 2
+
+
+async def test_a_batch_holds_the_items_of_one_turn() -> None:
+    handled = []
+    batch = Batch(handled.append)
+    batch.add(1)
+    batch.add(2)
+    await asyncio.sleep(0)
+    batch.add(3)
+    await asyncio.sleep(0)
+    assert handled == [[1, 2], [3]]
+
+
+async def test_items_that_were_flushed_are_not_handled_again() -> None:
+    handled = []
+    batch = Batch(handled.append)
+    batch.add(1)
+    batch.flush()
+    assert handled == [[1]]
+    await asyncio.sleep(0)
+    assert handled == [[1]]
