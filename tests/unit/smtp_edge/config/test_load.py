@@ -66,6 +66,7 @@ def warnings(folder: Path, text: str) -> list[str]:
         ("[node]", "[mesh]\ntransit = 'maybe'\n[node]", "mesh.transit: must be true or false, not 'maybe'"),
         ("[node]", "[[oauth]]\nname = 'o'\ntoken_url = 'https://]a'\nclient_id = 'c'\nclient_secret_file = 'ca.crt'\n[node]", "oauth[0].token_url: 'https://]a' is not a URL: Invalid IPv6 URL"),
         ("[node]", "[[oauth]]\nname = 'o'\ntoken_url = 'http://a'\nclient_id = 'c'\nclient_secret_file = 'ca.crt'\n[node]", "oauth[0].token_url: must begin with https://, because secrets are sent there"),
+        ("[node]", f"[cluster]\nrevocations = '/{'x' * 300}'\n[node]", f"cluster.revocations: /{'x' * 300} is not a folder; create it, or remove the key"),
         ("[node]", "[log]\nformat = 'xml'\n[node]", "log.format: must be one of 'json' or 'console', not 'xml'"),
         ('host = "smtp', 'port = 70000\nhost = "smtp', "smart_host[0].port: must be at least 1 and at most 65535, not 70000"),
         ('host = "smtp.example.net"', "", "smart_host[0].host: is required, or instead of it `socket` (path of a Unix socket) or `sink` (name of a [[sink]])"),
