@@ -174,7 +174,7 @@ class ReplyStream(asyncio.Protocol):
         self._transport.writelines(parts)
 
     def write_soon(self, data: bytes, may_send: Callable[[], bool] | None = None) -> None:
-        """The same after this turn of the event loop, when the writes of all connections are made together.
+        """The same at the end of this turn of the event loop, when the writes of all connections are made.
 
         `may_send` is asked right before; if it says no, the connection is broken off.
         """

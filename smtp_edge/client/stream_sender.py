@@ -25,7 +25,7 @@ from smtp_edge.client.quick_transaction import JUST_ANSWERED_S
 from smtp_edge.client.reply_stream import OUT_OF_TURN
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import parse_backlogs
-from smtp_edge.smtp.peer_stream import COMMAND, GO_AHEAD, WRITE_COUNT_MAX, build_frame, fits, parse_number, parse_offer
+from smtp_edge.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
 
 LIFETIME_S = 30.0
 """A stream then gets no more frames. No connection lasts for ever: certificates are checked when one begins."""
@@ -86,12 +86,9 @@ class StreamSender:
             return False
         if job.transfer is None or not job.is_own() or not self.connection.stream.is_open:
             return False
-        stream = self.connection.stream
-        stream.write_soon(build_frame(job.envelope, job.transfer, job.prefix + data.inline), job.is_own)
+        self.connection.stream.write_soon(build_frame(job.envelope, job.transfer, job.prefix + data.inline), job.is_own)
         self.open[self._count] = StreamedJob(job, on_end, now)
         self._count += 1
-        if not self._count % WRITE_COUNT_MAX:
-            stream.flush()
         return True
 
     def hand_over(self) -> None:

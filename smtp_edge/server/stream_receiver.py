@@ -25,7 +25,7 @@ from smtp_edge.server.session_options import Acceptor
 from smtp_edge.server.transaction_record import describe_transaction
 from smtp_edge.server.whole_message import read_stuffed
 from smtp_edge.smtp.dot_stuffing import is_stuffed
-from smtp_edge.smtp.peer_stream import DECLINED, WRITE_COUNT_MAX, FrameFault, build_numbered, parse_frame, split_frames
+from smtp_edge.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
 
 log = structlog.get_logger()
 
@@ -132,11 +132,9 @@ class StreamReceiver:
             self._answered.set()
 
     def _reply(self, number: int, reply: Reply) -> None:
-        self._replies.append(build_numbered(number, reply))
-        if len(self._replies) >= WRITE_COUNT_MAX:
-            self._flush()
-        elif len(self._replies) == 1:
+        if not self._replies:
             end_of_turn(self._loop).call(self._flush)
+        self._replies.append(build_numbered(number, reply))
 
     def _flush(self) -> None:
         if self._replies:

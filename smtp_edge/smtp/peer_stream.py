@@ -37,8 +37,6 @@ DECLINED = Reply(450, "send it in a transaction", "4.5.0")
 DATA_BYTES_MAX = 100 * 1024
 """Larger mail would delay the messages behind it, and has little to gain."""
 RECIPIENTS_MAX = 50
-WRITE_COUNT_MAX = 4
-"""Frames or replies in one write. With more, the relays of a row would work by turns instead of side by side."""
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 256 * 1024
 """More than the largest mail data with the largest envelope."""
