@@ -109,31 +109,22 @@ class QuickTransaction:
         """Replies have arrived, or the connection is lost."""
         stream, answers = self.connection.stream, self._answers
         replies = stream.replies
-        while replies:
-            reply = replies[0]
-            if len(answers) < self._wanted:
-                if not reply.positive:
-                    break
-                answers.append(replies.popleft())
-            elif self.dot_sent:
-                if not reply.positive:
-                    break
-                replies.popleft()
-                stream.follower = None
-                self._on_end(self, self._accepted(reply))
-                return
-            elif reply.code == 354 and len(replies) == 1 and self._send_data():
-                replies.popleft()
-            else:
-                break
+        while replies and len(answers) < self._wanted and replies[0].positive:
+            answers.append(replies.popleft())
+        if not replies:
+            if stream.lost is not None:
+                self.hand_over()
+        elif self.dot_sent and replies[0].positive:  # the envelope has all its answers
+            stream.follower = None
+            self._on_end(self, self._accepted(replies.popleft()))
+        elif replies[0].code == 354 and len(replies) == 1 and len(answers) == self._wanted and self._send_data():
+            replies.popleft()
         else:
-            if stream.lost is None:
-                return
-        self.hand_over()
+            self.hand_over()
 
     def _send_data(self) -> bool:
         job, stream = self.job, self.connection.stream
-        if not (stream.is_open and job.is_own()):
+        if self.dot_sent or not (stream.is_open and job.is_own()):
             return False
         stream.write_soon(b"".join((job.prefix, job.data.inline or b"", b".\r\n")), job.is_own)
         self.dot_sent, self.dot_at = True, time.monotonic()

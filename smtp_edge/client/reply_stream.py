@@ -13,6 +13,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from operator import call
 from typing import Any, cast
 
 from smtp_edge.reply import Reply
@@ -67,7 +68,8 @@ class ReplyStream(asyncio.Protocol):
         self.full = False
         """The socket takes no more for now: `drain` before writing more."""
         self._writable = asyncio.Event()
-        self._soon: list[tuple[bytes, Callable[[], bool] | None]] = []
+        self._soon: list[bytes] = []
+        self._may_send: list[Callable[[], bool]] = []
         """See `write_soon`."""
         transport.set_protocol(self)
 
@@ -182,16 +184,18 @@ class ReplyStream(asyncio.Protocol):
             raise ConnectionLost(self.lost or "connection closed")
         if not self._soon:
             self._end_of_turn.call(self.flush)
-        self._soon.append((data, may_send))
+        self._soon.append(data)
+        if may_send is not None:
+            self._may_send.append(may_send)
 
     def flush(self) -> None:
         """Send now what `write_soon` has got."""
-        pending, self._soon, parts = self._soon, [], []
-        for data, may_send in pending:
-            if may_send is not None and not may_send():
+        parts, self._soon = self._soon, []
+        if self._may_send:
+            checks, self._may_send = self._may_send, []
+            if not all(map(call, checks)):
                 self.break_off(WITHHELD)
                 return
-            parts.append(data)
         if parts and not self._transport.is_closing():
             self._transport.write(b"".join(parts))
 

@@ -68,15 +68,17 @@ class ReadBuffer:
             if self._turn_bytes > TURN_BYTES and self.transport is not None:
                 self._yield_turn(self.transport)
             return
-        buffer, wanted = self._buffer, True
-        if self.inline_handler is not None and buffer and b"\n" not in data:  # the line is still incomplete
+        buffer, handler = self._buffer, self.inline_handler
+        if handler is None:
+            wanted = True
+        elif buffer and b"\n" not in data:  # the line is still incomplete
             wanted = len(buffer) > PARTIAL_BYTES
-        elif self.inline_handler is not None:
+        else:
             if buffer:
                 data = bytes(buffer) + data
                 buffer.clear()
                 self._searched = 0
-            done, wanted = self.inline_handler(data)
+            done, wanted = handler(data)
             data = data[done:]
         if data:
             buffer += data

@@ -74,7 +74,7 @@ class StreamReceiver:
             log.warning("mesh.bad_stream", peer=self._client.peer_id, reason=str(fault))
             raise Goodbye(NO_FRAME) from None
         del self._unread[:size]
-        parsed = list(map(parse_frame, frames))
+        parsed = list(map(parse_frame, frames))  # each step for all frames: see `runtime.end_of_turn`
         for message in list(map(self._read, parsed)):
             number = self._count
             self._count += 1
