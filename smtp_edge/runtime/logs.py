@@ -5,8 +5,8 @@ Warnings and errors of libraries that use the standard `logging` module appear i
 A line that cannot be written (a full disk, a reader that has gone) is lost and counted. It never raises, or it could
 end a task between a delivery and its record.
 
-`info` and `debug` lines are collected for up to `GATHER_S` and written together, because a system call for each line
-was a twelfth of a message's processor time. Warnings and errors are written at once, after the lines before them.
+`info` and `debug` lines are collected for up to `GATHER_S` and written together, because the system call and the
+composing cost little more for many than for few. Warnings and errors are written at once, after the lines before them.
 The lines that each message has are even composed then (`record_writer`), many at once.
 """
 
@@ -28,7 +28,7 @@ import structlog
 from smtp_edge.runtime.log_formats import ColouredFormat, JsonFormat, LineFormat, Record, TextFormat
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-GATHER_S = 0.02
+GATHER_S = 0.1
 GATHER_LINES_MAX = 500
 
 Deferred = tuple[Record, float]
