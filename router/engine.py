@@ -45,7 +45,7 @@ from router.decision import (
     Standing,
 )
 from router.explanations import Explanations
-from router.forwarding import NO_PATH, OVER_RATE, TRIAL, ClassView, ForwardingRule
+from router.forwarding import NO_PATH, OVER_RATE, PLANNED, PLANNED_PEER, TRIAL, ClassView, ForwardingRule
 from router.host_replies import HostReplies
 from router.measured_link import HEADROOM_FULL, MeasuredLink
 from router.plan_refresh import Planning
@@ -278,24 +278,41 @@ class RoutingEngine:
         chosen, rule = self._choose(query, view, now)
         return self._explanations.describe(query, chosen, rule, now)
 
-    def begin(self, hop: Hop, class_id: str, now: float, size_bytes: int = 0, message: str = "") -> None:
-        """A transaction starts on a hop: it takes a slot."""
+    def burst(self, hop: Hop, rule: str, now: float) -> int:
+        """For how many messages with the same query an answer of `pick` holds, if they are there at the same time."""
+        edge = self._adjacency.get(hop)
+        return edge.burst(now) if edge is not None and rule in (PLANNED, PLANNED_PEER) else 1
+
+    def begin(
+        self, hop: Hop, class_id: str, now: float, size_bytes: int = 0, message: str = "", count: int = 1
+    ) -> None:
+        """A transaction starts on a hop, or a `burst` of them: each takes a slot."""
         if self.refusals:
             self.refusals.begin_trial(hop, class_id, message, now)
         edge = self._adjacency.get(hop)
         if edge is None:  # a user's sink chose it
             edge = self._adjacency.add(hop, hop.id, now)
             self._views.forget()
-        edge.begin(now, size_bytes)
+        edge.begin(now, size_bytes, count)
         self._adjacency.use(edge)
         plan = self.planning.of_class(class_id)
         if plan is not None:
-            plan.note(None if edge.exit else hop.name, now)
+            plan.note(None if edge.exit else hop.name, now, count)
 
     def record(self, outcome: AttemptOutcome, class_id: str, now: float) -> RoutingChanges:
         """An attempt or a probe ended."""
         changes = self._after(self._adjacency.record(outcome, now), now)
         return changes if outcome.mail is None else self._replies.learn(outcome, class_id, changes, now)
+
+    def record_accepted(
+        self, hop: Hop, latencies_s: Sequence[float], size_bytes: int, began: float, now: float
+    ) -> bool:
+        """A hop accepted messages, of which the first `began` then. False: one may be news, so `record` each."""
+        edge = self._adjacency.get(hop)
+        if edge is None or began < edge.began_at or not edge.steady or self.refusals:
+            return False
+        edge.record_accepted(latencies_s, size_bytes, now)
+        return True
 
     # -- time ----------------------------------------------------------------------------------------------------------
 

@@ -76,13 +76,13 @@ class Reliability:
     failures: float = PRIOR_FAILURES
     since: float = 0.0
 
-    def observe(self, success: bool, now: float) -> None:
-        """One attempt that got a session."""
+    def observe(self, success: bool, now: float, count: int = 1) -> None:
+        """Attempts that got a session."""
         self._fade(now)
         if success:
-            self.successes += 1
+            self.successes += count
         else:
-            self.failures += 1
+            self.failures += count
         total = self.successes + self.failures
         if total > EVIDENCE_MAX:
             self.successes *= EVIDENCE_MAX / total
@@ -124,11 +124,11 @@ class Capacity:
     known_until: float = -math.inf
     """Instant up to which `known_mps` and `known` hold: they change only when a bin ends or evidence grows old."""
 
-    def observe_accepted(self, now: float) -> None:
-        """A message was accepted."""
+    def observe_accepted(self, now: float, count: int = 1) -> None:
+        """Messages were accepted."""
         if now - self.bin_began >= BIN_S:
             self._roll(now)
-        self.accepted += 1
+        self.accepted += count
 
     def observe_full(self, full: bool, now: float) -> None:
         """Record whether all slots are taken from now on."""

@@ -55,6 +55,8 @@ HEADROOM_FULL = 1000
 ADVERTISE_RATIO = 1.3
 """Change of the capacity that is worth an advertisement."""
 PATIENCE_MAX = 64.0
+BURST_DELAY_S = 0.05
+"""A slower link is chosen for each message: it may be getting a single one, to show whether it is still slow."""
 ATTEMPTS_MAX = 20.0
 """Expected attempts beyond which it makes no difference."""
 
@@ -145,6 +147,17 @@ class MeasuredLink:
         """Paths may use it."""
         return self.usable and not self.awaits_probe
 
+    @property
+    def steady(self) -> bool:
+        """It is up, in no trouble, and its messages are not counted against a rate: they can be handled together."""
+        breaker = self.breaker
+        in_trouble = breaker.failures or self.stranded or self.stalled or self.patience > 1
+        return breaker.state is UP and breaker.ramp >= 1 and self.rate is None and not in_trouble
+
+    def burst(self, now: float) -> int:
+        """Messages that one choice of this link may hold for. Its stride makes up for them afterwards."""
+        return self.free_slots(now) if self.steady and self.delay.mean < BURST_DELAY_S else 1
+
     def free_slots(self, now: float, *, panic: bool = False, repeat: bool = False) -> int:
         """Transactions that may begin now. A probe may take the only slot of a trial.
 
@@ -227,15 +240,15 @@ class MeasuredLink:
         text = f"nothing came back for {now - self.progress_at:.1f} s from {self.inflight} in flight"
         return self.breaker.suspect(text, now)
 
-    def begin(self, now: float, size_bytes: int = 0) -> None:
-        """A transaction starts."""
+    def begin(self, now: float, size_bytes: int = 0, count: int = 1) -> None:
+        """A transaction starts, or a `burst` of them with so much mail data together."""
         if not self.inflight:
             self.progress_at, self.planned_until = now, -math.inf
-        self.inflight += 1
+        self.inflight += count
         if self.rate is not None:
             self.rate.begin()
         self.inflight_bytes += size_bytes
-        self.sent = self.faded_sent(now) + 1
+        self.sent = self.faded_sent(now) + count
         self.sent_at = self.used_at = now
         self._note_full(now)
 
@@ -308,12 +321,25 @@ class MeasuredLink:
         self._note_full(now)
         return reason
 
+    def record_accepted(self, latencies_s: Sequence[float], size_bytes: int, now: float) -> None:
+        """The same for messages that a `steady` link has accepted, with so much mail data together."""
+        self._free(len(latencies_s), size_bytes)
+        self.progress_at = self.used_at = now
+        self.planned_until = -math.inf
+        self.breaker.record(ACCEPTED, "", now)
+        self._estimate_accepted(latencies_s, now)
+        self._note_full(now)
+
     def _count_end(self, outcome: AttemptOutcome) -> None:
         if self.stranded and (outcome.began <= self.stranded_at or not self.inflight):
             self.stranded -= 1
-        elif self.inflight > 1:
-            self.inflight -= 1
-            self.inflight_bytes = max(0, self.inflight_bytes - outcome.size_bytes)
+        else:
+            self._free(1, outcome.size_bytes)
+
+    def _free(self, count: int, size_bytes: int) -> None:
+        if self.inflight > count:
+            self.inflight -= count
+            self.inflight_bytes = self.inflight_bytes - size_bytes if self.inflight_bytes > size_bytes else 0
         else:
             self.inflight = self.inflight_bytes = 0
 
@@ -351,19 +377,25 @@ class MeasuredLink:
         self.capacity.observe_full(full and self.window.settled and self.breaker.state is UP, now)
 
     def _estimate(self, outcome: AttemptOutcome, now: float) -> None:
-        if outcome.kind is ACCEPTED:
+        if outcome.kind is ACCEPTED and outcome.probe:
             self.reliability.observe(True, now)
-            if not outcome.probe:
-                self.capacity.observe_accepted(now)
-                self.latency.observe(outcome.latency_s, now)
-                self.delay.observe(outcome.latency_s, now)
-                self.window.observe(outcome.latency_s, self.latency.minimum)
+        elif outcome.kind is ACCEPTED:
+            self._estimate_accepted((outcome.latency_s,), now)
         elif outcome.kind not in NO_EVIDENCE:
             self.reliability.observe(False, now)
             if not outcome.probe:
                 self.delay.observe(FAILURE_S, now)
             if outcome.began >= self.breaker.trial_at:
                 self.window.shrink()
+
+    def _estimate_accepted(self, latencies_s: Sequence[float], now: float) -> None:
+        count, latency = len(latencies_s), self.latency
+        self.reliability.observe(True, now, count)
+        self.capacity.observe_accepted(now, count)
+        self.delay.observe(sum(latencies_s) / count, now)
+        for latency_s in latencies_s:
+            latency.observe(latency_s, now)
+            self.window.observe(latency_s, latency.minimum)
 
     def link_state(self, classes: tuple[str, ...], now: float) -> LinkState:
         """The link as advertised. The exchangers of a domain have this node's tags, which are advertised already."""

@@ -40,8 +40,8 @@ class ClassPlan:
     sent: dict[str, float] = field(default_factory=dict)
     faded_at: float = 0.0
 
-    def note(self, peer: str | None, now: float) -> None:
-        """A message went to a peer, or (None) to an exit."""
+    def note(self, peer: str | None, now: float, count: int = 1) -> None:
+        """Messages went to a peer, or (None) to an exit."""
         turns = int(now - self.faded_at)
         if turns > 0:
             factor = FADE ** min(turns, FADES_MAX)
@@ -49,9 +49,9 @@ class ClassPlan:
             self.sent = {name: count * factor for name, count in self.sent.items()}
             self.faded_at += turns
         if peer is None:
-            self.sent_exits += 1
+            self.sent_exits += count
         else:
-            self.sent[peer] = self.sent.get(peer, 0.0) + 1
+            self.sent[peer] = self.sent.get(peer, 0.0) + count
 
     def stride_of_exits(self) -> float:
         """The smaller, the further behind its share; infinite if the plan sends nothing that way."""

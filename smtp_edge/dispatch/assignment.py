@@ -12,7 +12,8 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
-from itertools import takewhile
+from itertools import groupby
+from operator import attrgetter
 
 from router.forwarding import NO_PATH, NO_SLOT, OVER_RATE
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
@@ -38,6 +39,7 @@ HEADS_SCANNED_MAX = 8
 PARK_AFTER_S = 5.0
 SWEEP_S = 1.0
 NOT_SURE = "the queue's database does not confirm that the mail is still this relay's"
+_LINE_AND_TRACE = attrgetter("line", "claim.entry.trace")
 
 
 class Assigner:
@@ -104,10 +106,12 @@ class Assigner:
 
     def append_all(self, arrived: Sequence[WaitingDelivery]) -> None:
         """The same for deliveries that have come together."""
-        alone = takewhile(lambda waiting: self._lines.get(waiting.line) is None, arrived)
-        begun_count = 0 if self._tasks.stopping else self.quick.begin_all(alone)
-        for waiting in arrived[begun_count:]:
-            self.append(waiting)
+        self.quick.settle_accepted()  # their slots are free
+        for (line, _), group in groupby(arrived, _LINE_AND_TRACE):
+            alike = list(group)
+            first = self._lines.get(line) is None and not self._tasks.stopping
+            for waiting in self.quick.begin_all(alike) if first else alike:
+                self.append(waiting)
 
     def requeue(self, waiting: WaitingDelivery) -> None:
         """Take back a delivery: it waits before the others."""
@@ -220,7 +224,7 @@ class Assigner:
         if waiting.failed is not None:
             waiting.notes.append(note_of_attempt(*waiting.failed, self._clock()))
             waiting.failed = None
-        self._attempts.take_slot(waiting, target)
+        self._attempts.take_slots([waiting], target)
         if is_fresh(waiting) and not self._tasks.stopping and self.quick.attempt(waiting, target):
             return
         if queue.waiting:

@@ -4,11 +4,12 @@ the choice of the hop until the result; the observer is notified of both."""
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Protocol
 
+import msgspec
 import structlog
 
 from router.decision import ACCEPTED, CANCELLED, MX, PEER, Hop, OutcomeKind, Standing
@@ -30,6 +31,15 @@ MAY_HAVE_IT = frozenset({ACCEPTED, OutcomeKind.IN_DOUBT})
 ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
 
 
+class Acceptance(msgspec.Struct, eq=False):
+    """A hop has accepted a delivery at its first attempt, for all recipients."""
+
+    waiting: WaitingDelivery
+    hop: Hop
+    result: AttemptResult
+    began: float
+
+
 class Attempter(Protocol):
     """The outbound client."""
 
@@ -41,12 +51,16 @@ class Attempter(Protocol):
 class AttemptObserver(Protocol):
     """Is notified of attempts (the routing engine, through `RoutingShell`)."""
 
-    def began(self, waiting: WaitingDelivery, hop: Hop) -> None:
-        """A transaction starts and takes a slot of the hop."""
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None:
+        """Transactions of one class start, and take slots of the hop."""
         ...
 
     def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
-        """It ended; the slot is free."""
+        """One has ended; its slot is free."""
+        ...
+
+    def accepted(self, ends: Sequence[Acceptance]) -> None:
+        """The same for several of one class and hop."""
         ...
 
     def free_slots(self, hop: Hop) -> int:
@@ -99,14 +113,15 @@ class Attempts:
         inflight, free = self.inflight.get(target.hop.id, 0), self._observer.free_slots(target.hop)
         return not self._retries.admits(target.hop.id, inflight=inflight, free=free)
 
-    def take_slot(self, waiting: WaitingDelivery, target: DeliveryTarget) -> None:
-        """Call this before the task of the attempt runs, so that the next choice counts the slot as taken."""
-        hop_id = target.hop.id
-        self.inflight[hop_id] = self.inflight.get(hop_id, 0) + 1
-        if waiting.retry:
-            self._retries.begin(hop_id)
-        waiting.hop, waiting.hop_since = hop_id, self._now()
-        self._observer.began(waiting, target.hop)
+    def take_slots(self, alike: Sequence[WaitingDelivery], target: DeliveryTarget) -> None:
+        """Call this before the task of an attempt runs, so that the next choice counts its slot as taken."""
+        hop_id, now = target.hop.id, self._now()
+        self.inflight[hop_id] = self.inflight.get(hop_id, 0) + len(alike)
+        for waiting in alike:
+            if waiting.retry:
+                self._retries.begin(hop_id)
+            waiting.hop, waiting.hop_since = hop_id, now
+        self._observer.began(alike, target.hop)
 
     async def run(self, waiting: WaitingDelivery, target: DeliveryTarget, sinks: SinkChain) -> AttemptResult:
         """One transaction in a slot that was taken. MailDataLost: the hop has not accepted anything."""
@@ -129,13 +144,22 @@ class Attempts:
             log.error("queue.mail_data_lost", queue_id=waiting.claim.delivery.queue_id, reason=str(error))
             raise
         finally:
-            self.free_slot(waiting, target.hop, result, began)
+            self._free_slot(waiting, target.hop, result, began)
             if result is not ABANDONED:
-                self.log(waiting, target.hop, result, self._now() - began, self._clock())
+                self._info(describe_attempt(waiting.claim, target.hop, result, self._now() - began, self._clock()))
         return result
 
-    def free_slot(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
-        """A transaction has ended."""
+    def end_accepted(self, ends: Sequence[Acceptance], at: datetime) -> None:
+        """Transactions of one class and hop have ended without a task: free their slots, and log them."""
+        hop, now = ends[0].hop, self._now()
+        self.inflight[hop.id] -= len(ends)
+        for end in ends:
+            waiting = end.waiting
+            waiting.hop, waiting.tries = "", 1
+            self._info(describe_attempt(waiting.claim, hop, end.result, now - end.began, at))
+        self._observer.accepted(ends)
+
+    def _free_slot(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
         self.inflight[hop.id] -= 1
         if waiting.retry:
             self._retries.end(hop.id)
@@ -148,10 +172,6 @@ class Attempts:
         if hop.kind is PEER and result.kind not in MAY_HAVE_IT:
             self._store.withdraw_offer(*waiting.key)
         waiting.tries += result.kind is not CANCELLED
-
-    def log(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, took_s: float, at: datetime) -> None:
-        """Write the line of an attempt."""
-        self._info(describe_attempt(waiting.claim, hop, result, took_s, at))
 
     def prepare(self, waiting: WaitingDelivery, target: DeliveryTarget) -> DeliveryJob:
         """What the client is to send now. The store hears if a peer may get it."""

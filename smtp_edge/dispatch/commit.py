@@ -104,12 +104,18 @@ class ClaimCommitter:
         if settlement.reports and reporting is not self.reporting:
             self.on_late()
 
-    def settle_relayed(self, waiting: WaitingDelivery, settlement: Settlement) -> bool:
-        """Settle a message that was never stored and has been relayed. False: call `settle`."""
-        if not self._store.settle_relayed(settlement):
-            return False
-        self._note_settled(waiting, settlement)
-        return True
+    def settle_relayed(self, alike: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
+        """The same for fresh deliveries of one class that were relayed; without a task for those never stored."""
+        reports = self.reports if self.reports is not None and self.reports.wanted("outcome") else None
+        for waiting, settlement in alike:
+            if not self._store.settle_relayed(settlement):
+                self._tasks.spawn(self.settle(waiting, settlement))
+                continue
+            self._places.leave(waiting)
+            self._counters.relayed += 1
+            if reports is not None:
+                reports.tell(_outcome(waiting, settlement))
+        self._refill.note_room(alike[0][0].line[0])
 
     def _note_settled(self, waiting: WaitingDelivery, settlement: Settlement) -> None:
         self._places.leave(waiting)

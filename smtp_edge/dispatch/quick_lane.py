@@ -3,29 +3,31 @@
 What turns out otherwise goes on in a task from where it stands: no hop is usable, a sink needs time to answer, no
 connection is open, the hop refuses.
 
-The deliveries of one turn of the event loop take each step together (`runtime.end_of_turn`).
+The deliveries of one turn of the event loop take each step together (`runtime.end_of_turn`), and the router is
+asked and told once for those that are alike.
 """
 
 from __future__ import annotations
 
 import enum
 import random
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import partial
+from itertools import groupby, takewhile
+from operator import attrgetter
 from typing import Protocol, runtime_checkable
-
-import msgspec
 
 from router.forwarding import NO_SLOT
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import Unfinished
-from smtp_edge.dispatch.attempts import Attempter, AttemptObserver, Attempts
+from smtp_edge.dispatch.attempts import Acceptance, Attempter, AttemptObserver, Attempts
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.settlement import plan_settlement
 from smtp_edge.dispatch.tasks import Tasks
 from smtp_edge.queue.classify import OWN_CLASSES
+from smtp_edge.queue.entry import Settlement
 from smtp_edge.queue.store import MessageStore
 from smtp_edge.runtime.end_of_turn import Batch
 from smtp_edge.sinks.chain import SinkChain
@@ -52,15 +54,6 @@ class QuickAttempter(Protocol):
         ...
 
 
-class QuickAttempt(msgspec.Struct, eq=False):
-    """An attempt without a task."""
-
-    waiting: WaitingDelivery
-    target: DeliveryTarget
-    job: DeliveryJob
-    began: float
-
-
 class Start(enum.Enum):
     """What `QuickLane.begin` has done."""
 
@@ -72,6 +65,7 @@ class Start(enum.Enum):
 
 
 BEGUN = Start.BEGUN
+_LINE_AND_HOP = attrgetter("waiting.line", "hop.id")
 
 
 def are_alike(deliveries: Sequence[WaitingDelivery]) -> bool:
@@ -124,94 +118,85 @@ class QuickLane:
 
     def begin(self, waiting: WaitingDelivery) -> Start:
         """Attempt a delivery now, if that is simple."""
-        self._observer.note_backlog(waiting.line[0])
-        target = self._take_slot(waiting)
-        if not isinstance(target, DeliveryTarget):
-            return target
-        self._attempt_anyhow(waiting, target)
-        return BEGUN
+        return self._begin_first([waiting]) if self._is_simple(waiting) else Start.ASK
 
-    def begin_all(self, deliveries: Iterable[WaitingDelivery]) -> int:
-        """The same for several, until it is not simple; how many were attempted."""
-        self._accepted.flush()  # their slots are free
-        chosen, class_id = [], ""
-        for waiting in deliveries:
-            if waiting.line[0] != class_id:
-                class_id = waiting.line[0]
-                self._observer.note_backlog(class_id)
-            target = self._take_slot(waiting)
-            if not isinstance(target, DeliveryTarget):
-                break
-            chosen.append((waiting, target))
-        for waiting, target in chosen:
-            self._attempt_anyhow(waiting, target)
-        return len(chosen)
+    def begin_all(self, alike: list[WaitingDelivery]) -> list[WaitingDelivery]:
+        """The same for several of one class and trace, until it is not simple; those that are left."""
+        simple = list(takewhile(self._is_simple, alike))
+        others = alike[len(simple) :]
+        while simple and self._begin_first(simple) is BEGUN:
+            pass
+        return simple + others
 
     def attempt(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
         """Attempt a fresh delivery in a slot that was taken. False: that needs a task."""
         if self._client is None or target.sink:
             return False
         job = self._attempts.prepare(waiting, target)
-        return self._client.begin(target, job, partial(self._end, QuickAttempt(waiting, target, job, self._now())))
+        return self._client.begin(target, job, partial(self._end, waiting, target, job, waiting.hop_since))
+
+    def settle_accepted(self) -> None:
+        """Do not wait for the end of the turn with what hops have accepted."""
+        self._accepted.flush()
 
     def hand_over(self) -> None:
         """Have all attempts without a task end in one."""
-        self._accepted.flush()  # first: it may begin others
+        self.settle_accepted()  # first: it may begin others
         if self._client is not None:
             self._client.hand_over()
 
-    def _end(self, attempt: QuickAttempt, end: AttemptResult | Unfinished) -> None:
-        if isinstance(end, AttemptResult):
-            self._accepted.add((attempt, end))
-            return
-        assert self._client is not None
-        waiting, target = attempt.waiting, attempt.target
-        rest = self._attempts.await_end(waiting, target, self._client.go_on(target, attempt.job, end), attempt.began)
-        self._tasks.spawn(self._finish(waiting, target, rest))
+    def _is_simple(self, waiting: WaitingDelivery) -> bool:
+        return is_fresh(waiting) and self._store.may_attempt(waiting.key[0])
 
-    def _settle_all(self, ends: Sequence[tuple[QuickAttempt, AttemptResult]]) -> None:
-        """Free their slots, fill these with waiting mail, and settle them."""
-        attempts, endings, now, at = self._attempts, self._endings, self._now(), self._clock()
-        class_ids, settlements = dict[str, None](), []
-        for attempt, result in ends:
-            attempts.free_slot(attempt.waiting, attempt.target.hop, result, attempt.began)
-            class_ids[attempt.waiting.line[0]] = None
-        for attempt, result in ends:
-            attempts.log(attempt.waiting, attempt.target.hop, result, now - attempt.began, at)
-        for class_id in class_ids:
-            self._ask_again(class_id)
-        for attempt, result in ends:
-            waiting = attempt.waiting
-            settlement = plan_settlement(
-                waiting.claim,
-                attempt.target.hop,
-                result,
-                tries=waiting.tries,
-                notes=waiting.notes,
-                reporting=endings.reporting,
-                at=at,
-                rng=self._rng,
-            )
-            assert settlement is not None
-            settlements.append((waiting, settlement))
-        for waiting, settlement in settlements:
-            if not endings.settle_relayed(waiting, settlement):
-                self._tasks.spawn(endings.settle(waiting, settlement))
-
-    def _take_slot(self, waiting: WaitingDelivery) -> DeliveryTarget | Start:
-        """The hop in which it has a slot now, or why it has none."""
-        entry, delivery, mesh = waiting.claim.entry, waiting.claim.delivery, self._sinks().mesh
-        if mesh is None or not is_fresh(waiting) or not self._store.may_attempt(delivery.queue_id):
+    def _begin_first(self, alike: list[WaitingDelivery]) -> Start:
+        """Attempt the first one, and as many more as its hop takes with it; they leave the list."""
+        mesh, claim = self._sinks().mesh, alike[0].claim
+        if mesh is None:
             return Start.ASK
-        hop, rule = mesh.pick(delivery.class_id, entry.trace, entry.data.size_bytes)
+        self._observer.note_backlog(claim.delivery.class_id)
+        hop, rule = mesh.pick(claim.delivery.class_id, claim.entry.trace)
         if rule == NO_SLOT:
             return Start.NO_SLOT
         target = self._target_of(hop.id) if hop is not None else None
-        if target is None or self._attempts.inflight.get(target.hop.id, 0) >= target.connections_max:
+        if target is None or (free := target.connections_max - self._attempts.inflight.get(target.hop.id, 0)) <= 0:
             return Start.ASK
-        self._attempts.take_slot(waiting, target)
-        return target
+        burst = alike[: min(free, mesh.burst(target.hop, rule)) if len(alike) > 1 else 1]
+        del alike[: len(burst)]
+        self._attempts.take_slots(burst, target)
+        for waiting in burst:
+            if not self.attempt(waiting, target):
+                self._tasks.spawn(self._finish(waiting, target, self._attempts.run(waiting, target, self._sinks())))
+        return BEGUN
 
-    def _attempt_anyhow(self, waiting: WaitingDelivery, target: DeliveryTarget) -> None:
-        if not self.attempt(waiting, target):
-            self._tasks.spawn(self._finish(waiting, target, self._attempts.run(waiting, target, self._sinks())))
+    def _end(
+        self,
+        waiting: WaitingDelivery,
+        target: DeliveryTarget,
+        job: DeliveryJob,
+        began: float,
+        end: AttemptResult | Unfinished,
+    ) -> None:
+        if isinstance(end, AttemptResult):
+            self._accepted.add(Acceptance(waiting, target.hop, end, began))
+            return
+        assert self._client is not None
+        rest = self._attempts.await_end(waiting, target, self._client.go_on(target, job, end), began)
+        self._tasks.spawn(self._finish(waiting, target, rest))
+
+    def _settle_all(self, ends: Sequence[Acceptance]) -> None:
+        """Free their slots, fill these with waiting mail, and settle them."""
+        groups, at = [], self._clock()
+        for _, group in groupby(ends, _LINE_AND_HOP):
+            groups.append(alike := list(group))
+            self._attempts.end_accepted(alike, at)
+        for alike in groups:
+            self._ask_again(alike[0].waiting.line[0])
+            self._endings.settle_relayed([(end.waiting, self._plan(end, at)) for end in alike])
+
+    def _plan(self, end: Acceptance, at: datetime) -> Settlement:
+        waiting, reporting = end.waiting, self._endings.reporting
+        settlement = plan_settlement(
+            waiting.claim, end.hop, end.result, tries=1, notes=waiting.notes, reporting=reporting, at=at, rng=self._rng
+        )
+        assert settlement is not None
+        return settlement

@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Protocol
 
 import structlog
@@ -34,6 +35,7 @@ from router.engine import RoutingEngine
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.config.endpoints import Endpoint
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
+from smtp_edge.dispatch.attempts import Acceptance
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.next_hop import build_facts
@@ -49,6 +51,8 @@ PUBLISH_PER_LINK_S = 0.0005
 """Between two advertisements of the links."""
 ANY_DOMAIN = DomainSettings(name="*")
 NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
+_SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
+_MEASURED = attrgetter("result.latency_s", "waiting.claim.entry.data.size_bytes", "began")
 
 
 class Advertiser(Protocol):
@@ -180,9 +184,9 @@ class RoutingShell:
         backlogs: Callable[[], Mapping[str, int]],
         classes_of: Callable[[Hop], Sequence[str]],
         now: Callable[[], float],
-        record_attempt: Callable[[str, str, str], None] = lambda *_: None,
+        record_attempt: Callable[[str, str, str, int], None] = lambda *_: None,
     ) -> None:
-        """`record_attempt`: class, hop id and outcome of each attempt that has ended."""
+        """`record_attempt`: class, hop id, outcome and number of attempts that have ended."""
         self.on_transition: Callable[[str, Transition], None] = lambda _name, _change: None
         """Called with the name of a next hop that changed its state, unless that is no news."""
         self.on_limits: Callable[[], None] = lambda: None
@@ -215,18 +219,16 @@ class RoutingShell:
 
     # -- AttemptObserver -----------------------------------------------------------------------------------------------
 
-    def began(self, waiting: WaitingDelivery, hop: Hop) -> None:
-        """A slot is taken."""
-        delivery = waiting.claim.delivery
-        self._engine.begin(
-            hop, delivery.class_id, self._now(), waiting.claim.entry.data.size_bytes, message=delivery.queue_id
-        )
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None:
+        """Slots are taken."""
+        delivery, size_bytes = alike[0].claim.delivery, sum(map(_SIZE_BYTES, alike))
+        self._engine.begin(hop, delivery.class_id, self._now(), size_bytes, delivery.queue_id, len(alike))
 
     def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
         """A slot is free, and the link has one more measurement."""
         now, claim = self._now(), waiting.claim
         delivery, size_bytes = claim.delivery, claim.entry.data.size_bytes
-        self._record_attempt(delivery.class_id, hop.id, result.kind)
+        self._record_attempt(delivery.class_id, hop.id, result.kind, 1)
         if hop.kind is PEER and result.peer_backlogs:
             self._engine.hear_backlog(hop.name, result.peer_backlogs, now)
         if result.kind is ACCEPTED and not (result.recipients_max or waiting.refused_by or self._engine.refusals):
@@ -234,6 +236,18 @@ class RoutingShell:
         else:
             outcome = _describe_outcome(waiting, hop, result, began)
         self.act(self._engine.record(outcome, delivery.class_id, now))
+
+    def accepted(self, ends: Sequence[Acceptance]) -> None:
+        """The same for several, in one step if nothing follows from them."""
+        last, now = ends[-1], self._now()
+        latencies_s, sizes_bytes, begins = zip(*map(_MEASURED, ends), strict=True)
+        if not self._engine.record_accepted(last.hop, latencies_s, sum(sizes_bytes), min(begins), now):
+            for end in ends:
+                self.ended(end.waiting, end.hop, end.result, end.began)
+            return
+        self._record_attempt(last.waiting.line[0], last.hop.id, ACCEPTED, len(ends))
+        if last.hop.kind is PEER and last.result.peer_backlogs:
+            self._engine.hear_backlog(last.hop.name, last.result.peer_backlogs, now)
 
     def free_slots(self, hop: Hop) -> int:
         """Further transactions that may begin with a hop now."""

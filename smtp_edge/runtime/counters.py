@@ -34,9 +34,9 @@ class Counters:
     attempts: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     """By class, hop id and outcome."""
 
-    def record_attempt(self, class_id: str, hop: str, outcome: str) -> None:
-        """Count one that has ended."""
+    def record_attempt(self, class_id: str, hop: str, outcome: str, count: int) -> None:
+        """Count attempts that have ended."""
         key = class_id, hop, outcome
         if len(self.attempts) >= NAMES_MAX and key not in self.attempts:
             key = OTHER, OTHER, outcome
-        self.attempts[key] += 1
+        self.attempts[key] += count

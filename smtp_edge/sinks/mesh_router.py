@@ -53,11 +53,15 @@ class MeshRouter(Sink):
             return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS)
         return _hold(rule, whole_class=not by_sender)
 
-    def pick(self, class_id: str, trace: tuple[str, ...], size_bytes: int) -> tuple[Hop | None, str]:
+    def pick(self, class_id: str, trace: tuple[str, ...]) -> tuple[Hop | None, str]:
         """The next hop that `route` would name for fresh mail, and the rule; without a hop `route` may know more."""
         if self._engine.refusals:
             return None, ""
-        return self._engine.pick(RouteQuery(class_id, trace, size_bytes=size_bytes), self._now())
+        return self._engine.pick(RouteQuery(class_id, trace), self._now())
+
+    def burst(self, hop: Hop, rule: str) -> int:
+        """For how many messages that have come together such an answer holds."""
+        return self._engine.burst(hop, rule, self._now())
 
     def rank(self, delivery: RouteRequest) -> tuple[RankedHop, ...]:
         """All next hops of this node with their measurements, the router's choice first."""

@@ -19,6 +19,7 @@ import socket
 import sys
 import time
 import uuid
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_network
@@ -35,6 +36,7 @@ from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import ListenerSettings, QueueSettings
 from smtp_edge.dispatch.acceptor import QueueAcceptor
+from smtp_edge.dispatch.attempts import Acceptance
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
 from smtp_edge.dispatch.settlement import Reporting
@@ -101,7 +103,8 @@ class OneHop(Sink):
 class SilentObserver:
     """Ignores the results of attempts."""
 
-    def began(self, waiting: WaitingDelivery, hop: Hop) -> None: ...
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None: ...
+    def accepted(self, ends: Sequence[Acceptance]) -> None: ...
     def arrived(self, class_id: str) -> None: ...
     def note_backlog(self, class_id: str) -> None: ...
     def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None: ...

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
@@ -40,6 +40,7 @@ from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, Sma
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.copies.status import CopiesStatus
+from smtp_edge.dispatch.attempts import Acceptance
 from smtp_edge.dispatch.class_queues import QueuePosition, WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
 from smtp_edge.dispatch.settlement import Reporting
@@ -114,7 +115,8 @@ class Nobody:
 
 
 class Deaf:
-    def began(self, waiting: WaitingDelivery, hop: Hop) -> None: ...
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None: ...
+    def accepted(self, ends: Sequence[Acceptance]) -> None: ...
     def arrived(self, class_id: str) -> None: ...
     def note_backlog(self, class_id: str) -> None: ...
     def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None: ...

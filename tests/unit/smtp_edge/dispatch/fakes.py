@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.attempts import Attempter
+from smtp_edge.dispatch.attempts import Acceptance, Attempter
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
 from smtp_edge.dispatch.settlement import Reporting
@@ -68,8 +68,8 @@ class Observer:
 
         self.alternative, self.stands = False, Standing.TAKES_OTHERS
 
-    def began(self, waiting: WaitingDelivery, hop: Hop) -> None:
-        self.busy[hop.id] = self.busy.get(hop.id, 0) + 1
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None:
+        self.busy[hop.id] = self.busy.get(hop.id, 0) + len(alike)
 
     def free_slots(self, hop: Hop) -> int:
         return self.slots - self.busy.get(hop.id, 0)
@@ -83,6 +83,10 @@ class Observer:
     def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
         self.busy[hop.id] -= 1
         self.ends.append((hop.id, result.kind))
+
+    def accepted(self, ends: Sequence[Acceptance]) -> None:
+        for end in ends:
+            self.ended(end.waiting, end.hop, end.result, end.began)
 
     def arrived(self, class_id: str) -> None:
         pass

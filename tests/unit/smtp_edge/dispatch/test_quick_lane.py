@@ -21,9 +21,14 @@ class FirstFree(MeshRouter):
 
     def __init__(self) -> None:
         self.hops, self.observer = [Hop.parse("host:a")], None
+        self.asked: list[str] = []
 
-    def pick(self, class_id, trace, size_bytes):
+    def pick(self, class_id, trace):
+        self.asked.append(class_id)
         return next(((hop, PLANNED) for hop in self.hops if self.observer.free_slots(hop)), (None, NO_SLOT))
+
+    def burst(self, hop, rule):
+        return self.observer.free_slots(hop)
 
     async def route(self, delivery):
         return Unreachable(NO_SLOT)
@@ -54,9 +59,9 @@ class Lane(Bench):
         super().__init__(directory, FirstFree(), connections_max=SLOTS, client=self.quick, cut_through=True)
         self.sink.observer = self.observer
 
-    def receive(self, count: int) -> None:
+    def receive(self, count: int, address: str = "ann@example.org") -> None:
         for _ in range(count):
-            assert self.acceptor.receive(message(), lambda reply: self.replies.append(reply.line[-1])) is None
+            assert self.acceptor.receive(message(address), lambda reply: self.replies.append(reply.line[-1])) is None
 
     def accept(self, *numbers: int) -> None:
         for number in numbers:
@@ -91,6 +96,27 @@ async def test_more_messages_than_slots_wait_and_keep_their_order(lane: Lane) ->
     await asyncio.sleep(0)
     assert lane.replies == ["2", "1", "3", "4", "5", "6"]
     assert (lane.counters.passed, lane.dispatcher.active_count, lane.observer.busy) == (6, 0, {"host:a": 0})
+
+
+async def test_the_router_is_asked_once_for_messages_that_are_alike(lane: Lane) -> None:
+    lane.sink.hops += [Hop.parse("host:b"), Hop.parse("host:c")]
+    lane.receive(SLOTS + 1)
+    lane.receive(2, "bob@o.test")
+    await asyncio.sleep(0)
+    assert lane.sent == ["a1", "a2", "b3", "b4", "c5"]
+    assert lane.sink.asked == ["default", "default", "other", "other"]
+    lane.accept(1, 3, 4, 5, 2)
+    await asyncio.sleep(0)
+    assert lane.replies == ["1", "3", "4", "5", "2"]
+    assert (lane.counters.relayed, lane.dispatcher.active_count, set(lane.observer.busy.values())) == (5, 0, {0})
+    assert not any(lane.dispatcher._attempts.inflight.values())
+
+
+async def test_a_burst_takes_no_more_connections_than_the_hop_may_have(lane: Lane) -> None:
+    lane.observer.slots = 2 * SLOTS
+    lane.receive(2 * SLOTS)
+    await asyncio.sleep(0)
+    assert lane.sent == ["a1", "a2"]
 
 
 async def test_a_slot_that_is_freed_in_the_same_turn_is_not_taken_for_busy(lane: Lane) -> None:

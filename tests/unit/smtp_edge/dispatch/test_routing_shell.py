@@ -1,13 +1,21 @@
-"""What the routing engine hears of the backlog."""
+"""What the routing engine hears of the backlog and of attempts."""
 
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
+import pytest
+
+from router.decision import HopState, OutcomeKind
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
+from smtp_edge.client.attempt import AttemptResult
+from smtp_edge.dispatch.attempts import Acceptance
 from smtp_edge.dispatch.routing_shell import RoutingShell
+from smtp_edge.runtime.counters import Counters
+from tests.unit.router.example_meshes import CLASS, build_engine, host
 
 
 async def test_a_burst_between_two_ticks_is_not_advertised_for_ever() -> None:
@@ -30,3 +38,32 @@ async def test_a_burst_between_two_ticks_is_not_advertised_for_ever() -> None:
     backlogs.clear()
     shell.tick()
     assert engine.load(1.0).classes == ()
+
+
+def build_waiting(size_bytes: int) -> SimpleNamespace:
+    entry = SimpleNamespace(data=SimpleNamespace(size_bytes=size_bytes))
+    claim = SimpleNamespace(entry=entry, delivery=SimpleNamespace(class_id=CLASS, queue_id="Q"))
+    return SimpleNamespace(claim=claim, line=(CLASS, None), refused_by={})
+
+
+@pytest.mark.parametrize("bursts_count", [1, 2], ids=["news", "no news"])
+async def test_each_acceptance_of_a_burst_is_counted_and_frees_its_slot(bursts_count: int) -> None:
+    engine, counters, hop = build_engine(1), Counters(), host("a")
+    shell = RoutingShell(
+        engine,
+        None,
+        None,
+        backlogs=dict,
+        classes_of=lambda _hop: (),
+        now=lambda: 1.0,
+        record_attempt=counters.record_attempt,
+    )
+    slow, *quick = map(build_waiting, (1000, 200, 30))
+    result = AttemptResult(OutcomeKind.ACCEPTED, latency_s=0.01)
+    for _ in range(bursts_count):
+        shell.began([slow, *quick], hop)
+        shell.accepted([Acceptance(waiting, hop, result, 0.9) for waiting in quick])
+    (edge,) = engine.edges()
+    assert (edge.breaker.state, edge.latency.peak) == (HopState.UP, 0.01)
+    assert (edge.inflight, edge.inflight_bytes) == (bursts_count, 1000 * bursts_count)
+    assert counters.attempts == {(CLASS, hop.id, "accepted"): 2 * bursts_count}

@@ -1,0 +1,122 @@
+"""Messages that come, or are accepted, at the same time: the engine is asked and told once for all of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from router.decision import AttemptOutcome, ExitHop, MailFacts, OutcomeKind, RouteQuery
+from router.engine import RoutingEngine
+from router.forwarding import PLANNED, TRIAL
+from router.policy import RouteRule
+from tests.unit.router.example_meshes import CLASS, build_engine, host
+from tests.unit.router.test_engine import fail, succeed
+
+A, B = host("a"), host("b")
+RULES = [RouteRule(CLASS, ("*",), ("a", "b"))]
+
+
+def build_warm(latency_s: float = 0.005) -> RoutingEngine:
+    """Both hosts have answered full windows for a while."""
+    engine = build_engine(1, ("a", "b"))
+    for step in range(10):
+        for hop in (A, B):
+            count = engine.free_slots(hop, step)
+            engine.begin(hop, CLASS, step, count=count)
+            for _ in range(count):
+                engine.record(AttemptOutcome(hop, OutcomeKind.ACCEPTED, step, latency_s), CLASS, step)
+    return engine
+
+
+def test_a_burst_fills_the_window_and_no_more() -> None:
+    engine = build_warm()
+    engine.begin(A, CLASS, 10, count=3)
+    assert engine.burst(A, PLANNED, 10) == engine.free_slots(B, 10) - 3 > 1
+
+
+@pytest.mark.parametrize("size", [2, 7, 20])
+def test_equal_exits_get_equal_shares_of_bursts(size: int) -> None:
+    engine, taken = build_warm(), Counter()
+    for step in range(600):
+        now = 10 + step / 100
+        hop, rule = engine.pick(RouteQuery(CLASS), now)
+        count = min(size if step % 2 else 1, engine.burst(hop, rule, now))
+        engine.begin(hop, CLASS, now, count=count)
+        assert engine.record_accepted(hop, [0.005] * count, 0, now, now)
+        taken[hop] += count
+    assert taken.total() == 300 * (size + 1)
+    assert taken[A] == pytest.approx(taken[B], rel=0.05)
+
+
+def test_a_slow_exit_and_a_trial_get_single_messages() -> None:
+    slow = build_warm(latency_s=2.0)
+    assert slow.burst(A, PLANNED, 10) == 1 < slow.free_slots(A, 10)
+    assert build_warm().burst(A, TRIAL, 10) == 1
+
+
+def lose_one(engine: RoutingEngine) -> None:
+    engine.begin(A, CLASS, 10)
+    engine.record(AttemptOutcome(A, OutcomeKind.DISCONNECTED, 10), CLASS, 10)
+
+
+def limit_rate(engine: RoutingEngine) -> None:
+    engine.reconfigure(RULES, [ExitHop(A, "a", messages_per_minute=6000), ExitHop(B, "b")], 10)
+
+
+def recover(engine: RoutingEngine) -> None:
+    fail(engine, A, 10)
+    succeed(engine, A, 10)
+
+
+@pytest.mark.parametrize("trouble", [lose_one, limit_rate, recover])
+def test_messages_of_a_link_that_is_not_steady_count_one_by_one(trouble) -> None:
+    engine = build_warm()
+    trouble(engine)
+    assert engine.burst(A, PLANNED, 10) == 1
+    assert not engine.record_accepted(A, [0.005], 0, 10, 10)
+    assert engine.record_accepted(B, [0.005], 0, 10, 10)
+
+
+def test_while_mail_is_refused_each_acceptance_is_evidence() -> None:
+    engine = build_warm()
+    engine.refusals.note_refused(A, CLASS, MailFacts("m", "sue@example.org", ("example.net",)), "550 no", 10)
+    assert not engine.record_accepted(A, [0.005], 0, 10, 10)
+
+
+def test_what_an_earlier_server_of_that_name_accepted_is_not_measured() -> None:
+    engine = build_warm()
+    engine.reconfigure(RULES, [ExitHop(A, "a"), ExitHop(B, "b")], 10, anew=[A])
+    succeed(engine, A, 11)
+    assert not engine.record_accepted(A, [0.005], 0, 9, 11)
+    assert engine.record_accepted(A, [0.005], 0, 11, 11)
+
+
+@given(st.lists(st.tuples(st.integers(1, 20), st.floats(0.001, 0.04), st.floats(0.001, 2)), min_size=1, max_size=30))
+def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[int, float, float]]) -> None:
+    together, singly, now = build_warm(), build_warm(), 10.0
+    for wanted, latency_s, pause_s in bursts:
+        began, now = now + pause_s, now + pause_s + latency_s
+        count = min(wanted, singly.free_slots(A, began))
+        ended = max(1, count - 1)
+        together.begin(A, CLASS, began, 100 * count, count=count)
+        assert together.record_accepted(A, [latency_s] * ended, 100 * ended, began, now)
+        for _ in range(count):
+            singly.begin(A, CLASS, began, 100)
+        outcome = AttemptOutcome(A, OutcomeKind.ACCEPTED, began, latency_s, 100)
+        for _ in range(ended):
+            singly.record(outcome, CLASS, now)
+        one, other = (next(edge for edge in engine.edges() if edge.hop == A) for engine in (together, singly))
+        for name in ("inflight", "inflight_bytes", "sent", "used_at", "progress_at"):
+            assert getattr(one, name) == pytest.approx(getattr(other, name)), name
+        assert (asdict(one.latency), asdict(one.delay)) == tuple(
+            pytest.approx(asdict(part)) for part in (other.latency, other.delay)
+        )
+        assert one.reliability.value == pytest.approx(other.reliability.value, abs=1e-4)
+        assert one.capacity.count_lately(now) == other.capacity.count_lately(now)
+        assert one.breaker.succeeded_at == now
+        for engine in (together, singly) * (count - ended):
+            engine.record(outcome, CLASS, now)
