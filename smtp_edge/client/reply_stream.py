@@ -71,6 +71,8 @@ class ReplyStream(asyncio.Protocol):
         self._soon: list[bytes] = []
         self._may_send: list[Callable[[], bool]] = []
         """See `write_soon`."""
+        self.writes_first = False
+        """Its write does not wait for those of other connections."""
         transport.set_protocol(self)
 
     # -- protocol ------------------------------------------------------------------------------------------------------
@@ -183,7 +185,7 @@ class ReplyStream(asyncio.Protocol):
         if self.lost is not None or self._transport.is_closing():
             raise ConnectionLost(self.lost or "connection closed")
         if not self._soon:
-            self._end_of_turn.call(self.flush)
+            self._end_of_turn.call(self.flush, first=self.writes_first)
         self._soon.append(data)
         if may_send is not None:
             self._may_send.append(may_send)

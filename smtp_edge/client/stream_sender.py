@@ -65,7 +65,7 @@ class StreamSender:
 
     def __init__(self, connection: SmtpConnection, timeout_s: float, on_closed: Callable[[StreamSender], None]) -> None:
         connection.stream.write(COMMAND)
-        connection.stream.follower = self._follow
+        connection.stream.follower, connection.stream.writes_first = self._follow, True
         self.connection, self._timeout_s, self._on_closed = connection, timeout_s, on_closed
         self._loop = asyncio.get_running_loop()
         self._began = self.accepted_at = time.monotonic()

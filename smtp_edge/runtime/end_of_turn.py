@@ -2,12 +2,14 @@
 
 The way of a message is more code than a processor's caches and branch predictors hold, and each write wakes a process
 that may take the core. So the messages of a turn take each step together, and their writes follow each other. Nothing
-waits for more to come: a single message is not delayed.
+waits for more to come: a single message is not delayed. The write of a stream between relays goes first, so that the
+other relay works while this one makes its other writes.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Generic, TypeVar
@@ -20,23 +22,30 @@ class EndOfTurn:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._calls: list[Callable[[], None]] = []
+        self._calls: deque[Callable[[], None]] = deque()
+        self._due = False
 
-    def call(self, work: Callable[[], None]) -> None:
-        """Call it after those that were given before. It must not ask for itself without end."""
-        if not self._calls:
+    def call(self, work: Callable[[], None], *, first: bool = False) -> None:
+        """Call it after those that were given before, or `first`. It must not ask for itself without end."""
+        if not self._due:
+            self._due = True
             self._loop.call_soon(self._run)
-        self._calls.append(work)
+        if first:
+            self._calls.appendleft(work)
+        else:
+            self._calls.append(work)
 
     def _run(self) -> None:
+        calls = self._calls
         try:
-            for work in self._calls:  # it grows meanwhile
+            while calls:  # it grows meanwhile
+                work = calls.popleft()
                 try:
                     work()
                 except Exception as error:
                     self._loop.call_exception_handler({"message": f"Exception in {work!r}", "exception": error})
         finally:
-            self._calls = []
+            self._due = False
 
 
 @lru_cache(maxsize=8)

@@ -133,7 +133,7 @@ class StreamReceiver:
 
     def _reply(self, number: int, reply: Reply) -> None:
         if not self._replies:
-            end_of_turn(self._loop).call(self._flush)
+            end_of_turn(self._loop).call(self._flush, first=True)
         self._replies.append(build_numbered(number, reply))
 
     def _flush(self) -> None:

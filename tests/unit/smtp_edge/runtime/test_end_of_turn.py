@@ -22,6 +22,14 @@ async def test_what_a_call_asks_for_is_done_in_the_same_turn() -> None:
     assert done == ["first", "second", "third", "next turn"]
 
 
+async def test_a_call_can_go_before_those_that_wait() -> None:
+    turn, done = end_of_turn(asyncio.get_running_loop()), []
+    turn.call(lambda: turn.call(lambda: done.append("urgent"), first=True))
+    turn.call(lambda: done.append("waiting"))
+    await asyncio.sleep(0)
+    assert done == ["urgent", "waiting"]
+
+
 async def test_a_call_that_fails_is_reported_and_holds_up_no_other() -> None:
     loop, done, errors = asyncio.get_running_loop(), [], []
     loop.set_exception_handler(lambda _loop, context: errors.append(type(context["exception"])))
