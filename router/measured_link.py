@@ -156,7 +156,7 @@ class MeasuredLink:
 
     def burst(self, now: float) -> int:
         """Messages that one choice of this link may hold for. Its stride makes up for them afterwards."""
-        return self.free_slots(now) if self.steady and self.delay.mean < BURST_DELAY_S else 1
+        return max(1, self.free_slots(now)) if self.steady and self.delay.mean < BURST_DELAY_S else 1
 
     def free_slots(self, now: float, *, panic: bool = False, repeat: bool = False) -> int:
         """Transactions that may begin now. A probe may take the only slot of a trial.

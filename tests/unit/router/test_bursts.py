@@ -38,6 +38,12 @@ def test_a_burst_fills_the_window_and_no_more() -> None:
     assert engine.burst(A, PLANNED, 10) == engine.free_slots(B, 10) - 3 > 1
 
 
+def test_a_choice_holds_for_one_message_even_if_it_found_a_slot_only_in_a_panic() -> None:
+    engine = build_warm()
+    engine.begin(A, CLASS, 10, count=engine.free_slots(A, 10) + 1)
+    assert engine.burst(A, PLANNED, 10) == 1
+
+
 @pytest.mark.parametrize("size", [2, 7, 20])
 def test_equal_exits_get_equal_shares_of_bursts(size: int) -> None:
     engine, taken = build_warm(), Counter()
