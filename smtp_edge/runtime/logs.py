@@ -5,7 +5,7 @@ Warnings and errors of libraries that use the standard `logging` module appear i
 A line that cannot be written (a full disk, a reader that has gone) is lost and counted. It never raises, or it could
 end a task between a delivery and its record.
 
-`info` and `debug` lines are collected for up to `GATHER_S` and written together, because the system call and the
+`info` and `debug` lines are collected for a moment and written together, because the system call and the
 composing cost little more for many than for few. Warnings and errors are written at once, after the lines before them.
 The lines that each message has are even composed then (`record_writer`), many at once.
 """
@@ -28,7 +28,9 @@ import structlog
 from smtp_edge.runtime.log_formats import ColouredFormat, JsonFormat, LineFormat, Record, TextFormat
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-GATHER_S = 0.1
+GATHER_S = 0.02
+BUSY_LINES, BUSY_GATHER_S = 10, 0.08
+"""If so many lines have come by then, more are collected for this time."""
 GATHER_LINES_MAX = 500
 
 Deferred = tuple[Record, float]
@@ -74,7 +76,7 @@ class Outlet:
         """The event loop that will write the collected lines."""
 
     def write_soon(self, line: str | Deferred) -> None:
-        """Write the line within `GATHER_S`; at once without an event loop."""
+        """Write the line with those that follow soon; at once without an event loop."""
         self._lines.append(line)
         if len(self._lines) >= GATHER_LINES_MAX:
             self.flush()
@@ -87,7 +89,13 @@ class Outlet:
         except RuntimeError:
             self.flush()
         else:
-            loop.call_later(GATHER_S, self.flush)
+            loop.call_later(GATHER_S, self._flush_unless_busy, loop)
+
+    def _flush_unless_busy(self, loop: asyncio.AbstractEventLoop) -> None:
+        if len(self._lines) < BUSY_LINES:
+            self.flush()
+        else:
+            loop.call_later(BUSY_GATHER_S, self.flush)
 
     def write_now(self, line: str) -> None:
         """Write the line at once."""

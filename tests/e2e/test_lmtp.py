@@ -131,6 +131,7 @@ def test_a_mail_store_answers_for_each_recipient(folder: Path) -> None:
         assert mailbox(folder, "bob") == []
         (report,) = read_reports(cluster)
         assert report["recipients"] == [SENDER]
+        wait_until(lambda: "host:store" in [line["next_hop"] for line in attempts(cluster)], 20, "the line in the log")
         (attempt,) = [line for line in attempts(cluster) if line["next_hop"] == "host:store"]
         assert (attempt["outcome"], attempt["recipients"], attempt["refused"]) == ("accepted", 3, 2)
 

@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.runtime.log_formats import LineTimestamp, Record, TextFormat, escape
 from smtp_edge.runtime.logs import (
+    BUSY_LINES,
     GATHER_LINES_MAX,
     GATHER_S,
     Lossy,
@@ -89,6 +90,19 @@ async def test_lines_are_gathered_for_a_moment() -> None:
     async with asyncio.timeout(10):
         while "three" not in stream.getvalue():  # noqa: ASYNC110
             await asyncio.sleep(GATHER_S)
+
+
+@pytest.mark.parametrize(("count", "timers_count"), [(BUSY_LINES - 1, 1), (BUSY_LINES, 2)])
+async def test_only_a_busy_node_gathers_longer(monkeypatch: pytest.MonkeyPatch, count: int, timers_count: int) -> None:
+    (out, stream), timers = outlet(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "call_later", lambda _delay_s, *call: timers.append(call))
+        for number in range(count):
+            out.info(str(number))
+        for work, *arguments in timers:  # it grows meanwhile
+            assert stream.getvalue() == ""
+            work(*arguments)
+    assert (len(timers), stream.getvalue().count("\n")) == (timers_count, count)
 
 
 async def test_a_warning_is_written_at_once_behind_what_came_before() -> None:
