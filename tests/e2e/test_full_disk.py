@@ -87,7 +87,7 @@ def test_a_full_disk_costs_nothing_but_the_way_through_that_relay(folder: Path) 
         wait_until(lambda: not is_serving(full.admin), 10, "relay A says that it serves no clients")
         shown = room(full)
         assert (shown["headroom_permille"], shown["overloaded"]) == (0, True)
-        assert "free on the disk" in shown["reason"] or "no space left" in shown["reason"], shown
+        assert "free on the disk" in shown["reason"] or "no space left" in shown["reason"].lower(), shown
         assert "accepts no mail" in smtpmesh(full, "status").stdout
         wait_until(lambda: overloaded_nodes(other) == {"relay-a"}, 10, "relay B knows")
         begun = load.counts().accepted
