@@ -90,7 +90,6 @@ class Assigner:
             target_of=target_of,
             ask_again=self.blocked.ask_after_attempt,
             finish=self._finish,
-            now=now,
             clock=clock,
             rng=rng,
         )

@@ -96,7 +96,6 @@ class QuickLane:
         target_of: Callable[[str], DeliveryTarget | None],
         ask_again: Callable[[str], None],
         finish: Finish,
-        now: Callable[[], float],
         clock: Callable[[], datetime],
         rng: random.Random,
     ) -> None:
@@ -110,7 +109,6 @@ class QuickLane:
         self._target_of = target_of
         self._ask_again = ask_again
         self._finish = finish
-        self._now = now
         self._clock = clock
         self._rng = rng
         self._client = client if isinstance(client, QuickAttempter) else None
