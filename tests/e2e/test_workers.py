@@ -201,7 +201,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
     relay.server.process.send_signal(signal.SIGHUP)  # the supervisor passes it on
     wait_until(lambda: len(events(relay.server.log, "node.reloaded")) == 4, 20, "both read it again")
     by = [line["by"] for line in events(relay.server.log, "node.reloaded")]
-    assert by.count("signal") == 2
+    assert by[2:] == ["signal", "signal"]
     relay.config.write_text(text.replace("workers = 2", "workers = 1"))
     assert smtpmesh(relay, "reload").stdout.splitlines() == ["relay-a-1: applied nothing, needs restart: node.workers"]
     assert json.loads(smtpmesh(relay, "status", "--json").stdout)["configuration"]["needs_restart"] == ["node.workers"]
