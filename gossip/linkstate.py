@@ -40,7 +40,7 @@ class Urgency(enum.IntEnum):
 
 
 class LinkStatus(enum.IntEnum):
-    """State of one link as its origin sees it (the breaker's states, `router.breaker`)."""
+    """State of one link as its origin sees it (the breaker's states, `router.links.breaker`)."""
 
     UNKNOWN = 0
     UP = 1
@@ -110,7 +110,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class LearnedRate:
-    """How many messages a host takes from all nodes in a minute, as its refusals showed (`router.learned_rate`)."""
+    """How many messages a host takes from all nodes in a minute, as its refusals showed (`links.learned_rate`)."""
 
     per_minute: int = 0
     """0 = no limit is known."""

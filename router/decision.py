@@ -51,7 +51,7 @@ class Hop:
 
 
 class HopState(enum.StrEnum):
-    """Whether a link may be used (`router.breaker`)."""
+    """Whether a link may be used (`router.links.breaker`)."""
 
     UNKNOWN = "unknown"
     UP = "up"
@@ -69,7 +69,7 @@ class OutcomeKind(enum.StrEnum):
     ACCEPTED = "accepted"
     """Final 2yz reply."""
     MESSAGE_REFUSED = "message-refused"
-    """An exit refused one transaction, for now or for good. Other mail shows the reason (`router.refusals`)."""
+    """An exit refused one transaction, for now or for good. Other mail shows the reason (`router.links.refusals`)."""
     HOP_TEMPFAIL = "hop-tempfail"
     """The hop refused the session: 421, or a refusal at connect, EHLO, STARTTLS or AUTH. Of a peer also 4yz at MAIL."""
     LOGIN_REFUSED = "login-refused"

@@ -25,10 +25,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot
-from router.adjacency import Adjacency
-from router.backlog import Backlogs
-from router.class_views import ClassViews
-from router.cluster_limits import ClusterLimits
+from router.choice.backlog import Backlogs
+from router.choice.class_views import ClassViews
+from router.choice.forwarding import NO_PATH, OVER_RATE, PLANNED, PLANNED_PEER, TRIAL, ClassView, ForwardingRule
+from router.choice.host_replies import HostReplies
 from router.decision import (
     AttemptOutcome,
     Decision,
@@ -44,16 +44,16 @@ from router.decision import (
     RoutingChanges,
     Standing,
 )
-from router.explanations import Explanations
-from router.forwarding import NO_PATH, OVER_RATE, PLANNED, PLANNED_PEER, TRIAL, ClassView, ForwardingRule
-from router.host_replies import HostReplies
-from router.measured_link import HEADROOM_FULL, MeasuredLink
-from router.plan_refresh import Planning
+from router.explain.explanations import Explanations
+from router.explain.whatif import Hypothesis, WhatIfAnswer
+from router.links.adjacency import Adjacency
+from router.links.cluster_limits import ClusterLimits
+from router.links.measured_link import HEADROOM_FULL, MeasuredLink
+from router.links.refusals import Refusals
+from router.planning.plan_refresh import Planning
+from router.planning.topology import Digests
 from router.policy import DIRECT_PREFIX, RouteRule, RouteTable
-from router.refusals import Refusals
 from router.settings import RouterSettings
-from router.topology import Digests
-from router.whatif import Hypothesis, WhatIfAnswer
 
 
 class RoutingEngine:

@@ -1,7 +1,7 @@
 """Constants of the forwarding rule with their units and reasons. Try changes in the simulation first
 (`tests/bench/routing.py`).
 
-Constants of the estimators are in `router.estimators`.
+Constants of the estimators are in `router.links.estimators`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class RouterSettings:
     latency_floor_s: float = 0.02
     """Latency below this is no sign of queueing: a fast host's jitter must not close its window."""
     suspect_after: int = 3
-    """Consecutive failures of a session, at least: more on a link that is known to lose some (`router.breaker`)."""
+    """Consecutive failures of a session, at least: more on a link that is known to lose some (`links.breaker`)."""
     down_after: int = 5
     retry_first_s: float = 1
     retry_max_s: float = 3

@@ -6,6 +6,10 @@ import re
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+TEXT_MAX = 1000
+"""Most characters that are kept of a remote's reply."""
+CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]")
+"""Control characters, line and paragraph separators, and marks that change the writing direction."""
 _STATUS = re.compile(r"^[245]\.\d{1,3}\.\d{1,3}$")
 
 
@@ -73,3 +77,8 @@ class Goodbye(Exception):
     def __init__(self, reply: Reply) -> None:
         super().__init__(str(reply))
         self.reply = reply
+
+
+def clean_text(text: str) -> str:
+    """A remote's text without control characters, bounded."""
+    return CONTROL_CHARACTERS.sub("?", text)[:TEXT_MAX]

@@ -21,7 +21,7 @@ from smtp_edge.config.endpoints import Endpoint, needs_certificates
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
 if TYPE_CHECKING:  # imported where a certificate is needed: most questions go to a socket of this machine
-    from gossip.identity import Identity
+    from gossip.pki.identity import Identity
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 5.0
@@ -131,7 +131,7 @@ def _explain_silence(address: str) -> str:
 
 def _open_secure(address: str, cluster: ClusterFiles) -> grpc.Channel:
     """Certificates name node ids, not addresses: look who answers, check it, then insist on exactly that node."""
-    from gossip.identity import Identity, IdentityError
+    from gossip.pki.identity import Identity, IdentityError
 
     try:
         identity = Identity.load(cluster.ca, cluster.certificate, cluster.key)

@@ -6,18 +6,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TypeVar
 
-from gossip.certificate_expiry import CertificateEnd, find_ending
 from gossip.linkstate import LinkState, Load, NodeRecord, SessionStatus
+from gossip.pki.expiry import CertificateEnd, find_ending
 from gossip.status import GossipStats, MemberState, MemberStatus
 from router.decision import Candidate, Explanation, RouteRow
-from router.host_limits import describe_limits
-from router.plan_refresh import Planning
+from router.links.host_limits import describe_limits
+from router.planning.plan_refresh import Planning
 from smtp_edge.admin.events import SubscribedEvent
 from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOverrides
 from smtp_edge.copies.status import CopiesStatus
 from smtp_edge.lifecycle.reload import ActiveConfiguration
 from smtp_edge.queue.entry import Claim, ClassBacklog, HistoryNote, MessageHistory, QueueSummary
-from smtp_edge.queue.sql_search import Damaged
+from smtp_edge.queue.selection import Damaged
 from smtp_edge.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
 from smtpmesh.admin.v1 import admin_pb2 as pb

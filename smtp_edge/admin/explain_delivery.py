@@ -11,7 +11,7 @@ from smtp_edge.dispatch.class_queues import QueuePosition
 from smtp_edge.dispatch.expansion import FAILURES_MAX
 from smtp_edge.queue.classify import EXPANSION
 from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
-from smtp_edge.queue.sql_search import Damaged
+from smtp_edge.queue.selection import Damaged
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 NEEDS = {

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import structlog
 
-from gossip.identity import Identity, IdentityError
+from gossip.pki.identity import Identity, IdentityError
 
 log = structlog.get_logger()
 

@@ -13,7 +13,7 @@ from itertools import islice
 
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 
-from gossip.certificate_expiry import CertificateEnd
+from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
 from router.decision import HopState
 from smtp_edge import __version__

@@ -14,10 +14,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from gossip.certificate_expiry import CertificateEnd
+from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
 from router.decision import HopKind, HopState
-from router.measured_link import MeasuredLink
+from router.links.measured_link import MeasuredLink
 from smtp_edge.admin.node_view import NodeView
 from smtp_edge.copies.status import NO_COPIES, CopiesStatus
 from smtp_edge.lifecycle.reload import NO_CONFIGURATION, ActiveConfiguration

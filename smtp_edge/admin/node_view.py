@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from gossip.certificate_expiry import CertificateEnd
-from gossip.identity import Identity
 from gossip.linkstate import SessionStatus, Snapshot
+from gossip.pki.expiry import CertificateEnd
+from gossip.pki.identity import Identity
 from gossip.status import GossipStats, MemberStatus
 from router.engine import RoutingEngine
 from router.policy import RouteTable
@@ -26,7 +26,7 @@ from smtp_edge.queue.store import MessageStore
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
 from smtp_edge.sinks.api import RouteRequest
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.rules import MessageFacts
 
 
 class NodeView(Protocol):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import grpc
 import structlog
 
-from gossip.member_view import ForgetError
+from gossip.protocol.member_view import ForgetError
 from router.decision import Hop, HopKind
 from smtp_edge.admin import convert
 from smtp_edge.admin.drain_progress import read_progress

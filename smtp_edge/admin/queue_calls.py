@@ -22,11 +22,10 @@ from smtp_edge.queue.age_histogram import BOUNDS_S, AgeHistogramRow, ShapeBy
 from smtp_edge.queue.classify import EXPANSION, REFUSED
 from smtp_edge.queue.entry import Claim, DeliveryState, MessageHistory, QueuedDelivery
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST, SearchPosition
-from smtp_edge.sinks.mesh_router import build_query
-from smtp_edge.sinks.message import read
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.sinks.engine.mesh_router import build_query
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.message import read
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from gossip.identity import Identity, IdentityError
+from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.admin.client import USER_HEADER
 from smtp_edge.config.endpoints import UNIX, needs_certificates
 

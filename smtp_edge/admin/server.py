@@ -18,8 +18,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
-from gossip.identity import Identity
-from gossip.server_certificates import ServerCertificates
+from gossip.pki.identity import Identity
+from gossip.transport.server_certificates import ServerCertificates
 from smtp_edge.admin.member_check import MembersOnly
 from smtp_edge.admin.node_view import NodeView
 from smtp_edge.admin.roles import Roles

@@ -28,8 +28,8 @@ from smtp_edge.admin.what_if import HypothesisError, NameLookup, convert_answer,
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.classify import EXPANSION
 from smtp_edge.runtime.late_import import import_late
-from smtp_edge.sinks.bindings import digest_of
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.bindings import digest_of
+from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -108,7 +108,7 @@ class AdminService(QueueService):
             text = f"no [[route]] accepts {what}: clients get 550 for {request.address}"
             await fail(context, grpc.StatusCode.NOT_FOUND, text)
         trace = [await self._find_node(step, context) for step in request.trace]
-        await import_late("router.flow")
+        await import_late("router.planning.flow")
         explanation = view.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), view.now())
         answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
         answer.route.backlog = view.store.backlog_counts().get(wanted.class_id, 0)
@@ -128,7 +128,7 @@ class AdminService(QueueService):
         except HypothesisError as error:
             await fail(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         offered = read_load(snapshot, at) if request.current_load and not request.load_mps else {}
-        await import_late("router.flow")
+        await import_late("router.planning.flow")
         answers = view.engine.what_if(
             hypothesis, view.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered or None
         )

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from gossip.linkstate import Snapshot
 from router.decision import Hop, HopKind
-from router.whatif import Forecast, Hypothesis, WhatIfAnswer
+from router.explain.whatif import Forecast, Hypothesis, WhatIfAnswer
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 

@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from smtp_edge.sinks.api import Message, Sink
-from smtp_edge.sinks.fields import Field
-from smtp_edge.sinks.mailboxes import find_mailboxes
+from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.mailboxes import find_mailboxes
 from smtp_edge.smtp.address import to_dns_name
 
 log = structlog.get_logger()

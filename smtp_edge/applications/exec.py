@@ -17,7 +17,7 @@ import signal
 from collections.abc import Sequence
 
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
-from smtp_edge.sinks.fields import split_header
+from smtp_edge.sinks.message.fields import split_header
 
 OUTPUT_BYTES_MAX = 64 * 1024
 TEXT_MAX = 200

@@ -36,7 +36,7 @@ from smtp_edge.sinks.api import (
     TempFail,
     Verdict,
 )
-from smtp_edge.sinks.fields import Field, make_field
+from smtp_edge.sinks.message.fields import Field, make_field
 
 STAGES = ("connect", "ehlo", "auth", "mail", "rcpt", "data")
 ANSWER_BYTES_MAX = 1024 * 1024

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from smtp_edge.applications.table_file import TableFile, join_lines
 from smtp_edge.sinks.api import Message, Sink
-from smtp_edge.sinks.fields import Field
+from smtp_edge.sinks.message.fields import Field
 from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
 
 SENDER_FIELDS = {

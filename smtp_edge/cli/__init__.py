@@ -16,49 +16,49 @@ from smtp_edge import __version__
 
 COMMANDS = {
     "Set up a node": {
-        "init": "provision.init",
-        "invite": "enrollment.invite",
-        "join": "enrollment.join",
-        "check-config": "configuration.check_config",
-        "workers": "provision.workers",
-        "hash-password": "configuration.hash_password",
-        "authority": "enrollment.authority",
-        "renew": "provision.renew",
-        "revoke": "provision.revoke",
+        "init": "setup.provision.init",
+        "invite": "setup.enrollment.invite",
+        "join": "setup.enrollment.join",
+        "check-config": "setup.configuration.check_config",
+        "workers": "setup.provision.workers",
+        "hash-password": "setup.configuration.hash_password",
+        "authority": "setup.enrollment.authority",
+        "renew": "setup.provision.renew",
+        "revoke": "setup.provision.revoke",
     },
     "Run it": {
-        "run": "run_command.run",
-        "reload": "reload.reload",
-        "node": "enrollment.node_group",  # that module adds `leave` to it
-        "host": "drain.host_group",
-        "pin": "pins.pin",
-        "unpin": "pins.unpin",
+        "run": "operate.run.run",
+        "reload": "operate.reload.reload",
+        "node": "setup.enrollment.node_group",  # that module adds `leave` to it
+        "host": "operate.drain.host_group",
+        "pin": "operate.pins.pin",
+        "unpin": "operate.pins.unpin",
     },
     "Watch it": {
-        "web": "web.web",
-        "status": "status.status",
-        "health": "health.health",
-        "nodes": "cluster.nodes",
-        "monitor": "cluster.monitor",
-        "routes": "routing.routes",
-        "links": "routing.links",
-        "explain": "routing.explain",
-        "what-if": "routing.what_if",
-        "gossip": "cluster.gossip",
+        "web": "watch.web.web",
+        "status": "watch.status.status",
+        "health": "watch.health.health",
+        "nodes": "watch.cluster.nodes",
+        "monitor": "watch.cluster.monitor",
+        "routes": "watch.routing.routes",
+        "links": "watch.routing.links",
+        "explain": "watch.routing.explain",
+        "what-if": "watch.routing.what_if",
+        "gossip": "watch.cluster.gossip",
     },
     "Work on mail": {
-        "queue": "queue.queue_group",
-        "find": "find.find",
-        "why": "queue.why",
-        "send": "send.send",
-        "sendmail": "sendmail.sendmail",
+        "queue": "mail.queue.queue_group",
+        "find": "mail.find.find",
+        "why": "mail.queue.why",
+        "send": "mail.send.send",
+        "sendmail": "mail.sendmail.sendmail",
     },
     "Learn and try": {
-        "docs": "docs.docs",
-        "demo": "run_command.demo",
-        "simulate": "simulate.simulate",
-        "sinks": "sinks.sinks_group",
-        "version": "version.version",
+        "docs": "setup.docs.docs",
+        "demo": "operate.run.demo",
+        "simulate": "develop.simulate.simulate",
+        "sinks": "develop.sinks.sinks_group",
+        "version": "setup.version.version",
     },
 }
 """Every command and where it is, by task and in the order of `smtpmesh --help`."""
@@ -71,7 +71,7 @@ class CommandsOnDemand(Mapping[str, click.Command]):
         self._places = {name: place for commands in COMMANDS.values() for name, place in commands.items()}
 
     def __getitem__(self, name: str) -> click.Command:
-        module, function = self._places[name].split(".")
+        module, function = self._places[name].rsplit(".", 1)
         command: click.Command = getattr(import_module(f"smtp_edge.cli.{module}"), function)
         return command
 

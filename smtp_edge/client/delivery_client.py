@@ -23,23 +23,23 @@ from dataclasses import replace
 
 import structlog
 
-from gossip.identity import Identity
+from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, OutcomeKind
-from smtp_edge.client.access_tokens import AccessTokens
-from smtp_edge.client.addresses import AddressFinder, Unresolved
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.client.connector import ConnectFailed, Connector, ServerAddress, SmtpConnection
-from smtp_edge.client.mx import NoExchanger
-from smtp_edge.client.other_form import FORMS_MAX, convert_job, needs_other_form
-from smtp_edge.client.parameters import NO_REQUIRETLS, NO_TLS
-from smtp_edge.client.pool import IDLE_S, ConnectionPool
-from smtp_edge.client.quick_transaction import PATIENCE_S, QuickTransaction, is_usual
-from smtp_edge.client.reply_stream import ConnectionLost
-from smtp_edge.client.resolver import Resolver
-from smtp_edge.client.stream_sender import LaterResult, PeerStreams
-from smtp_edge.client.tls_policy import RequestedTls, TlsDemand, wish_of
-from smtp_edge.client.transaction import OutboundTransaction, StaleConnection
-from smtp_edge.client.transaction_result import merge
+from smtp_edge.client.connection.access_tokens import AccessTokens
+from smtp_edge.client.connection.addresses import AddressFinder, Unresolved
+from smtp_edge.client.connection.connector import ConnectFailed, Connector, ServerAddress, SmtpConnection
+from smtp_edge.client.connection.pool import IDLE_S, ConnectionPool
+from smtp_edge.client.connection.reply_stream import ConnectionLost
+from smtp_edge.client.dns.mx import NoExchanger
+from smtp_edge.client.dns.resolver import Resolver
+from smtp_edge.client.tls.policy import RequestedTls, TlsDemand, wish_of
+from smtp_edge.client.transaction.dialogue import OutboundTransaction, StaleConnection
+from smtp_edge.client.transaction.downgrade import FORMS_MAX, convert_job, needs_other_form
+from smtp_edge.client.transaction.parameters import NO_REQUIRETLS, NO_TLS
+from smtp_edge.client.transaction.quick_transaction import PATIENCE_S, QuickTransaction, is_usual
+from smtp_edge.client.transaction.result import merge
+from smtp_edge.client.transaction.stream_sender import LaterResult, PeerStreams
 from smtp_edge.config.settings import OutboundSettings
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.conversion import CannotConvert

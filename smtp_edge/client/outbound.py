@@ -9,18 +9,18 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from gossip.identity import Identity
+from gossip.pki.identity import Identity
 from router.policy import MX_VIA, RouteTable
-from smtp_edge.client.addresses import AddressFinder
+from smtp_edge.client.connection.addresses import AddressFinder
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.resolver import DNS_CLIENT, Resolver
-from smtp_edge.client.tls_policy import Level
+from smtp_edge.client.dns.resolver import DNS_CLIENT, Resolver
+from smtp_edge.client.tls.policy import Level
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
 from smtp_edge.runtime.late_import import import_late
 
 if TYPE_CHECKING:
-    from smtp_edge.client.mta_sts_cache import MtaStsCache, PolicyFetcher
+    from smtp_edge.client.tls.mta_sts_cache import MtaStsCache, PolicyFetcher
 
 
 class Outbound:
@@ -100,7 +100,7 @@ class Outbound:
     def _build_keeper(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
         if not _heeds_policies(settings):
             return None
-        from smtp_edge.client.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython
+        from smtp_edge.client.tls.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython
 
         return MtaStsCache(
             resolver,
@@ -143,7 +143,7 @@ def _heeds_policies(settings: Settings) -> bool:
 
 
 def _fetcher(settings: Settings, resolver: Resolver) -> PolicyFetcher:
-    from smtp_edge.client.mta_sts_fetch import HttpsFetcher  # it needs aiohttp, which is large
+    from smtp_edge.client.tls.mta_sts_fetch import HttpsFetcher  # it needs aiohttp, which is large
 
     sts = settings.mta_sts
     return HttpsFetcher(resolver, timeout_s=sts.timeout_s, ca=sts.ca, port=sts.port)

@@ -1,4 +1,4 @@
-"""Keeps the limits that hosts have revealed over restarts (`router.host_limits`).
+"""Keeps the limits that hosts have revealed over restarts (`router.links.host_limits`).
 
 One small JSON file in data_dir. What cannot be read is learned again.
 """

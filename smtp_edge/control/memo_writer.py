@@ -1,4 +1,4 @@
-"""Leaves a memo of the queue with the neighbours when other mail waits than before (`smtp_edge.queue.queue_memo`)."""
+"""Leaves a memo of the queue with the neighbours when other mail waits than before (`sql.queue_memo`)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Callable
 import structlog
 
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.queue_memo import WaitingList, encode_memo
-from smtp_edge.queue.queue_runs import QueueRuns
+from smtp_edge.queue.sql.queue_memo import WaitingList, encode_memo
+from smtp_edge.queue.sql.runs import QueueRuns
 
 log = structlog.get_logger()
 

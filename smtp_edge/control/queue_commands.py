@@ -22,8 +22,7 @@ from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.queue.entry import Claim, DeliveryState, Key, utc_now
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST, SearchPosition
+from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.queue.store import MessageStore
 
 log = structlog.get_logger()

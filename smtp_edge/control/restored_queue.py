@@ -4,7 +4,7 @@
     ... that it still waited                   it is delivered; with `run --hold` it is held
     they cannot tell, or none answers          it is held, if the backup was recognised or with `run --hold`
 
-A restored queue is recognised by a memo that continues its history (`smtp_edge.queue.queue_memo`). `run --hold` is an
+A restored queue is recognised by a memo that continues its history (`sql.queue_memo`). `run --hold` is an
 order by the operator, a file in the data folder of each worker. Everything can be repeated: the file is removed, and
 the new run recorded, when all mail has been looked at.
 """
@@ -20,10 +20,9 @@ from pathlib import Path
 
 import structlog
 
-from gossip.recall import Recalled
+from gossip.transport.recall import Recalled
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.classify import EXPANSION
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.entry import (
     Claim,
     DeliveryState,
@@ -33,9 +32,9 @@ from smtp_edge.queue.entry import (
     Settlement,
     utc_now,
 )
-from smtp_edge.queue.queue_memo import MemoError, QueueMemo, decode_memo
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST, SearchPosition
+from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.queue.sql.queue_memo import MemoError, QueueMemo, decode_memo
+from smtp_edge.queue.sql.store import DatabaseStore
 
 log = structlog.get_logger()
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from gossip.client import open_channel
-from gossip.identity import Identity, Member
 from gossip.linkstate import NodeId
-from gossip.service import GossipService
+from gossip.pki.identity import Identity, Member
 from gossip.standing import Standing
+from gossip.transport.client import open_channel
+from gossip.transport.service import GossipService
 from smtpmesh.copies.v1 import copies_pb2 as pb
 from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 

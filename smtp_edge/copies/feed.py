@@ -23,9 +23,9 @@ from smtp_edge.copies.owner import Group, Owner
 from smtp_edge.copies.parts import build_parts
 from smtp_edge.copies.record import CopiesRecord
 from smtp_edge.copies.rules import find_sure_until, rank_keepers
-from smtp_edge.queue.copied_store import CopiedStore
-from smtp_edge.queue.copy_capture import QueueChanges, merge
 from smtp_edge.queue.errors import StoreError
+from smtp_edge.queue.sqlite.copied import CopiedStore
+from smtp_edge.queue.sqlite.copy_capture import QueueChanges, merge
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()
@@ -50,7 +50,7 @@ class KeeperError(Exception):
 
 
 class Feed:
-    """Satisfies `smtp_edge.queue.copied_store.CopyFeed`.
+    """Satisfies `smtp_edge.queue.sqlite.copied.CopyFeed`.
 
     `on_taken` gives up messages that another relay has taken over. `on_sure` hears when mail may be sent again.
     """

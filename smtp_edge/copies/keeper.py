@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import grpc
 import structlog
 
-from gossip.identity import IdentityError
 from gossip.linkstate import NodeId
+from gossip.pki.identity import IdentityError
 from smtp_edge.copies.cluster import CLUSTER_ERRORS, Cluster, ask_transfers
 from smtp_edge.copies.kept_queue import BEGUN, DONE, NO, KeptMessage, KeptQueue, KeptState, SessionOverError, find_kept
 from smtp_edge.copies.rules import Verdict, Word, is_dead, judge_owner_away, judge_owner_present
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.sql_transfer import list_transfers
+from smtp_edge.queue.sql.transfer import list_transfers
 from smtpmesh.copies.v1 import copies_pb2 as pb
 from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from gossip.linkstate import NodeId
-from smtp_edge.queue.sql_insert import insert_all
-from smtp_edge.queue.sql_rows import Row, split_rows
-from smtp_edge.queue.sql_transfer import Message
+from smtp_edge.queue.sql.insert import insert_all
+from smtp_edge.queue.sql.rows import Row, split_rows
+from smtp_edge.queue.sql.transfer import Message
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 SCHEMA = """

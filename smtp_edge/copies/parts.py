@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from smtp_edge.queue.copy_capture import CopiedMessage, QueueChanges
+from smtp_edge.queue.sqlite.copy_capture import CopiedMessage, QueueChanges
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 PART_BYTES = 1024 * 1024

@@ -29,7 +29,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.demo.ledger import Arrival, Kill, read_arrivals
 

@@ -31,7 +31,7 @@ from smtp_edge.queue.store import MessageStore, StoreDoubt, StoreError, StoreFul
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.sinks.api import Mail
-from smtp_edge.sinks.chain import SinkFailure
+from smtp_edge.sinks.engine.chain import SinkFailure
 
 log = structlog.get_logger()
 

@@ -22,7 +22,7 @@ from smtp_edge.envelope import Transfer
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.queue.store import MessageStore
 from smtp_edge.runtime.logs import record_writer
-from smtp_edge.sinks.chain import SinkChain
+from smtp_edge.sinks.engine.chain import SinkChain
 
 log = structlog.get_logger()
 

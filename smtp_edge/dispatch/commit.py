@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 import structlog
 
-from router.forwarding import NO_PATH
+from router.choice.forwarding import NO_PATH
 from smtp_edge.dispatch.active_set import ActiveSet
 from smtp_edge.dispatch.attempts import AttemptObserver
 from smtp_edge.dispatch.class_queues import WaitingDelivery
@@ -22,9 +22,9 @@ from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, NewEntry, Reclassif
 from smtp_edge.queue.store import MessageStore, StoreError
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.sinks.api import DeliveryOutcome
-from smtp_edge.sinks.chain import SinkChain, SinkFailure
-from smtp_edge.sinks.originated import edit_inline
-from smtp_edge.sinks.reports import Reports
+from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
+from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.reports import Reports
 
 log = structlog.get_logger()
 

@@ -23,7 +23,6 @@ import structlog
 from router.decision import PEER
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.active_set import ActiveSet
-from smtp_edge.dispatch.assignment import Assigner
 from smtp_edge.dispatch.attempts import Attempter, AttemptObserver, Attempts
 from smtp_edge.dispatch.class_queues import ClassQueues, QueuePosition, WaitingDelivery, explain_standing
 from smtp_edge.dispatch.commit import ClaimCommitter
@@ -31,6 +30,7 @@ from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.next_hop import make_request
 from smtp_edge.dispatch.originator import Originator
 from smtp_edge.dispatch.running_expansions import RunningExpansions
+from smtp_edge.dispatch.scheduler import Assigner
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dispatch.tasks import Tasks
 from smtp_edge.queue.entry import Claim, HistoryNote, utc_now
@@ -38,9 +38,9 @@ from smtp_edge.queue.store import MessageStore, StoreError
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.end_of_turn import Batch
 from smtp_edge.sinks.api import RouteRequest
-from smtp_edge.sinks.chain import SinkChain
-from smtp_edge.sinks.reports import Reports
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.reports import Reports
+from smtp_edge.sinks.engine.rules import MessageFacts
 
 log = structlog.get_logger()
 

@@ -17,9 +17,9 @@ from typing import Protocol
 
 import structlog
 
+from router.choice.forwarding import NO_SLOT
 from router.decision import RouteQuery
 from router.engine import RoutingEngine
-from router.forwarding import NO_SLOT
 from smtp_edge.queue.entry import Claim, EarlyMark, utc_now
 from smtp_edge.queue.store import MessageStore, StoreError
 

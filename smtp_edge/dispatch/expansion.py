@@ -34,11 +34,11 @@ from smtp_edge.queue.entry import (
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message
-from smtp_edge.sinks.chain import Binding, SinkChain, SinkFailure
-from smtp_edge.sinks.fields import Field
-from smtp_edge.sinks.message import Content, Headers, rewrite
-from smtp_edge.sinks.originated import edit_originated
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.originated import edit_originated
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.message import Content, Headers, rewrite
 
 RECIPIENTS_MAX = 1_000_000
 """Recipients of one message after expansion."""

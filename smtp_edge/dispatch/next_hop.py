@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from router.choice.forwarding import EVERY_WAY_BACK
 from router.decision import HopKind, MailFacts
-from router.forwarding import EVERY_WAY_BACK
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Unreachable

@@ -19,10 +19,10 @@ from smtp_edge.queue.classify import EXPANSION, Classifier, Groups, routed_bytes
 from smtp_edge.queue.entry import NewEntry, QueuedDelivery, QueueEntry
 from smtp_edge.queue.spool import Spool
 from smtp_edge.sinks.api import Mail
-from smtp_edge.sinks.chain import SinkChain
-from smtp_edge.sinks.message import read
-from smtp_edge.sinks.originated import edit_inline
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.message import read
 from smtp_edge.smtp.dot_stuffing import DotStuffing
 
 RECIPIENTS_MAX = 1000

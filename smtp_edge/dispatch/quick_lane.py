@@ -18,7 +18,7 @@ from itertools import groupby, takewhile
 from operator import attrgetter
 from typing import Protocol, runtime_checkable
 
-from router.forwarding import NO_SLOT
+from router.choice.forwarding import NO_SLOT
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import Unfinished
 from smtp_edge.dispatch.attempts import Acceptance, Attempter, AttemptObserver, Attempts
@@ -30,7 +30,7 @@ from smtp_edge.queue.classify import OWN_CLASSES
 from smtp_edge.queue.entry import Settlement
 from smtp_edge.queue.store import MessageStore
 from smtp_edge.runtime.end_of_turn import Batch
-from smtp_edge.sinks.chain import SinkChain
+from smtp_edge.sinks.engine.chain import SinkChain
 
 Finish = Callable[[WaitingDelivery, DeliveryTarget, Coroutine[None, None, AttemptResult]], Coroutine[None, None, None]]
 

@@ -16,7 +16,6 @@ from typing import Protocol
 import structlog
 
 from gossip.linkstate import NO_LIMITS, LinkState, Load, NodeId, RevealedLimits, Snapshot
-from router.breaker import CLOSED
 from router.decision import (
     ACCEPTED,
     NO_CHANGES,
@@ -32,6 +31,7 @@ from router.decision import (
     Transition,
 )
 from router.engine import RoutingEngine
+from router.links.breaker import CLOSED
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.config.endpoints import Endpoint
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings

@@ -15,7 +15,7 @@ from smtp_edge.dispatch.originator import Originator
 from smtp_edge.queue.entry import Settlement
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.queue.store import StoreError
-from smtp_edge.sinks.chain import SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
 
 log = structlog.get_logger()
 

@@ -22,10 +22,10 @@ from smtp_edge.envelope import Recipient
 from smtp_edge.queue.entry import Claim
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Quarantine
-from smtp_edge.sinks.chain import Binding, SinkChain, SinkFailure, SinkTimeout
-from smtp_edge.sinks.delivery_answers import Answer, spread
-from smtp_edge.sinks.message import Content
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkTimeout
+from smtp_edge.sinks.engine.delivery_answers import Answer, spread
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.message import Content
 
 log = structlog.get_logger()
 

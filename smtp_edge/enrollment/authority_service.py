@@ -24,10 +24,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from gossip.identity import Authority, Identity, IdentityError, node_id_of
 from gossip.linkstate import NodeId
-from gossip.revocation import Revocation, RevocationError
-from gossip.revocation_files import load_revocations
+from gossip.pki.identity import Authority, Identity, IdentityError, node_id_of
+from gossip.pki.revocation import Revocation, RevocationError
+from gossip.pki.revocation_files import load_revocations
 from smtp_edge.config.endpoints import Endpoint
 from smtp_edge.config.types import NAME_CHARACTERS_MAX, NAME_PATTERN
 from smtp_edge.config.workers import list_workers

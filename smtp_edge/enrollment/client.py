@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, BinaryIO, cast
 
-from gossip.identity import Identity, IdentityError, TrustBundle, certificate_der, node_id_of
+from gossip.pki.identity import Identity, IdentityError, TrustBundle, certificate_der, node_id_of
 from smtp_edge.config.endpoints import Endpoint
 from smtp_edge.enrollment.authority_service import AUTHORITY, EXCHANGE_MAX_S, MESSAGE_BYTES_MAX, NODE
 from smtp_edge.enrollment.invitation import InvitationError, Token, build_proof, is_proof

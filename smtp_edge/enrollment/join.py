@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from gossip.identity import Identity, new_key
+from gossip.pki.identity import Identity, new_key
 from smtp_edge.config.endpoints import is_loopback
 from smtp_edge.enrollment import client
 from smtp_edge.enrollment.invitation import Token

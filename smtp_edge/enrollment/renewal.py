@@ -12,7 +12,7 @@ import structlog
 from cryptography import x509
 
 from gossip.durable_file import replace_file
-from gossip.identity import Identity, IdentityError
+from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.config.settings import ClusterSettings
 from smtp_edge.enrollment import client
 from smtp_edge.enrollment.invitation import InvitationError

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from gossip.durable_file import replace_file
-from gossip.identity import Authority, IdentityError, TrustBundle, certificate_der, node_id_of, write_new
 from gossip.linkstate import NodeId
-from gossip.revocation import Revocation, RevocationError
-from gossip.revocation_files import SUFFIX, build_text
+from gossip.pki.identity import Authority, IdentityError, TrustBundle, certificate_der, node_id_of, write_new
+from gossip.pki.revocation import Revocation, RevocationError
+from gossip.pki.revocation_files import SUFFIX, build_text
 from smtp_edge.config.text_files import read_text
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import Worker

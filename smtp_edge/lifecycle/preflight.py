@@ -12,16 +12,16 @@ from pathlib import Path
 
 from cryptography import x509
 
-from gossip.certificate_expiry import CertificateEnd, find_ending, find_ends
-from gossip.identity import Identity, IdentityError
-from gossip.revocation import RevocationError
-from gossip.revocation_files import load_revocations
+from gossip.pki.expiry import CertificateEnd, find_ending, find_ends
+from gossip.pki.identity import Identity, IdentityError
+from gossip.pki.revocation import RevocationError
+from gossip.pki.revocation_files import load_revocations
 from router.policy import MX_VIA
 from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile
-from smtp_edge.client.tls_contexts import apply_bounds
+from smtp_edge.client.tls.contexts import apply_bounds
 from smtp_edge.config.listener_settings import AuthSettings, ListenerSettings
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.problem import Problem
@@ -29,8 +29,8 @@ from smtp_edge.config.settings import Settings, SinkSettings, SmartHostSettings
 from smtp_edge.config.text_files import TextFileError, explain_pem, read_password
 from smtp_edge.config.workers import list_workers
 from smtp_edge.lifecycle.retired_workers import find_stranded
-from smtp_edge.sinks.bindings import check_alone, check_exits, load_bindings
-from smtp_edge.sinks.chain import SinkError
+from smtp_edge.sinks.engine.bindings import check_alone, check_exits, load_bindings
+from smtp_edge.sinks.engine.chain import SinkError
 
 CERTIFICATE_DAYS_LEFT = 14
 """With fewer days left, a certificate is reported: it should have been renewed by now."""

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
-from gossip.identity import Authority, write_new
+from gossip.pki.identity import Authority, write_new
 from smtp_edge.config.endpoints import Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.text_files import read_text
 from smtp_edge.config.worker_files import number_file
@@ -25,7 +25,7 @@ from smtp_edge.config.workers import list_workers
 from smtp_edge.lifecycle.certificates import load_authority
 from smtp_edge.lifecycle.new_configuration import SMTP_PORT, build_configuration
 from smtp_edge.lifecycle.node_plan import NodePlan, ProvisionError, check_plan
-from smtp_edge.server.listen_address import try_address
+from smtp_edge.server.listeners.listen_address import try_address
 
 PORTS = {"gossip": 7946, "mesh": 7925, "smtp": 2525}
 PORT_STEP = 10

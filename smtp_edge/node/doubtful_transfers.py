@@ -15,12 +15,11 @@ import structlog
 from gossip.linkstate import NodeId
 from router.decision import Hop, HopKind
 from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote, Key, OperatorDecision, Settlement
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_insert import accept_key
-from smtp_edge.queue.sql_search import FIRST, SearchPosition
+from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.queue.sql.insert import accept_key
+from smtp_edge.queue.sql.store import DatabaseStore
 
 log = structlog.get_logger()
 

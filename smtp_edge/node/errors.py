@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from gossip.identity import IdentityError
-from gossip.revocation import RevocationError
-from gossip.service import GossipError
+from gossip.pki.identity import IdentityError
+from gossip.pki.revocation import RevocationError
+from gossip.transport.service import GossipError
 from smtp_edge.admin.server import AdminError
 from smtp_edge.auth.api import AuthError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.queue.store import StoreError
-from smtp_edge.server.listen_address import ListenerError
-from smtp_edge.sinks.chain import SinkError
+from smtp_edge.server.listeners.listen_address import ListenerError
+from smtp_edge.sinks.engine.chain import SinkError
 
 T = TypeVar("T")
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import grpc
 
-from gossip.identity import Identity
 from gossip.linkstate import NodeInfo, Snapshot, WaitingMail
-from gossip.service import GossipService
+from gossip.pki.identity import Identity
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent
+from gossip.transport.service import GossipService
 from router.decision import Transition
 from router.engine import RoutingEngine
 from smtp_edge import __version__
@@ -54,9 +54,9 @@ from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload import Overload
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
 from smtp_edge.server.inbound import Inbound
-from smtp_edge.sinks.bindings import check_alone, check_exits, digest_of, load_bindings
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.bindings import check_alone, check_exits, digest_of, load_bindings
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
 
 @dataclass(frozen=True, slots=True)

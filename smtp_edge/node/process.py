@@ -14,7 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from gossip.grpc_log import install_core_log
+from gossip.transport.grpc_log import install_core_log
 from smtp_edge.admin.drain_progress import read_progress
 from smtp_edge.admin.node_view import NodeView
 from smtp_edge.config.settings import Settings

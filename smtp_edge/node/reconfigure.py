@@ -6,8 +6,8 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 
-from gossip.identity import Identity
-from gossip.revocation_files import load_revocations
+from gossip.pki.identity import Identity
+from gossip.pki.revocation_files import load_revocations
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_exits, build_table, find_other_machines
 from smtp_edge.config.settings import Settings
@@ -15,7 +15,7 @@ from smtp_edge.lifecycle.reload import ReloadError
 from smtp_edge.node.errors import START_ERRORS, describe
 from smtp_edge.node.parts import NodeParts, build_dispatcher_limits, cluster_files
 from smtp_edge.runtime.logs import configure_logs
-from smtp_edge.sinks.chain import SinkChain
+from smtp_edge.sinks.engine.chain import SinkChain
 
 
 class Reconfiguration:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from gossip.revocation_files import load_revocations
+from gossip.pki.revocation_files import load_revocations
 from gossip.status import EventKind, GossipEvent
 from smtp_edge.admin.server import AdminServer
 from smtp_edge.auth.api import AuthError
@@ -32,7 +32,7 @@ from smtp_edge.node.view import RunningNodeView
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.clock_steps import watch_clock
 from smtp_edge.runtime.overload import Overload
-from smtp_edge.server.listen_address import ListenerError
+from smtp_edge.server.listeners.listen_address import ListenerError
 
 if TYPE_CHECKING:
     from smtp_edge.admin.metrics_server import MetricsServer

@@ -17,10 +17,10 @@ from smtp_edge.copies.status import CopiesStatus
 from smtp_edge.envelope import MailData
 from smtp_edge.node.parts import NodeParts
 from smtp_edge.node.takeovers import Takeovers
-from smtp_edge.queue.copied_store import CopiedStore
-from smtp_edge.queue.database_store import STEP_COUNT_MAX
 from smtp_edge.queue.entry import HistoryNote
-from smtp_edge.queue.sql_transfer import TAKEN_OVER
+from smtp_edge.queue.sql.store import STEP_COUNT_MAX
+from smtp_edge.queue.sql.transfer import TAKEN_OVER
+from smtp_edge.queue.sqlite.copied import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()

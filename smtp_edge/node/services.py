@@ -11,8 +11,7 @@ from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.dispatch.acceptor import QueueAcceptor
 from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST
+from smtp_edge.queue.selection import FIRST, Selection
 from smtp_edge.sinks.api import Mail
 
 

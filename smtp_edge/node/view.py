@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from gossip.certificate_expiry import CertificateEnd
 from gossip.linkstate import SessionStatus, Snapshot
+from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberStatus
 from router.policy import RouteTable
 from smtp_edge.config.settings import Settings
@@ -17,7 +17,7 @@ from smtp_edge.node.parts import NodeParts
 from smtp_edge.node.second_copies import SecondCopies
 from smtp_edge.queue.entry import Claim
 from smtp_edge.sinks.api import RouteRequest
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.rules import MessageFacts
 
 
 class RunningNodeView:

@@ -6,10 +6,10 @@ import uuid
 from pathlib import Path
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue.copied_store import CopiedStore
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.entry import utc_now
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.queue.sqlite.copied import CopiedStore
+from smtp_edge.queue.sqlite.store import SQLiteStore
 
 
 def create_store(directory: Path, settings: QueueSettings, *, name: str, copied: bool = False) -> DatabaseStore:
@@ -21,6 +21,6 @@ def create_store(directory: Path, settings: QueueSettings, *, name: str, copied:
     if not settings.store:
         kind = CopiedStore if copied else SQLiteStore
         return kind(directory, settings, incarnation=incarnation, clock=utc_now)
-    from smtp_edge.queue.postgres_store import PostgresStore  # psycopg is an extra
+    from smtp_edge.queue.postgres.store import PostgresStore  # psycopg is an extra
 
     return PostgresStore(directory, settings, name=name, incarnation=incarnation, clock=utc_now)

@@ -30,6 +30,7 @@ from smtp_edge.reply import Reply
 
 utc_now: Callable[[], datetime] = partial(datetime.now, UTC)
 """The wall clock."""
+EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class DeliveryState(enum.StrEnum):
@@ -310,3 +311,9 @@ class MessageHistory:
     entry: QueueEntry
     deliveries: tuple[QueuedDelivery, ...]
     notes: tuple[HistoryNote, ...]
+
+
+def to_us(at: datetime) -> int:
+    """Microseconds since 1970 of an aware time."""
+    since = at - EPOCH_AT  # to divide it by a microsecond is slower
+    return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds

@@ -15,7 +15,7 @@ import hashlib
 import random
 from datetime import UTC, datetime
 
-from smtp_edge.queue.sql_rows import to_us
+from smtp_edge.queue.entry import to_us
 
 DIGITS = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 TIME_DIGITS = 9

@@ -13,8 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from smtp_edge.envelope import Recipient
-from smtp_edge.queue.entry import Claim, DeliveryState
-from smtp_edge.queue.sql_rows import to_us
+from smtp_edge.queue.entry import Claim, DeliveryState, to_us
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 NULL_SENDER = "<>"
@@ -123,3 +122,33 @@ def _quoted_pair(key: str, text: str) -> str:
 
 def _escape(plain: str) -> str:
     return plain.replace("\\", "\\\\").replace("%", "\\%").replace("_", "\\_")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class SearchPosition:
+    """A position in the deliveries, in the order of their ids."""
+
+    queue_id: str = ""
+    copy: int = -1
+
+
+FIRST = SearchPosition()
+
+
+@dataclass(frozen=True, slots=True)
+class SearchPage:
+    """Deliveries, and the position after which the next page begins; None if there is none."""
+
+    found: tuple[Claim, ...]
+    after: SearchPosition | None
+
+
+@dataclass(frozen=True, slots=True)
+class Damaged:
+    """A delivery whose rows or files cannot be read."""
+
+    queue_id: str
+    copy: int
+    class_id: str
+    received_at: datetime
+    reason: str

@@ -32,8 +32,7 @@ from smtp_edge.queue.entry import (
 )
 from smtp_edge.queue.errors import StoreDoubt, StoreError, StoreFault, StoreFull
 from smtp_edge.queue.fair_share import FairShare
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST, Damaged, SearchPage, SearchPosition
+from smtp_edge.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, Selection
 
 
 class MessageStore(Protocol):

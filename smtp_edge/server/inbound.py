@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gossip.identity import Identity
+from gossip.pki.identity import Identity
 from router.policy import RouteTable
 from smtp_edge.auth.api import Authenticator
 from smtp_edge.auth.lifecycle import start_authenticators, stop_authenticators
 from smtp_edge.config.routes import limit_sizes
 from smtp_edge.config.settings import Settings
-from smtp_edge.server.listener import MeshListener, SharedListenerOptions
-from smtp_edge.server.listener_set import ListenerPlan, ListenerSet
-from smtp_edge.server.receive_memory import ReceiveMemory
-from smtp_edge.server.session_options import Acceptor
-from smtp_edge.sinks.chain import SinkChain
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.listeners.listener import MeshListener, SharedListenerOptions
+from smtp_edge.server.listeners.listener_set import ListenerPlan, ListenerSet
+from smtp_edge.server.session.options import Acceptor
+from smtp_edge.sinks.engine.chain import SinkChain
 
 MESH_SIZE_BYTES = 50 * 1024 * 1024
 """Largest message from peers, for a node without client listeners."""

@@ -1,4 +1,4 @@
-"""Gossip for asyncio code in virtual time: what `gossip.service.GossipService` is to a node, on a simulated machine.
+"""Gossip for asyncio code in virtual time: what `service.GossipService` is to a node, on a simulated machine.
 
     world = GossipWorld.converged(3)
     clock = WorldClock(world)                  # inside a task on `loop.VirtualTimeLoop`
@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from gossip.effects import Effects
 from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, Snapshot
-from gossip.sharding import shard_links
+from gossip.protocol.effects import Effects
 from gossip.status import GossipEvent, GossipStats
+from gossip.wire.sharding import shard_links
 from smtp_edge.simulation.gossip import GossipWorld
 
 

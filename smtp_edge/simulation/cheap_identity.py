@@ -8,11 +8,11 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
-from gossip.identity import IdentityError
 from gossip.linkstate import NodeId
+from gossip.pki.identity import IdentityError
 
 CERTIFICATE_BYTES = 620
-"""What a P-256 node certificate of `gossip.identity` takes."""
+"""What a P-256 node certificate of `gossip.pki.identity` takes."""
 SIGNATURE_BYTES = 71
 PREFIX = b"simulated "
 
@@ -34,7 +34,7 @@ def sign_as(node: NodeId, message: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class StubMember:
-    """Satisfies `gossip.database.Verifier`."""
+    """Satisfies `gossip.protocol.database.Verifier`."""
 
     node_id: NodeId
     certificate_der: bytes

@@ -2,7 +2,7 @@
 
 Nodes crash (`kill`: their peers see a reset), vanish (`vanish`: silence), freeze and thaw, restart with or without
 their state, read slowly, and have wall clocks of their own. The shell around each machine is modelled as
-`gossip.service` behaves: a dial takes two round trips, of two sessions of a pair the one dialled by the smaller id
+`transport.service` behaves: a dial takes two round trips, of two sessions of a pair the one dialled by the smaller id
 stays, a refused dial is told apart from one that times out.
 """
 
@@ -16,16 +16,16 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from gossip.database import LinkStateDatabase, StoredRecord
-from gossip.effects import Effects
-from gossip.frames import Aged, Announce, Chunk, Digest, Frame, Graft, Hello, Push, Record, Request
 from gossip.linkstate import Key, Kind, LinkState, LinkStatus, NodeId, NodeInfo, Payload, Sessions, Version
-from gossip.machine import Machine
-from gossip.overlay import Rings
+from gossip.protocol.database import LinkStateDatabase, StoredRecord
+from gossip.protocol.effects import Effects
+from gossip.protocol.machine import Machine
+from gossip.protocol.overlay import Rings
 from gossip.settings import GossipSettings
-from gossip.sharding import shard_links
 from gossip.status import GossipEvent
-from gossip.wire import decode_record, encode_body
+from gossip.wire.codec import decode_record, encode_body
+from gossip.wire.frames import Aged, Announce, Chunk, Digest, Frame, Graft, Hello, Push, Record, Request
+from gossip.wire.sharding import shard_links
 from smtp_edge.simulation.cheap_identity import certificate_of, member_of, node_id_of, sign_as
 from smtp_edge.simulation.layered_mapping import Layered
 from smtp_edge.simulation.network import Network
@@ -38,7 +38,7 @@ ADVERTISEMENT_BYTES = 16
 LINE_BYTES = 60
 BASE_LIFETIME_S = 86_400
 OUTBOX_BLOCKED, OUTBOX_OPEN, OUTBOX_MAX = 32, 4, 1000
-"""Frames that wait for one peer, as in `gossip.service`."""
+"""Frames that wait for one peer, as in `gossip.transport.service`."""
 
 
 @dataclass(slots=True)

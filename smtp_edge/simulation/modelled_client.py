@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from router.decision import Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.client.fault import find_fault
+from smtp_edge.client.transaction.fault import find_fault
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer, finish
 from smtp_edge.smtp.peer_extension import parse_backlogs

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from router.decision import Hop
 from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.client.transaction_result import closing, worst
+from smtp_edge.client.transaction.result import closing, worst
 from smtp_edge.reply import Reply
 
 CONNECTIONS_MAX = 20

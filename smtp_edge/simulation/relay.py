@@ -18,9 +18,8 @@ from typing import Any
 from gossip.linkstate import LinkState, NodeId
 from router.decision import Hop, HopKind, HopState, Pin
 from router.engine import RoutingEngine
-from router.plan import JointPlan
-from router.plan_input import PlanInput
-from router.recording import Origin, Recorder
+from router.planning.plan import JointPlan
+from router.planning.plan_input import PlanInput
 from smtp_edge.client.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.config.routes import find_classes
 from smtp_edge.dispatch.acceptor import QueueAcceptor
@@ -36,17 +35,18 @@ from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.spool import Spool
 from smtp_edge.reply import Reply
 from smtp_edge.runtime.counters import Counters
-from smtp_edge.server.listener_socket import DRAINED
+from smtp_edge.server.listeners.listener_socket import DRAINED
 from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
 from smtp_edge.simulation.message import read_name
 from smtp_edge.simulation.modelled_client import ModelledClient
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer
+from smtp_edge.simulation.recording import Origin, Recorder
 from smtp_edge.simulation.relay_configuration import RelayConfiguration
 from smtp_edge.simulation.store import MemoryStore
 from smtp_edge.simulation.topology import RelayPlan
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
 Strategy = Callable[[RoutingEngine, Callable[[], float], random.Random], Sink]
 """Builds a routing sink to compare with the product's, from a relay's engine, clock and random generator."""
@@ -77,7 +77,7 @@ class RelayEnvironment:
     """A next hop accepted a message, and its reply did not reach the relay."""
     strategy: Strategy | None = None
     records: bool = False
-    """Keep the calls and answers of every engine (`router.recording`)."""
+    """Keep the calls and answers of every engine (`smtp_edge.simulation.recording`)."""
     capacity_noise: float = 0.0
     """Error of advertised capacities: standard deviation of its logarithm."""
     solved: dict[PlanInput, JointPlan] = field(default_factory=dict)

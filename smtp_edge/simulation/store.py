@@ -17,17 +17,18 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue import sql_claim, sql_read
-from smtp_edge.queue.changes import Change
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.disk_faults import translate
 from smtp_edge.queue.entry import Claim, DeliveryState
 from smtp_edge.queue.errors import StoreError, StoreFault
-from smtp_edge.queue.group_commit import GroupCommitWriter, Job, JobResult
-from smtp_edge.queue.peer_offers import PeerOffers
-from smtp_edge.queue.sql_connection import Connection
-from smtp_edge.queue.sql_rows import SCHEMA
-from smtp_edge.queue.totals import Totals, TotalsChanges
+from smtp_edge.queue.sql import claim as sql_claim
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql.changes import Change
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.queue.sql.peer_offers import PeerOffers
+from smtp_edge.queue.sql.rows import SCHEMA
+from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.queue.sql.totals import Totals, TotalsChanges
 
 T = TypeVar("T")
 NOWHERE = Path("/nonexistent")

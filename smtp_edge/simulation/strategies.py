@@ -18,11 +18,11 @@ from dataclasses import dataclass
 
 from router.decision import Hop, RouteQuery
 from router.engine import RoutingEngine
-from router.measured_link import MeasuredLink
+from router.links.measured_link import MeasuredLink
 from smtp_edge.simulation.modelled_server import CONNECTIONS_MAX
 from smtp_edge.simulation.relay import Strategy
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.mesh_router import build_query
+from smtp_edge.sinks.engine.mesh_router import build_query
 
 LATENCY_UNKNOWN_S = 0.001
 """A hop that nobody has tried looks fast, so that somebody tries it."""

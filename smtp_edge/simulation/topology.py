@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from gossip.linkstate import NodeId
 from router.decision import ExitHop, Hop, HopKind
-from router.flow import compute_joint_bound
-from router.topology import Arc
+from router.planning.flow import compute_joint_bound
+from router.planning.topology import Arc
 from smtp_edge.simulation.cheap_identity import node_id_of
 from smtp_edge.simulation.modelled_host import ModelledHost
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer

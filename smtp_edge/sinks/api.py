@@ -35,10 +35,10 @@ from smtp_edge.envelope import BodyType, Client, Envelope, Forwarded, Notify, Re
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.delivery import Delivery
 from smtp_edge.sinks.loop_watchdog import offload
-from smtp_edge.sinks.message import Headers, Message
-from smtp_edge.sinks.protection import ProtectedError, Protection, Signed
+from smtp_edge.sinks.message.delivery import Delivery
+from smtp_edge.sinks.message.message import Headers, Message
+from smtp_edge.sinks.message.protection import ProtectedError, Protection, Signed
 
 __all__ = [
     "Accept",

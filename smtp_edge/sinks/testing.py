@@ -45,12 +45,12 @@ from smtp_edge.sinks.api import (
     Sink,
     Unreachable,
 )
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.delivery_answers import spread
-from smtp_edge.sinks.fields import split_header
-from smtp_edge.sinks.message import Content, Headers, Message
-from smtp_edge.sinks.rules import MessageFacts, parse_rule
-from smtp_edge.sinks.session_hooks import SessionHooks
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.delivery_answers import spread
+from smtp_edge.sinks.engine.rules import MessageFacts, parse_rule
+from smtp_edge.sinks.engine.session_hooks import SessionHooks
+from smtp_edge.sinks.message.fields import split_header
+from smtp_edge.sinks.message.message import Content, Headers, Message
 from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
 
 __all__ = ["CLIENT", "Expanded", "FakeNode", "Outcome", "ask", "deliver", "expand", "originate", "route", "running"]

@@ -22,8 +22,8 @@ def one_input(data: bytes) -> None:
     """What is to hold for any bytes."""
     from google.protobuf.message import DecodeError
 
-    from gossip.payloads import WireError
-    from gossip.wire import decode_frame, decode_record, encode_frame
+    from gossip.wire.codec import decode_frame, decode_record, encode_frame
+    from gossip.wire.payloads import WireError
     from smtpmesh.gossip.v1 import gossip_pb2 as pb
     from tests.unit.gossip.fuzz_harness import Ordeal
 
@@ -66,7 +66,7 @@ TARGET = Target(
     one_input=one_input,
     seeds=seeds,
     instrumented=("gossip",),
-    modules=("gossip.machine", "gossip.wire", "tests.unit.gossip.fuzz_harness"),
+    modules=("gossip.protocol.machine", "gossip.wire.codec", "tests.unit.gossip.fuzz_harness"),
     bytes_max=BYTES_MAX,
     holds="no exception left the decoder or the machine",
 )

@@ -39,11 +39,11 @@ from typing import Any
 import structlog
 import uvloop
 
-from gossip.identity import Identity
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, Snapshot
-from gossip.service import GossipService
+from gossip.pki.identity import Identity
 from gossip.settings import GossipSettings
 from gossip.status import MemberState
+from gossip.transport.service import GossipService
 
 POLL_S = 0.05
 """Verdicts that come from a timer are seen this much late; those that come with a frame or a session at once."""

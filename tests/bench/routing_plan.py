@@ -19,15 +19,15 @@ from dataclasses import dataclass, replace
 import highspy
 
 from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, NodeInfo, NodeRecord, Snapshot, Version
-from router.plan import complete
-from router.plan_input import HOP_S, SINK, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
-from router.plan_refresh import Planning
+from router.planning.plan import complete
+from router.planning.plan_input import HOP_S, SINK, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
+from router.planning.plan_refresh import Planning
+from router.planning.ranks import compute_ranks, rank_beside
+from router.planning.topology import build_topology
 from router.policy import DestinationClass
-from router.ranks import compute_ranks, rank_beside
-from router.recording import replay
-from router.replay import recompute
-from router.topology import build_topology
 from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.recording import replay
+from smtp_edge.simulation.replay import recompute
 from tests.bench.lab.bars import Row, bar, show
 from tests.bench.lab.figures import percentile
 from tests.bench.lab.linear import new_model

@@ -22,7 +22,7 @@ import statistics
 from concurrent.futures import Executor
 from dataclasses import dataclass
 
-from router.plan import JointPlan as JointPlan
+from router.planning.plan import JointPlan as JointPlan
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.strategies import STRATEGIES
 from tests.bench.lab.bars import Row, bar, median_and_worst

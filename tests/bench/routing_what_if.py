@@ -18,7 +18,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 
 from router.decision import Hop, HopKind
-from router.whatif import Hypothesis
+from router.explain.whatif import Hypothesis
 from smtp_edge.simulation import Mesh
 from tests.bench.lab.bars import Row, bar
 from tests.bench.lab.meshes import Plan, build_mesh

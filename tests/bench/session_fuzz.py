@@ -79,7 +79,11 @@ TARGET = Target(
     one_input=one_input,
     seeds=seeds,
     instrumented=("smtp_edge.server",),
-    modules=("smtp_edge.server.session", "smtp_edge.server.listener", "tests.unit.smtp_edge.server.fuzz_harness"),
+    modules=(
+        "smtp_edge.server.session.session",
+        "smtp_edge.server.listeners.listener",
+        "tests.unit.smtp_edge.server.fuzz_harness",
+    ),
     bytes_max=BYTES_MAX,
     holds="no bug, no hang, no text that is not ours, nothing accepted against the rules, nothing left behind",
     words=WORDS,

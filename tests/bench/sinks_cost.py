@@ -21,8 +21,8 @@ from dataclasses import replace
 
 import structlog
 
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.rules import parse_rule
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.rules import parse_rule
 from tests.bench.lab.figures import table
 from tests.bench.sinks_rate import Nobody
 from tests.unit.smtp_edge.server import fuzz_harness

@@ -17,7 +17,7 @@ NODE = "ab" * 16
 
 def one_input(data: bytes) -> None:
     """What is to hold for any bytes."""
-    from smtp_edge.server.command_parser import parse_path_argument, take_rcpt_parameters
+    from smtp_edge.server.session.command_parser import parse_path_argument, take_rcpt_parameters
     from smtp_edge.smtp.peer_extension import build_parameters, parse_transfer
     from smtp_edge.smtp.peer_stream import LENGTH_BYTES, FrameFault, build_frame, parse_frame, split_frames
 
@@ -57,7 +57,7 @@ TARGET = Target(
     one_input=one_input,
     seeds=seeds,
     instrumented=("smtp_edge.smtp", "smtp_edge.server"),
-    modules=("smtp_edge.smtp.peer_stream", "smtp_edge.server.command_parser"),
+    modules=("smtp_edge.smtp.peer_stream", "smtp_edge.server.session.command_parser"),
     bytes_max=2000,
     holds="no bug, and no frame is accepted whose envelope the parser of commands would refuse or change",
 )

@@ -20,14 +20,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Protocol, assert_never
 
-from gossip.identity import Authority, Identity
+from gossip.pki.identity import Authority, Identity
 from smtp_edge.auth.users import hash_password
 from smtp_edge.config.listener_settings import AccessSettings
 from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
-from smtp_edge.server.listener import SharedListenerOptions
-from smtp_edge.server.receive_memory import ReceiveMemory
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.listeners.listener import SharedListenerOptions
 from tests.dialogs.script import Act, Check, Hear, Script, Send
 from tests.unit.smtp_edge.server.listening import (
     HOSTNAME,

@@ -9,7 +9,7 @@ import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 
 TIMEOUT_S = 5.0
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.applications.table_changes import build_message
+from smtp_edge.applications.replication.table_changes import build_message
 from smtp_edge.demo.cluster import Cluster, Relay
 from tests.e2e.keeper import Keeper
 from tests.e2e.postgresql import PostgreSQL, postgresql

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from smtp_edge.applications.authres.sink import AuthRes
 from smtp_edge.envelope import Client
 from smtp_edge.sinks.api import NodeServices
-from smtp_edge.sinks.chain import Binding
+from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.e2e import nameservers
 from tests.e2e.nameservers import Nameservers

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority, TrustBundle, certificate_der
+from gossip.pki.identity import Authority, TrustBundle, certificate_der
 from smtp_edge.demo.cluster import find_port
 from smtp_edge.demo.relay_watch import AdminCalls
 from tests.e2e.scene import wait_until

@@ -23,7 +23,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from smtp_edge.applications.clamav import ClamAV
+from smtp_edge.applications.clamav.sink import ClamAV
 from smtp_edge.demo.cluster import Cluster, Relay
 from smtp_edge.sinks.testing import ask
 from tests.closed_port import closed_port

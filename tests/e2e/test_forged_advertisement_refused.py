@@ -7,9 +7,9 @@ from pathlib import Path
 
 import grpc
 
-from gossip.identity import Identity, node_id_of, server_name
 from gossip.linkstate import Key, Kind, Links, LinkState, LinkStatus, NodeId, NodeInfo, Payload, Version
-from gossip.wire import encode_body
+from gossip.pki.identity import Identity, node_id_of, server_name
+from gossip.wire.codec import encode_body
 from smtp_edge.demo.cluster import CLUSTER_NAME, Cluster, HostPlan, Relay
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.applications.disclaimer import Disclaimer
+from smtp_edge.applications.disclaimer.sink import Disclaimer
 from smtp_edge.demo.cluster import Cluster, find_port
 from smtp_edge.sinks.testing import ask
 from tests.e2e.keeper import Keeper

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from gossip.durable_file import replace_file
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
 from smtp_edge.demo.cluster import Cluster, HostPlan, Relay, find_port
 from smtp_edge.demo.ledger import to_text

@@ -10,10 +10,10 @@ import socket
 from collections import Counter
 from pathlib import Path
 
-from gossip.identity import Identity
-from gossip.recall import recall
+from gossip.pki.identity import Identity
+from gossip.transport.recall import recall
 from smtp_edge.demo.cluster import Cluster
-from smtp_edge.queue.queue_memo import decode_memo
+from smtp_edge.queue.sql.queue_memo import decode_memo
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.scene import admin_calls, wait_members, wait_until

@@ -29,7 +29,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gossip.identity import Identity
+from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, Standing
 from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
@@ -43,18 +43,18 @@ from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import Reporter
 from smtp_edge.queue import cut_through as cut_through_module
 from smtp_edge.queue import spool as spool_module
-from smtp_edge.queue import sqlite_writer as writer_module
 from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.spool import Spool
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sqlite import writer as writer_module
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.logs import configure_logs
-from smtp_edge.server.listener import Listener, MeshListener, SharedListenerOptions
-from smtp_edge.server.receive_memory import ReceiveMemory
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
 
 INLINE_BYTES_MAX = 4096
 HOP = Hop(HopKind.SMART_HOST, "out")

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue.directory import find_ready
-from smtp_edge.queue.repair import check, repair
+from smtp_edge.queue.folder.layout import find_ready
+from smtp_edge.queue.sqlite.repair import check, repair
 from smtp_edge.queue.store import StoreError
 from tests.e2e.scene import FULL
 from tests.faults.strace import FILE_CALLS, Point, build_command, choose, find_points, read_calls
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.peer("strace")
 CHILD = """
 import sys
 from pathlib import Path
-from smtp_edge.queue.repair import repair
+from smtp_edge.queue.sqlite.repair import repair
 from tests.unit.smtp_edge.queue.builders import AT
 repair(Path(sys.argv[1]), class_of=lambda domain: domain.partition(".")[0], at=AT)
 """

@@ -20,7 +20,7 @@ from smtp_edge.auth.backends import BUILT_IN as AUTHENTICATORS
 from smtp_edge.cli import cli
 from smtp_edge.config.section import Section, list_keys
 from smtp_edge.config.settings import Settings
-from smtp_edge.sinks.bindings import BUILT_IN as SINKS
+from smtp_edge.sinks.engine.bindings import BUILT_IN as SINKS
 from smtpmesh.admin.v1 import admin_pb2
 from smtpmesh.gossip.v1 import gossip_pb2
 from tests.unit.smtp_edge.admin.test_metrics import SAMPLE

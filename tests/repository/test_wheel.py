@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.cli.docs import list_pages
+from smtp_edge.cli.setup.docs import list_pages
 
 ROOT = Path(__file__).resolve().parents[2]
 QUIET = ("-q", "-p", "no:cacheprovider")

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from smtp_edge.sinks.mailboxes import strip_comments
+from smtp_edge.sinks.message.mailboxes import strip_comments
 from smtp_edge.smtp.address import to_dns_name
 
 FIELD = "Authentication-Results"

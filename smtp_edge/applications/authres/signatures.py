@@ -28,7 +28,7 @@ from smtp_edge.applications.authres.results import (
     TEMPERROR,
     MethodResult,
 )
-from smtp_edge.sinks.fields import Field
+from smtp_edge.sinks.message.fields import Field
 from smtp_edge.smtp.address import to_dns_name
 
 log = structlog.get_logger()

@@ -24,8 +24,8 @@ from smtp_edge.applications.authres.results import (
 from smtp_edge.applications.authres.signatures import Hashes, find_body_keys, verify_arc, verify_dkim
 from smtp_edge.applications.authres.spf_check import check_spf
 from smtp_edge.sinks.api import Message
-from smtp_edge.sinks.fields import Field
-from smtp_edge.sinks.mailboxes import find_mailboxes
+from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.mailboxes import find_mailboxes
 from smtp_edge.smtp.address import to_dns_name
 
 AUTHORS_MAX = 10

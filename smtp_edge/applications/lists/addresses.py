@@ -17,7 +17,7 @@ import unicodedata
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from smtp_edge.sinks.fields import make_field
+from smtp_edge.sinks.message.fields import make_field
 from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
 
 NAME_MAX = 32

@@ -27,7 +27,7 @@ from smtp_edge.applications.lists.commands import COMMANDS_MAX
 from smtp_edge.applications.lists.posts import list_fields
 from smtp_edge.applications.lists.store import Effect
 from smtp_edge.sinks.api import Mail, Notify, Recipient
-from smtp_edge.sinks.fields import make_field
+from smtp_edge.sinks.message.fields import make_field
 from smtp_edge.smtp.address import to_dns_name
 
 EXCERPT_BYTES_MAX = 16 * 1024

@@ -14,9 +14,9 @@ import re
 from urllib.parse import quote
 
 from smtp_edge.applications.lists.addresses import MailingList, Role, fold
-from smtp_edge.sinks.fields import Field, make_field
-from smtp_edge.sinks.mailboxes import find_mailboxes
-from smtp_edge.sinks.message import Headers
+from smtp_edge.sinks.message.fields import Field, make_field
+from smtp_edge.sinks.message.mailboxes import find_mailboxes
+from smtp_edge.sinks.message.message import Headers
 from smtp_edge.smtp.address import parse_mailbox
 
 SUBJECT_MAX = 200

@@ -53,7 +53,7 @@ from smtp_edge.sinks.api import (
     Verdict,
     offload,
 )
-from smtp_edge.sinks.fields import join_header, split_header
+from smtp_edge.sinks.message.fields import join_header, split_header
 
 log = structlog.get_logger()
 

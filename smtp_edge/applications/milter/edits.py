@@ -19,9 +19,9 @@ from smtp_edge.applications.milter.wire import (
     Modification,
 )
 from smtp_edge.sinks.api import Message, ProtectedError, Signed
-from smtp_edge.sinks.fields import Field, make_field
-from smtp_edge.sinks.mime import media_type_of
-from smtp_edge.sinks.protection import detect_type
+from smtp_edge.sinks.message.fields import Field, make_field
+from smtp_edge.sinks.message.mime import media_type_of
+from smtp_edge.sinks.message.protection import detect_type
 
 OWN_TRACE = Field(b"")
 """Stands for this relay's own Received field: above all others when the message goes on, and the filter counts it when

@@ -46,7 +46,7 @@ from smtp_edge.applications.milter.wire import (
     build_texts,
 )
 from smtp_edge.sinks.api import Message, Quarantine, Signed, Sink, Verdict, offload
-from smtp_edge.sinks.fields import make_field
+from smtp_edge.sinks.message.fields import make_field
 
 log = structlog.get_logger()
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from gossip.identity import Authority, write_new
+from gossip.pki.identity import Authority, write_new
 from tests.bench.lab.account import own_s
 
 ROOT = Path(__file__).resolve().parents[3]

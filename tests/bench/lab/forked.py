@@ -17,7 +17,7 @@ from pathlib import Path
 from smtp_edge.demo.cluster import Cluster, DemoProcess
 
 FORKS = multiprocessing.get_context("forkserver")
-IMPORTED = ["smtp_edge.cli.run_command", "smtp_edge.node.process", "smtp_edge.queue.postgres_store"]
+IMPORTED = ["smtp_edge.cli.operate.run", "smtp_edge.node.process", "smtp_edge.queue.postgres.store"]
 
 
 def start_by_forking(cluster: Cluster) -> None:

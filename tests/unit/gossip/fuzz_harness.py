@@ -10,8 +10,6 @@ import math
 
 from google.protobuf.message import DecodeError
 
-from gossip.effects import Effects
-from gossip.frames import Aged, Announce, Chunk, Fetch, Frame, Graft, Push, Request
 from gossip.linkstate import (
     ClassLoad,
     Forgotten,
@@ -28,8 +26,10 @@ from gossip.linkstate import (
     Sessions,
     Version,
 )
-from gossip.payloads import EPOCH_MAX, WireError
-from gossip.wire import decode_frame, decode_record, encode_body, encode_frame
+from gossip.protocol.effects import Effects
+from gossip.wire.codec import decode_frame, decode_record, encode_body, encode_frame
+from gossip.wire.frames import Aged, Announce, Chunk, Fetch, Frame, Graft, Push, Request
+from gossip.wire.payloads import EPOCH_MAX, WireError
 from smtp_edge.simulation import GossipWorld
 from smtp_edge.simulation.cheap_identity import certificate_of, node_id_of, sign_as
 from smtp_edge.simulation.gossip import WALL

@@ -8,14 +8,14 @@ import random
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 
-from gossip.effects import Effects, PeerRefusal
-from gossip.frames import Aged, Frame, Push, Record
-from gossip.identity import Authority, Identity
 from gossip.linkstate import Key, Kind, LinkState, LinkStatus, NodeId, NodeInfo, Payload, Version
-from gossip.machine import Machine
+from gossip.pki.identity import Authority, Identity
+from gossip.protocol.effects import Effects, PeerRefusal
+from gossip.protocol.machine import Machine
 from gossip.settings import GossipSettings
-from gossip.sharding import shard_links
-from gossip.wire import decode_record, encode_body
+from gossip.wire.codec import decode_record, encode_body
+from gossip.wire.frames import Aged, Frame, Push, Record
+from gossip.wire.sharding import shard_links
 
 AT = datetime(2026, 6, 1, tzinfo=UTC)
 WALL = 1_780_000_000

@@ -11,9 +11,9 @@ import dataclasses
 import random
 import time
 
-from gossip.database import SUM_MASK
 from gossip.linkstate import Kind, LinkStatus, NodeId
-from gossip.wire import mark_of
+from gossip.protocol.database import SUM_MASK
+from gossip.wire.codec import mark_of
 from smtp_edge.simulation import GossipWorld, Network
 
 STEPS = (4, 14)

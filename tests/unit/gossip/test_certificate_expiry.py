@@ -2,8 +2,8 @@
 
 from datetime import UTC, datetime, timedelta
 
-from gossip.certificate_expiry import CertificateEnd, CertificateKind, find_ending, find_ends
-from gossip.identity import Authority, Identity
+from gossip.pki.expiry import CertificateEnd, CertificateKind, find_ending, find_ends
+from gossip.pki.identity import Authority, Identity
 
 AT = datetime(2026, 6, 1, tzinfo=UTC)
 

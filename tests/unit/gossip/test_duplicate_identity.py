@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.duplicate_identity import ALIVE_S, REFUSED_S, REPORTED_S, DuplicateIdentities, read_instance
 from gossip.linkstate import NodeId
+from gossip.transport.duplicate_identity import ALIVE_S, REFUSED_S, REPORTED_S, DuplicateIdentities, read_instance
 
 NODE = NodeId("ab" * 16)
 OLDER, NEWER = 10, 20

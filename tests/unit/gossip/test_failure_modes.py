@@ -8,9 +8,6 @@ import random
 
 import pytest
 
-from gossip.database import RecordVerifier
-from gossip.frames import Aged, Chunk, Push, Record
-from gossip.identity import IdentityError
 from gossip.linkstate import (
     ClassLoad,
     Key,
@@ -24,10 +21,13 @@ from gossip.linkstate import (
     Urgency,
     Version,
 )
-from gossip.payloads import EPOCH_MAX, WireError
+from gossip.pki.identity import IdentityError
+from gossip.protocol.database import RecordVerifier
 from gossip.settings import GossipSettings
 from gossip.status import EventKind
-from gossip.wire import decode_record, encode_body
+from gossip.wire.codec import decode_record, encode_body
+from gossip.wire.frames import Aged, Chunk, Push, Record
+from gossip.wire.payloads import EPOCH_MAX, WireError
 from smtp_edge.simulation import GossipWorld, Network
 from smtp_edge.simulation.cheap_identity import certificate_of, member_of, sign_as
 from smtpmesh.gossip.v1 import gossip_pb2 as pb

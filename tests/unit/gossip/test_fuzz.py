@@ -9,11 +9,11 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip.database import LinkStateDatabase, RecordVerdict
-from gossip.frames import Hello, Record
 from gossip.linkstate import Key, Kind, NodeId, NodeInfo, Sessions, Version
-from gossip.payloads import WireError
-from gossip.wire import decode_frame, decode_record, encode_body, encode_frame
+from gossip.protocol.database import LinkStateDatabase, RecordVerdict
+from gossip.wire.codec import decode_frame, decode_record, encode_body, encode_frame
+from gossip.wire.frames import Hello, Record
+from gossip.wire.payloads import WireError
 from smtp_edge.simulation.cheap_identity import certificate_of, member_of, node_id_of, sign_as
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from tests.unit.gossip.fuzz_harness import Ordeal

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from gossip.grpc_log import parse_refusal
+from gossip.transport.grpc_log import parse_refusal
 
 REFUSED = (
     b"I0000 00:00:1.0 7 ssl_transport_security.cc:1884] Handshake failed with error SSL_ERROR_SSL: "
@@ -36,7 +36,7 @@ def test_the_pump_sorts_what_the_core_writes() -> None:
     """In a process of its own, because it takes over descriptor 2."""
     code = (
         "import os, time\n"
-        "from gossip.grpc_log import install_core_log\n"
+        "from gossip.transport.grpc_log import install_core_log\n"
         "install_core_log()\n"
         f"os.write(2, {REFUSED!r} + b'\\n')\n"
         "os.write(2, b'I1124 03:03:16.8 1 chttp2_transport.cc:1403] Got goaway\\n')\n"

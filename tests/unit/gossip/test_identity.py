@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.identity import (
+from gossip.pki.identity import (
     Authority,
     Identity,
     IdentityError,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.frames import Digest, Held, Hello, Push, Request, Revocations
-from gossip.identity import Authority
 from gossip.linkstate import ClassLoad, Key, Kind, Links, Load, NodeId, NodeInfo, Version
-from gossip.quarantine import REFUSALS_MAX
+from gossip.pki.identity import Authority
+from gossip.protocol.quarantine import REFUSALS_MAX
 from gossip.settings import GossipSettings
+from gossip.wire.frames import Digest, Held, Hello, Push, Request, Revocations
 from tests.unit.gossip.simulated_network import (
     AT,
     AUTHORITY,

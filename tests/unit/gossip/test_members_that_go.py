@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gossip.effects import Effects
-from gossip.identity import Authority
 from gossip.linkstate import Load, WaitingMail
-from gossip.lost_members import LostMembers
-from gossip.member_view import ForgetError
+from gossip.pki.identity import Authority
+from gossip.protocol.effects import Effects
+from gossip.protocol.lost_members import LostMembers
+from gossip.protocol.member_view import ForgetError
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from tests.unit.gossip.test_service import Node, three, until
 

@@ -9,15 +9,15 @@ from pathlib import Path
 import grpc
 import pytest
 
-from gossip.frames import Memo
-from gossip.identity import Authority
 from gossip.linkstate import NodeId
-from gossip.memos import KEPT_MAX, KeptMemos
-from gossip.payloads import WireError
-from gossip.peer_streams import PeerStreams
-from gossip.recall import Recalled
+from gossip.pki.identity import Authority
 from gossip.settings import GossipSettings
-from gossip.wire import MEMO_BYTES_MAX, decode_frame, encode_frame
+from gossip.transport.memos import KEPT_MAX, KeptMemos
+from gossip.transport.peer_streams import PeerStreams
+from gossip.transport.recall import Recalled
+from gossip.wire.codec import MEMO_BYTES_MAX, decode_frame, encode_frame
+from gossip.wire.frames import Memo
+from gossip.wire.payloads import WireError
 from tests.unit.gossip.test_service import Node, running, three, until
 
 

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.identity import Authority, Identity, IdentityError
 from gossip.linkstate import NodeId
-from gossip.revocation import Revocation, RevocationError
-from gossip.revocation_files import build_text, load_revocations, parse_text
+from gossip.pki.identity import Authority, Identity, IdentityError
+from gossip.pki.revocation import Revocation, RevocationError
+from gossip.pki.revocation_files import build_text, load_revocations, parse_text
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 NODE = NodeId("0123456789abcdef0123456789abcdef")

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gossip.identity import Authority, Identity
 from gossip.linkstate import Key, Kind, LinkState, LinkStatus, NodeId, NodeInfo
-from gossip.server_certificates import ServerCertificates
-from gossip.service import GossipError, GossipService
+from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
+from gossip.transport.server_certificates import ServerCertificates
+from gossip.transport.service import GossipError, GossipService
 
 
 class Node:

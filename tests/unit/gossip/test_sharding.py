@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.linkstate import ClassLoad, Kind, Links, LinkState, Load, NodeInfo, WaitingMail
-from gossip.payloads import CLASSES_MAX, TEXT_MAX
-from gossip.repeated_refusals import KEYS_MAX, Repeats
-from gossip.sharding import WAITING_MAX, fit, shard_links
-from gossip.wire import BODY_BYTES_MAX
+from gossip.transport.repeated_refusals import KEYS_MAX, Repeats
+from gossip.wire.codec import BODY_BYTES_MAX
+from gossip.wire.payloads import CLASSES_MAX, TEXT_MAX
+from gossip.wire.sharding import WAITING_MAX, fit, shard_links
 from tests.unit.gossip.simulated_network import IDENTITIES, link, record_of
 
 NODE = IDENTITIES[0]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from gossip.protocol.silence import Silence
 from gossip.settings import GossipSettings
-from gossip.silence import Silence
 
 SETTINGS = GossipSettings()
 

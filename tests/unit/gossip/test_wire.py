@@ -23,8 +23,8 @@ from gossip.linkstate import (
     Version,
     WaitingMail,
 )
-from gossip.payloads import WireError
-from gossip.wire import BODY_BYTES_MAX, decode_key, decode_record, encode_body, encode_key
+from gossip.wire.codec import BODY_BYTES_MAX, decode_key, decode_record, encode_body, encode_key
+from gossip.wire.payloads import WireError
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 ORIGIN = NodeId("ab" * 16)

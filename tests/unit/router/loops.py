@@ -21,9 +21,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, Snapshot
+from router.choice.forwarding import STEP_BACK
 from router.decision import AttemptOutcome, Decision, Hop, HopKind, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from router.forwarding import STEP_BACK
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 
 RELAYS = (3, 9)

@@ -9,8 +9,8 @@ import statistics
 import pytest
 
 from gossip.linkstate import ClassLoad, Load
-from router import backlog
-from router.backlog import Backlogs, Heard
+from router.choice import backlog
+from router.choice.backlog import Backlogs, Heard
 
 B = "b" * 32
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from router.choice.forwarding import PLANNED, TRIAL
 from router.decision import AttemptOutcome, ExitHop, MailFacts, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from router.forwarding import PLANNED, TRIAL
 from router.policy import RouteRule
 from tests.unit.router.example_meshes import CLASS, build_engine, host
 from tests.unit.router.test_engine import fail, succeed

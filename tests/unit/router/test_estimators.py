@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from router.breaker import Breaker
-from router.congestion_window import CongestionWindow
 from router.decision import HopState, OutcomeKind
-from router.estimators import Availability, Capacity, Latency, Reliability
+from router.links.breaker import Breaker
+from router.links.congestion_window import CongestionWindow
+from router.links.estimators import Availability, Capacity, Latency, Reliability
 from router.settings import RouterSettings
 
 OK, REFUSED, LATER = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, OutcomeKind.HOP_TEMPFAIL

@@ -11,10 +11,10 @@ import pytest
 
 from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, Snapshot
 from router.decision import Hop, HopKind
-from router.flow import Bound, compute_bound, compute_joint_bound, find_paths
+from router.planning.flow import Bound, compute_bound, compute_joint_bound, find_paths
+from router.planning.ranks import compute_ranks, rank_beside
+from router.planning.topology import Arc, Digests, Topology, build_topology, rank_key
 from router.policy import DestinationClass
-from router.ranks import compute_ranks, rank_beside
-from router.topology import Arc, Digests, Topology, build_topology, rank_key
 from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
 
 A = DestinationClass(CLASS, ("host:a",))

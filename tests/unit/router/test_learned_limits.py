@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 
 from gossip.linkstate import NO_LIMITS, LearnedRate, RevealedLimits, Snapshot
-from router import learned_rate
 from router.decision import AttemptOutcome, MailFacts, OutcomeKind, RouteQuery
-from router.host_limits import GROW_AGAIN_S, GROW_FIRST_S, HostLimits
-from router.learned_rate import RateFinder
+from router.links import learned_rate
+from router.links.host_limits import GROW_AGAIN_S, GROW_FIRST_S, HostLimits
+from router.links.learned_rate import RateFinder
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, record
 
 STEP_S = 1.0

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from gossip.linkstate import Snapshot
-from router import class_views
+from router.choice import class_views
 from router.decision import AttemptOutcome, CandidateVerdict, ExitHop, MailFacts, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus
-from router import adjacency
-from router.adjacency import Adjacency
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind
-from router.measured_link import MeasuredLink, build_edge
+from router.links import adjacency
+from router.links.adjacency import Adjacency
+from router.links.measured_link import MeasuredLink, build_edge
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 

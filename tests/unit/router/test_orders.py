@@ -21,12 +21,12 @@ from router.decision import (
     RouteQuery,
 )
 from router.engine import RoutingEngine
+from router.explain.whatif import Hypothesis
 from router.policy import RouteRule
 from router.policy_terms import RoutePolicy
-from router.recording import Origin, Recorder, replay
-from router.replay import recompute
 from router.settings import RouterSettings
-from router.whatif import Hypothesis
+from smtp_edge.simulation.recording import Origin, Recorder, replay
+from smtp_edge.simulation.replay import recompute
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 from tests.unit.router.loops import DivergentMesh, Tally
 from tests.unit.router.test_engine import fail, succeed, with_peers

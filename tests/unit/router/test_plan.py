@@ -13,12 +13,12 @@ import pytest
 from gossip.linkstate import ClassLoad, LinkState, Load, NodeRecord, Snapshot
 from router.decision import AttemptOutcome, Decision, Hop, HopKind, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from router.plan import KNEE, JointPlan, complete, solve
-from router.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
-from router.plan_refresh import ClassPlan, Planning
+from router.planning.plan import KNEE, JointPlan, complete, solve
+from router.planning.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
+from router.planning.plan_refresh import ClassPlan, Planning
+from router.planning.topology import Arc
 from router.policy import DestinationClass
 from router.policy_terms import RoutePolicy
-from router.topology import Arc
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 from tests.unit.router.test_engine import succeed
 
@@ -178,7 +178,7 @@ def test_small_changes_and_another_order_make_no_new_problem() -> None:
 def test_too_many_classes_are_planned_as_far_as_the_time_goes_the_largest_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("router.plan_input.WORK_MAX", 2)
+    monkeypatch.setattr("router.planning.plan_input.WORK_MAX", 2)
     arcs = [arc(1, host("a"))]
     rates = {"small": 1_000, "large": 9_000, "middle": 5_000}
     node = loaded(1, *(ClassLoad(name, 0, 0, rate) for name, rate in rates.items()))

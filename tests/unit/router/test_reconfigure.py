@@ -10,8 +10,8 @@ from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, Out
 from router.engine import RoutingEngine
 from router.policy import RouteRule
 from router.policy_terms import Terms
-from router.recording import Origin, Recorder, replay
 from router.settings import RouterSettings
+from smtp_edge.simulation.recording import Origin, Recorder, replay
 from tests.unit.router.example_meshes import CLASS, build_engine, host
 
 A, B, C = host("a"), host("b"), host("c")

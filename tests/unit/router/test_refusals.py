@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from router.decision import Hop, HopKind, MailFacts, Standing
-from router.refusals import FORGOTTEN_S, TRIAL_FIRST_S, TRIAL_MAX_S, UNTRIED_S, Refusals
+from router.links.refusals import FORGOTTEN_S, TRIAL_FIRST_S, TRIAL_MAX_S, UNTRIED_S, Refusals
 
 A, B = Hop(HopKind.SMART_HOST, "a"), Hop(HopKind.SMART_HOST, "b")
 CLASS = "rest"

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
+from router.choice.forwarding import DETOUR, IN_DOUBT, LARGEST_GAIN, NO_SLOT, PLANNED, STEP_BACK, TRIAL
 from router.decision import Decision, HopKind, RouteQuery
-from router.forwarding import DETOUR, IN_DOUBT, LARGEST_GAIN, NO_SLOT, PLANNED, STEP_BACK, TRIAL
-from router.replay import recompute, recompute_gain
+from smtp_edge.simulation.replay import recompute, recompute_gain
 from tests.unit.router.example_meshes import CLASS
 from tests.unit.router.loops import DivergentMesh, Tally
 

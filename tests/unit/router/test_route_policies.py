@@ -10,11 +10,11 @@ import pytest
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, NodeRecord, Snapshot, TlsLevel, Version
 from router.decision import CandidateVerdict, ExitHop, Hop, RouteQuery
 from router.engine import RoutingEngine
+from router.explain.whatif import Hypothesis
 from router.policy import DestinationClass, RouteRule, RouteTable
 from router.policy_terms import NO_TERMS, PolicyRefusal, RoutePolicy, Terms
-from router.replay import recompute
 from router.settings import RouterSettings
-from router.whatif import Hypothesis
+from smtp_edge.simulation.replay import recompute
 from tests.unit.router.example_meshes import CLASS, host, node_id, peer
 from tests.unit.router.test_engine import fail
 

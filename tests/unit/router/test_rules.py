@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus, Load, NodeInfo, NodeRecord, Snapshot
-from router import class_views
+from router.choice import class_views
 from router.decision import (
     AttemptOutcome,
     Candidate,
@@ -368,7 +368,7 @@ def test_direct_classes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_domain_whose_edge_was_forgotten_gets_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("router.adjacency.DIRECT_EDGES_MAX", 2)
+    monkeypatch.setattr("router.links.adjacency.DIRECT_EDGES_MAX", 2)
     engine = build_engine(1, (), direct=True)
     for number in (1, 2, 3, 1):
         query = RouteQuery(f"mx:d{number}.example")

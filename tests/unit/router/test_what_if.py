@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from router.decision import Hop, HopKind
-from router.topology import Arc
-from router.whatif import Forecast, Hypothesis, exit_capacities, forecast
+from router.explain.whatif import Forecast, Hypothesis, exit_capacities, forecast
+from router.planning.topology import Arc
 
 NOTHING = Hypothesis()
 

@@ -20,7 +20,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 from prometheus_client.registry import Collector
 
-from gossip.certificate_expiry import CertificateEnd, CertificateKind
+from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState
 from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
 from smtp_edge import __version__

@@ -14,12 +14,12 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 
-from gossip.identity import Authority, Identity
+from gossip.pki.identity import Authority, Identity
 from gossip.status import EventKind
 from smtp_edge.admin.server import AdminError
 from smtp_edge.cli import cli
 from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.sql_rows import CORRUPT
+from smtp_edge.queue.sql.rows import CORRUPT
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.e2e import reflection_client

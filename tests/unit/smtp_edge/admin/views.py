@@ -13,8 +13,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gossip.certificate_expiry import CertificateEnd
-from gossip.identity import Authority, Identity
 from gossip.linkstate import (
     ClassLoad,
     LinkState,
@@ -27,7 +25,9 @@ from gossip.linkstate import (
     Snapshot,
     Version,
 )
-from gossip.member_view import find_forgettable
+from gossip.pki.expiry import CertificateEnd
+from gossip.pki.identity import Authority, Identity
+from gossip.protocol.member_view import find_forgettable
 from gossip.status import EventKind, GossipEvent, GossipStats, MemberState, MemberStatus
 from router.decision import ExitHop, Hop, HopKind, Standing
 from router.engine import RoutingEngine
@@ -49,13 +49,13 @@ from smtp_edge.lifecycle.reload import ActiveConfiguration, ReloadReport
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.retry_schedule import RetryPolicy
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
 from smtp_edge.sinks.api import RouteRequest
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.mesh_router import MeshRouter
-from smtp_edge.sinks.rules import MessageFacts
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.rules import MessageFacts
 
 T = TypeVar("T")
 NOW = 1000.0

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.sinks.api import Delivery
-from smtp_edge.sinks.message import Content
+from smtp_edge.sinks.message.message import Content
 from smtp_edge.smtp.dot_stuffing import DotStuffing
 
 RECEIVED = b"Received: from client.test by relay.test; Wed, 25 Nov 2026 12:00:00 +0000\r\n"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from smtp_edge.envelope import Envelope, MailData, Recipient, own_sender
 from smtp_edge.sinks.api import Expansion, Mail, Message, Reject, Sink, TempFail
-from smtp_edge.sinks.fields import split_header
-from smtp_edge.sinks.message import Content, Headers
+from smtp_edge.sinks.message.fields import split_header
+from smtp_edge.sinks.message.message import Content, Headers
 from smtp_edge.sinks.testing import CLIENT
 from smtp_edge.smtp.dot_stuffing import DotStuffing
 

@@ -16,8 +16,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.applications import maildir_files
-from smtp_edge.applications.maildir import Maildir
+from smtp_edge.applications.maildir import files as maildir_files
+from smtp_edge.applications.maildir.sink import Maildir
 from tests.unit.smtp_edge.applications.store_contract import codes, spooled_delivery
 
 STEPS = ("open", "fchmod", "write", "fsync", "close", "link", "unlink", "mkdir", "chmod", "listdir", "stat")

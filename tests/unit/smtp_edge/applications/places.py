@@ -8,7 +8,7 @@ import sqlite3
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.applications.applier import Applier
+from smtp_edge.applications.replication.applier import Applier
 from tests.e2e.postgresql import PostgreSQL
 
 MADE = """

@@ -15,7 +15,7 @@ from smtp_edge.envelope import BodyType, Client, Envelope, MailData, Recipient
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Reject, Sink
-from smtp_edge.sinks.message import Content
+from smtp_edge.sinks.message.message import Content
 from smtp_edge.smtp.dot_stuffing import DotStuffing
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)

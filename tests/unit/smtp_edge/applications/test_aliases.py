@@ -10,9 +10,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.applications import aliases
-from smtp_edge.applications.alias_file import parse_entries
-from smtp_edge.applications.aliases import AliasError, Aliases, AliasTable
+from smtp_edge.applications.aliases import sink as aliases
+from smtp_edge.applications.aliases.file import parse_entries
+from smtp_edge.applications.aliases.sink import AliasError, Aliases, AliasTable
 from smtp_edge.envelope import Notify, Recipient
 from tests.conftest import find_command
 from tests.unit.smtp_edge.applications.expanding import World

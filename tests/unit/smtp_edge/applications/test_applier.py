@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from smtp_edge.applications.applier import APPLIED, LATER, NOT_YET, REPEATED, Applier
-from smtp_edge.applications.table_changes import build_message
+from smtp_edge.applications.replication.applier import APPLIED, LATER, NOT_YET, REPEATED, Applier
+from smtp_edge.applications.replication.table_changes import build_message
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
 from tests.e2e.postgresql import PostgreSQL
@@ -182,7 +182,7 @@ async def test_a_table_that_somebody_locks_is_tried_later(place: Place) -> None:
 
 
 async def test_a_message_that_is_too_large_is_parked_unread(applier: Applier, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.applications.applier.SIZE_BYTES_MAX", 10)
+    monkeypatch.setattr("smtp_edge.applications.replication.applier.SIZE_BYTES_MAX", 10)
     answer = await apply(applier, part(7, 1, name="bolt"))
     assert isinstance(answer, Quarantine)
     assert answer.reason.endswith("bytes; 10 are taken")
@@ -219,6 +219,6 @@ def test_a_setting_that_means_nothing_is_named(settings: dict[str, object], reas
 
 
 def test_without_asyncpg_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.applications.database_postgresql.asyncpg", None)
+    monkeypatch.setattr("smtp_edge.applications.replication.postgresql.asyncpg", None)
     with pytest.raises(ValueError, match=r"pip install 'smtpmesh\[postgres\]'"):
         Applier("postgresql://x@127.0.0.1/y", TABLES)

@@ -16,8 +16,8 @@ from smtp_edge.applications.archive import Archive
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.bindings import load_bindings
-from smtp_edge.sinks.chain import Binding, SinkError
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import Binding, SinkError
 from smtp_edge.sinks.testing import Outcome, ask
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n.dot\r\n"

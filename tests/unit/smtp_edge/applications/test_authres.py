@@ -21,9 +21,9 @@ from smtp_edge.applications.authres.spf_check import check_spf
 from smtp_edge.applications.authres.verify import find_authors
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
-from smtp_edge.sinks.bindings import load_bindings
-from smtp_edge.sinks.chain import SinkError
-from smtp_edge.sinks.fields import Field, make_field, split_header
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.message.fields import Field, make_field, split_header
 
 OURS = "mx.example.org"
 PIECES = [b"a", b" ", b"\t", b"\r\n", b"  b", b"\r\n\r\n", b"word ", b"\t\r\n", b".\r\n"]

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.applications.databases import select_newest
-from smtp_edge.applications.table_changes import (
+from smtp_edge.applications.replication.databases import select_newest
+from smtp_edge.applications.replication.table_changes import (
     Poisoned,
     RowChange,
     build_message,

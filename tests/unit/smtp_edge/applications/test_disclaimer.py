@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.applications.disclaimer import Disclaimer
-from smtp_edge.applications.footer import TEXT_BYTES_MAX, Footer, FooterAppender, TextPart, append
+from smtp_edge.applications.disclaimer.footer import TEXT_BYTES_MAX, Footer, FooterAppender, TextPart, append
+from smtp_edge.applications.disclaimer.sink import Disclaimer
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
-from smtp_edge.sinks.bindings import load_bindings
-from smtp_edge.sinks.chain import SinkError
-from smtp_edge.sinks.fields import split_header
-from smtp_edge.sinks.mime import parse_media_type
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.message.fields import split_header
+from smtp_edge.sinks.message.mime import parse_media_type
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.unit.smtp_edge.sinks.test_replace_body import (
     Authority,

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from smtp_edge.applications.dkim import DKIM, find_domain, hash_body
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
-from smtp_edge.sinks.bindings import load_bindings
-from smtp_edge.sinks.chain import SinkError
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import SinkError
 from smtp_edge.sinks.testing import ask, originate
 from tests.conftest import find_command
 

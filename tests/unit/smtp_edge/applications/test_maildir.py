@@ -20,9 +20,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.applications import maildir, maildir_files
-from smtp_edge.applications.maildir import Maildir
-from smtp_edge.applications.maildir_names import MailboxFolder, MailboxLayout, folder_name
+from smtp_edge.applications.maildir import files as maildir_files
+from smtp_edge.applications.maildir import sink as maildir
+from smtp_edge.applications.maildir.names import MailboxFolder, MailboxLayout, folder_name
+from smtp_edge.applications.maildir.sink import Maildir
 from smtp_edge.envelope import Client, Envelope, Recipient
 from smtp_edge.sinks.api import TempFail
 from smtp_edge.sinks.testing import ask

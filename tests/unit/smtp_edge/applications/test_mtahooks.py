@@ -19,8 +19,8 @@ from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.envelope import Client
 from smtp_edge.sinks.api import NodeServices
-from smtp_edge.sinks.bindings import load_bindings
-from smtp_edge.sinks.chain import Binding, SinkError
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import Binding, SinkError
 from smtp_edge.sinks.testing import Outcome, ask
 
 MAIL = "Subject: one\r\nX-Same: a\r\nX-Same: b\r\n\r\n.dot\r\nbody Zürich ".encode() + b"\xff\r\n"

@@ -16,7 +16,7 @@ import smtp_edge
 from smtp_edge.cli import cli
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
-from smtp_edge.sinks.bindings import BUILT_IN
+from smtp_edge.sinks.engine.bindings import BUILT_IN
 
 PATH = Path(smtp_edge.__file__).parents[1] / "docs" / "builtin-sinks.md"
 PAGE = PATH.read_text("utf-8")

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from smtp_edge.applications import database_postgresql
-from smtp_edge.applications.applier import APPLIED, REPEATED
-from smtp_edge.applications.databases import Unavailable
-from smtp_edge.applications.replicate import Replicate
+from smtp_edge.applications.replication import postgresql as database_postgresql
+from smtp_edge.applications.replication.applier import APPLIED, REPEATED
+from smtp_edge.applications.replication.databases import Unavailable
+from smtp_edge.applications.replication.replicate import Replicate
 from smtp_edge.applications.sql import STORED, Sql
 from smtp_edge.sinks.testing import FakeNode
 from tests.e2e.pgbouncer import pgbouncer

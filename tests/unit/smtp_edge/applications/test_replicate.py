@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.applications import replicate
-from smtp_edge.applications.applier import APPLIED, CONFLICTS_MAX, NOT_YET, REPEATED, Applier
-from smtp_edge.applications.replicate import Replicate
-from smtp_edge.applications.table_changes import build_message
+from smtp_edge.applications.replication import replicate
+from smtp_edge.applications.replication.applier import APPLIED, CONFLICTS_MAX, NOT_YET, REPEATED, Applier
+from smtp_edge.applications.replication.replicate import Replicate
+from smtp_edge.applications.replication.table_changes import build_message
 from smtp_edge.config.section import parse_section
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.sinks.api import Mail, Quarantine
@@ -255,7 +255,7 @@ def test_a_setting_that_means_nothing_is_named(settings: dict[str, object], reas
 
 def test_applier_and_sender_are_made_by_their_names() -> None:
     from smtp_edge.config.settings import SinkSettings
-    from smtp_edge.sinks.bindings import load_bindings
+    from smtp_edge.sinks.engine.bindings import load_bindings
 
     common = {"database": "sqlite:/nowhere/x.db", "tables": TABLES}
     sections = [

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gossip.certificate_expiry import CertificateEnd, CertificateKind
 from gossip.linkstate import WaitingMail
+from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState, MemberStatus
 from router.decision import AttemptOutcome, Hop, MailFacts, OutcomeKind
-from smtp_edge.cli import wait_ready
-from smtp_edge.queue.database_store import DatabaseStore
+from smtp_edge.cli.watch import wait_ready
 from smtp_edge.queue.entry import RestoredMail
+from smtp_edge.queue.sql.store import DatabaseStore
 from tests.unit.smtp_edge.admin import views
 from tests.unit.smtp_edge.admin.views import PEER, Served
 from tests.unit.smtp_edge.cli.test_commands import ask, cells, show

@@ -18,14 +18,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from gossip.identity import Identity
+from gossip.pki.identity import Identity
 from smtp_edge.cli import cli
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.lifecycle.node_plan import FILES
 from smtp_edge.lifecycle.preflight import find_warnings
-from smtp_edge.sinks.bindings import BUILT_IN
+from smtp_edge.sinks.engine.bindings import BUILT_IN
 
 FREE_ADDRESS = f"127.77.{os.getpid() // 250 % 250}.{os.getpid() % 250 + 1}"
 """A loopback address of this process alone, so that the usual ports are free on it."""

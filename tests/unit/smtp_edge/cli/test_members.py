@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority, Identity
 from gossip.linkstate import NodeId, NodeInfo
-from gossip.service import GossipService
+from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
+from gossip.transport.service import GossipService
 
 WAIT_S = 20.0
 

@@ -15,10 +15,11 @@ from click.testing import CliRunner, Result
 from msgspec import structs
 from structlog.testing import capture_logs
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from router.decision import AttemptOutcome, Hop, OutcomeKind
 from smtp_edge.admin.drain_progress import read_progress
-from smtp_edge.cli import cli, drain
+from smtp_edge.cli import cli
+from smtp_edge.cli.operate import drain
 from smtp_edge.lifecycle.reload import ReloadReport
 from smtp_edge.queue.entry import DeliveryState
 from smtpmesh.admin.v1 import admin_pb2 as pb

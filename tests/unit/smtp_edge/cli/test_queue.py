@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 
 from router.decision import AttemptOutcome, Hop, OutcomeKind
 from smtp_edge.cli import cli
-from smtp_edge.cli import queue as queue_commands
+from smtp_edge.cli.mail import queue as queue_commands
 from smtp_edge.queue.entry import DeliveryState, NewEntry
 from smtp_edge.queue.errors import StoreError
 from tests.e2e import reflection_client

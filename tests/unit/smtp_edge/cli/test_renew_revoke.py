@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from gossip.identity import Authority, Identity
-from gossip.revocation_files import load_revocations
+from gossip.pki.identity import Authority, Identity
+from gossip.pki.revocation_files import load_revocations
 from smtp_edge.cli import cli
 from smtp_edge.config.load import load_configuration
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from smtp_edge.cli.sendmail import UsageFault, complete_message, parse_arguments
+from smtp_edge.cli.mail.sendmail import UsageFault, complete_message, parse_arguments
 from tests.unit.smtp_edge.client.servers import Script, smtp_server
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from gossip.identity import Identity
+from gossip.pki.identity import Identity
 from smtp_edge.cli import cli
 
 FREE_ADDRESS = f"127.79.{os.getpid() // 250 % 250}.{os.getpid() % 250 + 1}"

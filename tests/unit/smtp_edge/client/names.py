@@ -20,7 +20,7 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from smtp_edge.client.resolver import Resolver
+from smtp_edge.client.dns.resolver import Resolver
 from smtp_edge.config.settings import DnsSettings
 
 NXDOMAIN, BARE_NXDOMAIN, SERVFAIL, SILENT = ("NXDOMAIN",), ("BARE",), ("SERVFAIL",), ("SILENT",)

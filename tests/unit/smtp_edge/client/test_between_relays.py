@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from router.decision import Hop, OutcomeKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient

@@ -1,4 +1,4 @@
-"""DANE: both tables at the head of `smtp_edge.client.dane`, row by row, and chains of real certificates."""
+"""DANE: both tables at the head of `smtp_edge.client.tls.dane`, row by row, and chains of real certificates."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.client.dane import (
+from smtp_edge.client.dns.answer import Tlsa
+from smtp_edge.client.tls.dane import (
     DaneMismatch,
     DaneVerdict,
-    Tlsa,
     TlsaLookup,
     choose_usable,
     judge,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority, write_new
+from gossip.pki.identity import Authority, write_new
 from router.decision import Hop, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient

@@ -22,14 +22,14 @@ from gossip.linkstate import TlsLevel
 from router.decision import Hop, OutcomeKind
 from router.policy import RouteRule, RouteTable
 from router.policy_terms import RoutePolicy as RoutePolicy
-from smtp_edge.client.addresses import AddressFinder
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.client.connection.addresses import AddressFinder
+from smtp_edge.client.connection.failed_addresses import SHUN_S, FailedAddresses
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.failed_addresses import SHUN_S, FailedAddresses
-from smtp_edge.client.mta_sts import Mode, MtaStsPolicy
+from smtp_edge.client.dns.resolver import Resolver
 from smtp_edge.client.outbound import find_floor
-from smtp_edge.client.resolver import Resolver
-from smtp_edge.client.tls_policy import Level
+from smtp_edge.client.tls.mta_sts import Mode, MtaStsPolicy
+from smtp_edge.client.tls.policy import Level
 from smtp_edge.config.settings import MxSettings, OutboundSettings, TlsSettings
 from smtp_edge.envelope import BodyType, MailData
 from tests.unit.smtp_edge.client.certificates import Pair, issue, row, server_context, tlsa

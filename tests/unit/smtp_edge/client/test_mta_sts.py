@@ -1,4 +1,4 @@
-"""MTA-STS: records, policies, and the first table at the head of `smtp_edge.client.mta_sts`, followed by the keeper."""
+"""MTA-STS: records, policies, and the first table at the head of `tls.mta_sts`, followed by the keeper."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from smtp_edge.client import mta_sts_cache
-from smtp_edge.client.mta_sts import (
+from smtp_edge.client.tls import mta_sts_cache
+from smtp_edge.client.tls.mta_sts import (
     CachedPolicy,
     Mode,
     MtaStsPolicy,
@@ -26,7 +26,7 @@ from smtp_edge.client.mta_sts import (
     permits_host,
     unpack,
 )
-from smtp_edge.client.mta_sts_cache import FetchFailed, MtaStsCache
+from smtp_edge.client.tls.mta_sts_cache import FetchFailed, MtaStsCache
 from tests.unit.smtp_edge.client.names import SERVFAIL, Table, names
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.client.mta_sts_cache import FetchFailed
-from smtp_edge.client.mta_sts_fetch import HttpsFetcher
+from smtp_edge.client.tls.mta_sts_cache import FetchFailed
+from smtp_edge.client.tls.mta_sts_fetch import HttpsFetcher
 from tests.unit.smtp_edge.client.certificates import DAY, NOW, issue, server_context
 from tests.unit.smtp_edge.client.names import SERVFAIL, Table, names
 

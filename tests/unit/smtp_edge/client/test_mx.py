@@ -1,4 +1,4 @@
-"""Mail exchangers: the table at the head of `smtp_edge.client.mx`, the order, and the answers of a DNS server."""
+"""Mail exchangers: the table at the head of `smtp_edge.client.dns.mx`, the order, and the answers of a DNS server."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from ipaddress import ip_network
 
 import pytest
 
-from smtp_edge.client.dns_answer import LookupFailed
-from smtp_edge.client.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
-from smtp_edge.client.resolver import Resolver, interleave
+from smtp_edge.client.dns.answer import LookupFailed
+from smtp_edge.client.dns.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
+from smtp_edge.client.dns.resolver import Resolver, interleave
 from smtp_edge.config.settings import DnsSettings
 from tests.unit.smtp_edge.client.names import BARE_NXDOMAIN, NXDOMAIN, SERVFAIL, SILENT, Table, names
 
@@ -191,6 +191,6 @@ async def test_a_first_question_without_a_free_descriptor_is_a_reason_to_wait(mo
     async def fail(name: str) -> None:
         raise OSError(24, "Too many open files")
 
-    monkeypatch.setattr("smtp_edge.client.resolver.import_late", fail)
+    monkeypatch.setattr("smtp_edge.client.dns.resolver.import_late", fail)
     with pytest.raises(LookupFailed, match="DNS: Too many open files"):
         await Resolver(DnsSettings(servers=("127.0.0.1:1",))).lookup("good.test", "MX")

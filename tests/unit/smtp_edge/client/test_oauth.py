@@ -16,8 +16,8 @@ from aiohttp import web
 from msgspec import structs
 
 from router.decision import Hop, OutcomeKind
-from smtp_edge.client.access_tokens import RETRY_S, AccessTokens, TokenFault
 from smtp_edge.client.attempt import DeliveryTarget
+from smtp_edge.client.connection.access_tokens import RETRY_S, AccessTokens, TokenFault
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import OAuthSettings
 from tests.unit.smtp_edge.client.servers import Script, smtp_server

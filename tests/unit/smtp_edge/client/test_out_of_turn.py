@@ -17,12 +17,12 @@ from hypothesis import strategies as st
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import DeliveryJob
+from smtp_edge.client.connection.reply_stream import ReplyStream
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.mail_data import send_stuffed
-from smtp_edge.client.reply_stream import ReplyStream
+from smtp_edge.client.transaction.mail_data import send_stuffed
 from smtp_edge.envelope import MailData
-from smtp_edge.server.bdat import TextChunks
-from smtp_edge.server.data_parser import DataReader, LineEnds
+from smtp_edge.server.data.bdat import TextChunks
+from smtp_edge.server.data.parser import DataReader, LineEnds
 from tests.unit.smtp_edge.client.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, PREFIX, codes, job, target
 

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from router.decision import OutcomeKind
-from smtp_edge.client.connector import Connector, ServerAddress
+from smtp_edge.client.connection.connector import Connector, ServerAddress
 from smtp_edge.client.delivery_client import DeliveryClient
 from tests.unit.smtp_edge.client.servers import Script, SmtpServer, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, job, target

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.client.attempt import DeliveryJob, DeliveryTarget
+from smtp_edge.client.connection.limits_extension import PeerLimits, choose_recipients, parse_limits
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.limits_extension import PeerLimits, choose_recipients, parse_limits
-from smtp_edge.client.mail_data import CHUNK_BYTES
+from smtp_edge.client.transaction.mail_data import CHUNK_BYTES
 from smtp_edge.envelope import BodyType, MailData, Recipient
 from smtp_edge.smtp.dot_stuffing import Unstuff
 from tests.unit.smtp_edge.client.certificates import issue, server_context

@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 
 from router.decision import Hop, OutcomeKind
-from smtp_edge.client import quick_transaction
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.transaction import OutboundTransaction
+from smtp_edge.client.transaction import quick_transaction
+from smtp_edge.client.transaction.dialogue import OutboundTransaction
 from smtp_edge.envelope import BodyType
 from tests.unit.smtp_edge.client.servers import DROP, HANG, KEYWORDS, SLOW, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, HOST, PREFIX, job, some, target

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from router.decision import Hop, OutcomeKind
 from smtp_edge.client.attempt import DeliveryJob, DeliveryTarget
-from smtp_edge.client.mta_sts import CachedPolicy, Mode, MtaStsPolicy, pack
-from smtp_edge.client.mta_sts_cache import FILE
 from smtp_edge.client.outbound import Outbound
+from smtp_edge.client.tls.mta_sts import CachedPolicy, Mode, MtaStsPolicy, pack
+from smtp_edge.client.tls.mta_sts_cache import FILE
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.envelope import Envelope, MailData, Recipient

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.client.reply_stream import ReplyStream
+from smtp_edge.client.connection.reply_stream import ReplyStream
 
 PARTS = (
     [b"250", b"354", b"451", b"650"],

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.client.connection.reply_stream import build_reply
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.reply_stream import build_reply
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.client.servers import HANG, Script, smtp_server

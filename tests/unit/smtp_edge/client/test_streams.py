@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority, Identity
+from gossip.pki.identity import Authority, Identity
 from router.decision import Hop, OutcomeKind
-from smtp_edge.client import quick_transaction, stream_sender
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
+from smtp_edge.client.transaction import quick_transaction, stream_sender
 from smtp_edge.envelope import Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
-from smtp_edge.server import protocol, stream_receiver
+from smtp_edge.server.session import protocol, stream_receiver
 from smtp_edge.smtp.peer_stream import build_frame
 from tests.unit.smtp_edge.client.test_delivery_client import BODY, PREFIX, job
 from tests.unit.smtp_edge.dispatch.fakes import until

@@ -10,7 +10,7 @@ import uvloop
 
 from router.decision import OutcomeKind
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.system_resolver import STALE_MAX_S, SystemResolver
+from smtp_edge.client.dns.system_resolver import STALE_MAX_S, SystemResolver
 from tests.unit.smtp_edge.client.servers import smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target
 
@@ -75,7 +75,7 @@ async def test_the_last_addresses_hold_for_a_while_when_name_servers_fail(names,
 
 
 async def test_an_answer_replaces_them_also_the_answer_that_there_are_none(names, monkeypatch):
-    monkeypatch.setattr("smtp_edge.client.system_resolver.PATIENCE_S", 60)
+    monkeypatch.setattr("smtp_edge.client.dns.system_resolver.PATIENCE_S", 60)
     resolver = SystemResolver(lambda: names.now)
     for address in ("192.0.2.1", "192.0.2.2"):
         names.answers["mx.test"] = address

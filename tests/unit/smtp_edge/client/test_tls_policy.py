@@ -1,4 +1,4 @@
-"""What a session must be secured by: the tables at the head of `smtp_edge.client.tls_policy`, row by row."""
+"""What a session must be secured by: the tables at the head of `smtp_edge.client.tls.policy`, row by row."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.client.addresses import FloorTable
-from smtp_edge.client.dane import NOT_APPLICABLE, DanePlan, DaneVerdict, Tlsa
-from smtp_edge.client.mta_sts import Mode, MtaStsPolicy
-from smtp_edge.client.tls_policy import LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls, wish_of
+from smtp_edge.client.connection.addresses import FloorTable
+from smtp_edge.client.dns.answer import Tlsa
+from smtp_edge.client.tls.dane import NOT_APPLICABLE, DanePlan, DaneVerdict
+from smtp_edge.client.tls.mta_sts import Mode, MtaStsPolicy
+from smtp_edge.client.tls.policy import LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls, wish_of
 from smtp_edge.config.settings import TlsSettings
 from smtp_edge.envelope import Envelope
 

@@ -8,11 +8,11 @@ import pytest
 import uvloop
 
 from router.decision import Hop
-from smtp_edge.client import tls_sessions
 from smtp_edge.client.attempt import DeliveryTarget
-from smtp_edge.client.connector import ConnectFailed, Connector, ServerAddress
-from smtp_edge.client.tls_policy import CLEAR, Level, TlsDemand
-from smtp_edge.client.tls_sessions import LIFETIME_S, TlsEndpoint, TlsSessions
+from smtp_edge.client.connection.connector import ConnectFailed, Connector, ServerAddress
+from smtp_edge.client.tls import sessions as tls_sessions
+from smtp_edge.client.tls.policy import CLEAR, Level, TlsDemand
+from smtp_edge.client.tls.sessions import LIFETIME_S, TlsEndpoint, TlsSessions
 from tests.unit.smtp_edge.client.certificates import issue, server_context, tlsa
 from tests.unit.smtp_edge.client.servers import Script, smtp_server
 from tests.unit.smtp_edge.server.listening import open_listener

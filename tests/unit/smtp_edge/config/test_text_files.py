@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.applications.aliases import AliasError, Aliases
+from smtp_edge.applications.aliases.sink import AliasError, Aliases
 from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import hash_password, read_users

@@ -10,7 +10,7 @@ import pytest
 
 from gossip.linkstate import LearnedRate, RevealedLimits
 from router.decision import AttemptOutcome, MailFacts, OutcomeKind
-from smtp_edge.client.transaction_result import find_recipients_max
+from smtp_edge.client.transaction.result import find_recipients_max
 from smtp_edge.control.learned_limits import LearnedLimitsFile, load_limits, save_limits
 from smtp_edge.reply import Reply
 from tests.unit.router.example_meshes import CLASS, build_engine, host

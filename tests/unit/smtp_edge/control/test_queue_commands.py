@@ -17,8 +17,7 @@ from smtp_edge.control.queue_commands import QueueCommands, QueueOrder, QueueOrd
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.queue.entry import Claim, DeliveryState, OperatorDecision
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST
+from smtp_edge.queue.selection import FIRST, Selection
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
 from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, message, until

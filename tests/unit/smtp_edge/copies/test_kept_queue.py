@@ -16,12 +16,12 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.copies.kept_queue import KeptMessage, KeptQueue, SessionOverError
 from smtp_edge.copies.parts import build_parts
 from smtp_edge.envelope import MailData
-from smtp_edge.queue.copied_store import CopiedStore
-from smtp_edge.queue.copy_capture import CopiedMessage, QueueChanges, merge
-from smtp_edge.queue.directory import DATABASE
 from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote
 from smtp_edge.queue.errors import StoreDoubt, StoreError
-from smtp_edge.queue.sql_transfer import TAKEN_OVER, list_transfers, read_messages
+from smtp_edge.queue.folder.layout import DATABASE
+from smtp_edge.queue.sql.transfer import TAKEN_OVER, list_transfers, read_messages
+from smtp_edge.queue.sqlite.copied import CopiedStore
+from smtp_edge.queue.sqlite.copy_capture import CopiedMessage, QueueChanges, merge
 from smtp_edge.queue.store import MessageStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note

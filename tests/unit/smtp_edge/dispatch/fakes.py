@@ -22,11 +22,11 @@ from smtp_edge.dsn import Reporter
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.spool import Spool
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.reply import Reply
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
 
 NODE = "a" * 32
 OK = Reply(250, "ok", "2.0.0")

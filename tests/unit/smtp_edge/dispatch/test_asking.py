@@ -9,8 +9,8 @@ from pathlib import Path
 from router.engine import RoutingEngine
 from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.dispatch.fakes import Bench, message, until
 
 

@@ -10,19 +10,20 @@ from pathlib import Path
 
 import pytest
 
+from router.choice.forwarding import NO_PATH
 from router.decision import ExitHop, Hop, HopKind, OutcomeKind
 from router.engine import RoutingEngine
-from router.forwarding import NO_PATH
 from router.policy import RouteRule, RouteTable
 from router.policy_terms import RoutePolicy, Terms
 from router.settings import RouterSettings
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
-from smtp_edge.dispatch import assignment, class_queues
+from smtp_edge.dispatch import class_queues
+from smtp_edge.dispatch import scheduler as assignment
 from smtp_edge.envelope import Recipient, Transfer
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.dispatch.fakes import NODE, Bench, Ordered, accepted, message, refused, until
 from tests.unit.smtp_edge.queue.builders import build_new
 

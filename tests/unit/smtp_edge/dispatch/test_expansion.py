@@ -22,8 +22,8 @@ from smtp_edge.queue.classify import EXPANSION
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message, Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.rules import BindingRule, parse_rule
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.rules import BindingRule, parse_rule
 from tests.unit.smtp_edge.dispatch.fakes import NODE, Bench, Ordered, accepted, message, until
 
 LIST, ANN, BOB, EVE = "list@example.org", "ann@example.org", "bob@o.test", "eve@example.org"

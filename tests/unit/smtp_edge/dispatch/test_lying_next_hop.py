@@ -20,7 +20,8 @@ import structlog.testing
 from router.decision import Hop
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.dispatch import assignment, class_queues, settlement
+from smtp_edge.dispatch import class_queues, settlement
+from smtp_edge.dispatch import scheduler as assignment
 from smtp_edge.queue.entry import DeliveryState
 from tests.unit.smtp_edge.client.servers import (
     DROP,

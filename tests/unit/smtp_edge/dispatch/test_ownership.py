@@ -9,7 +9,7 @@ import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch import assignment
+from smtp_edge.dispatch import scheduler as assignment
 from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, accepted, message, refused, until
 
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from router.choice.forwarding import NO_SLOT, PLANNED
 from router.decision import Hop
-from router.forwarding import NO_SLOT, PLANNED
 from smtp_edge.queue import cut_through
 from smtp_edge.sinks.api import Unreachable
-from smtp_edge.sinks.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.dispatch.fakes import Bench, ScriptedClient, accepted, message
 
 SLOTS = 2

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.sinks import reports as reports_module
 from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome, Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.rules import parse_rule
+from smtp_edge.sinks.engine import reports as reports_module
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.rules import parse_rule
 from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, message, refused, until
 
 

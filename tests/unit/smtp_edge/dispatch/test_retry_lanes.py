@@ -11,7 +11,8 @@ import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.dispatch import assignment, retry_lanes
+from smtp_edge.dispatch import retry_lanes
+from smtp_edge.dispatch import scheduler as assignment
 from smtp_edge.dispatch.class_queues import ClassQueue, Line, Turn
 from smtp_edge.dispatch.retry_lanes import WIDTH_MAX, RetryLanes, RetryTurns
 from smtp_edge.dispatch.tasks import Tasks

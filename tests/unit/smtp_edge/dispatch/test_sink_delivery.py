@@ -15,9 +15,9 @@ from smtp_edge.envelope import MailData
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Quarantine, Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.delivery_answers import DELIVERED
-from smtp_edge.sinks.rules import ALWAYS, BindingRule, parse_rule
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.delivery_answers import DELIVERED
+from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, parse_rule
 from tests.unit.smtp_edge.dispatch.fakes import BODY, Bench, Ordered, message, until
 
 ANN, BOB = "ann@example.org", "bob@example.org"

@@ -11,7 +11,7 @@ from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh
-from smtp_edge.sinks.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.client.test_patience import Slow, slow_server
 from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, message, until
 

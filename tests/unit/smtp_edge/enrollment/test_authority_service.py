@@ -15,8 +15,8 @@ import pytest
 from msgspec import structs
 from structlog.testing import capture_logs
 
-from gossip.identity import Authority, Identity, new_key, node_id_of
-from gossip.revocation_files import build_text
+from gossip.pki.identity import Authority, Identity, new_key, node_id_of
+from gossip.pki.revocation_files import build_text
 from smtp_edge.config.endpoints import Endpoint
 from smtp_edge.config.settings import ClusterSettings
 from smtp_edge.enrollment import client

@@ -20,7 +20,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.queue.entry import Claim, HistoryNote
 from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.spool import Spool
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.queue.builders import HEADER, build_end, build_new
 
 PRODUCERS_COUNT = 10

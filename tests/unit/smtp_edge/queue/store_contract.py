@@ -22,8 +22,7 @@ from smtp_edge.queue.entry import (
     Reclassification,
     Settlement,
 )
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_search import FIRST
+from smtp_edge.queue.selection import FIRST, Selection
 from smtp_edge.queue.store import MessageStore, StoreError, StoreFull
 from tests.unit.smtp_edge.queue.builders import (
     AT,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.queue.builders import AT
 from tests.unit.smtp_edge.queue.crash_child import build_body
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store

@@ -17,12 +17,14 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import cut_through, recent_transfers, sql_history, sql_insert
+from smtp_edge.queue import cut_through, recent_transfers
 from smtp_edge.queue.cut_through import CutThroughMessage
 from smtp_edge.queue.entry import ClassGroup, DeliveryState, NewEntry, Reclassification
 from smtp_edge.queue.spool import SpoolWriter
-from smtp_edge.queue.sql_rows import ROWS_TOGETHER
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql import insert as sql_insert
+from smtp_edge.queue.sql import sql_history
+from smtp_edge.queue.sql.rows import ROWS_TOGETHER
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import StoreDoubt, StoreError, StoreFull
 from tests.unit.smtp_edge.dispatch.fakes import until
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_end, build_new, build_note

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue import damaged_read
-from smtp_edge.queue.damaged_read import read_deliveries, read_rows
-from smtp_edge.queue.sql_rows import SCHEMA
+from smtp_edge.queue.sql.rows import SCHEMA
+from smtp_edge.queue.sqlite import damaged_read
+from smtp_edge.queue.sqlite.damaged_read import read_deliveries, read_rows
 
 PAGE_BYTES = 512
 """Small, so that few rows make a tree of three levels."""

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import sqlite_writer as writer_module
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.errors import StoreFaultKind
 from smtp_edge.queue.spool import Spool, SpoolWriter
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sqlite import writer as writer_module
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import StoreFull
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_end, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store, eventually_put

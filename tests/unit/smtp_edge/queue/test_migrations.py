@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue import migrations
-from smtp_edge.queue.sql_rows import SCHEMA, SCHEMA_VERSION
+from smtp_edge.queue.sql.rows import SCHEMA, SCHEMA_VERSION
+from smtp_edge.queue.sqlite import migrations
 from smtp_edge.queue.store import StoreError
 from tests.unit.smtp_edge.queue.builders import AT, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue import peer_offers as offers_module
-from smtp_edge.queue.peer_offers import FILE, PeerOffers, parse
+from smtp_edge.queue.sql import peer_offers as offers_module
+from smtp_edge.queue.sql.peer_offers import FILE, PeerOffers, parse
 
 ONE, OTHER, PEER = ("Q1", 0), ("Q2", 1), "peer:" + "a" * 32
 

@@ -15,14 +15,14 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import sql_read
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.queue.errors import StoreDoubt, StoreError, StoreFaultKind
-from smtp_edge.queue.pending_count import count_mail
-from smtp_edge.queue.repair import check
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.folder.pending_count import count_mail
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql.totals import Totals
+from smtp_edge.queue.sqlite.repair import check
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import MessageStore
-from smtp_edge.queue.totals import Totals
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note
 from tests.unit.smtp_edge.queue.store_contract import ENTRIES_MAX, HISTORY, MakeStore, StoreContract
@@ -30,8 +30,8 @@ from tests.unit.smtp_edge.queue.test_sqlite_store import build_store as build_sq
 from tests.unit.smtp_edge.queue.test_sqlite_store import spooled
 
 psycopg = pytest.importorskip("psycopg")
-postgres_store = pytest.importorskip("smtp_edge.queue.postgres_store")
-postgres_writer = pytest.importorskip("smtp_edge.queue.postgres_writer")
+postgres_store = pytest.importorskip("smtp_edge.queue.postgres.store")
+postgres_writer = pytest.importorskip("smtp_edge.queue.postgres.writer")
 PostgresStore = postgres_store.PostgresStore
 pytestmark = pytest.mark.peer("initdb")
 LIMIT_S = 60.0
@@ -47,7 +47,7 @@ def server() -> Iterator[PostgreSQL]:
 @pytest.fixture(autouse=True)
 def apart(monkeypatch: pytest.MonkeyPatch) -> None:
     """No store takes over the mail that earlier tests have left in the same database."""
-    monkeypatch.setattr("smtp_edge.queue.postgres_lease.DEAD_S", math.inf)
+    monkeypatch.setattr("smtp_edge.queue.postgres.lease.DEAD_S", math.inf)
 
 
 @pytest.fixture

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.queue_file import export_mail, import_mail
+from smtp_edge.queue.sql.export import export_mail, import_mail
+from smtp_edge.queue.sql.store import DatabaseStore
 from tests.e2e.pgbouncer import pgbouncer
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.queue.builders import AT, build_end, build_new
@@ -33,7 +33,7 @@ def server() -> Iterator[PostgreSQL]:
 
 
 async def open_store(server: PostgreSQL, url: str, name: str, folder: Path) -> DatabaseStore:
-    from smtp_edge.queue.postgres_store import PostgresStore
+    from smtp_edge.queue.postgres.store import PostgresStore
 
     settings = QueueSettings(store=url, store_password_file=server.password_file)
     store = PostgresStore(folder / name, settings, name=name, incarnation=uuid.uuid4().hex, clock=lambda: AT)

@@ -18,11 +18,11 @@ from smtp_edge.control.restored_queue import decide as decide_restored
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import Reporter
 from smtp_edge.queue.entry import Claim, ClassGroup, DeliveryState, OperatorDecision, Reclassification
-from smtp_edge.queue.queue_memo import QueueMemo, Run, WaitingList
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql_rows import CORRUPT
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql.queue_memo import QueueMemo, Run, WaitingList
+from smtp_edge.queue.sql.rows import CORRUPT
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.queue.builders import (
     AT,
     IDS,

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.entry import QueuedDelivery, QueueEntry
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.queue_file import export_mail, import_mail
 from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql.export import export_mail, import_mail
+from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_end, build_new, build_note, hold
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store, spooled
 

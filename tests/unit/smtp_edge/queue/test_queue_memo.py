@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.envelope import Recipient
-from smtp_edge.queue import queue_memo
 from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.queue_memo import (
+from smtp_edge.queue.sql import queue_memo
+from smtp_edge.queue.sql.queue_memo import (
     MESSAGES_BYTES_MAX,
     RECIPIENTS_MAX,
     MemoError,

@@ -18,12 +18,12 @@ from click.testing import CliRunner
 
 from smtp_edge.cli import cli
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import repair as repair_module
 from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.repair import check, repair
-from smtp_edge.queue.salvage import HELD_REASON, SalvageReport
-from smtp_edge.queue.sql_rows import PAGE_BYTES
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql.rows import PAGE_BYTES
+from smtp_edge.queue.sqlite import repair as repair_module
+from smtp_edge.queue.sqlite.repair import check, repair
+from smtp_edge.queue.sqlite.salvage import HELD_REASON, SalvageReport
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import StoreError
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note, hold
 from tests.unit.smtp_edge.queue.test_migrations import make_old

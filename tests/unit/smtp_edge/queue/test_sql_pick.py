@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.queue import sql_pick
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.queue.fair_share import FairShare
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql import sql_pick
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
 

@@ -10,7 +10,7 @@ from itertools import product
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.queue.sql_rows import match_keys, to_json
+from smtp_edge.queue.sql.rows import match_keys, to_json
 
 KEYS = list(product("abc", range(3)))
 

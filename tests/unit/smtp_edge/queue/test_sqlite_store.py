@@ -18,16 +18,18 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import database_store, sql_insert, sql_read
-from smtp_edge.queue import sqlite_store as sqlite_module
-from smtp_edge.queue import sqlite_writer as writer_module
-from smtp_edge.queue import wal_checkpoint as wal_module
 from smtp_edge.queue.entry import DeliveryState, Stored
 from smtp_edge.queue.errors import StoreFaultKind
 from smtp_edge.queue.spool import Spool
-from smtp_edge.queue.sqlite_store import SQLiteStore
+from smtp_edge.queue.sql import insert as sql_insert
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql import store as database_store
+from smtp_edge.queue.sql.totals import Totals
+from smtp_edge.queue.sqlite import checkpoint as wal_module
+from smtp_edge.queue.sqlite import store as sqlite_module
+from smtp_edge.queue.sqlite import writer as writer_module
+from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import MessageStore, StoreDoubt, StoreError, StoreFull
-from smtp_edge.queue.totals import Totals
 from tests.unit.smtp_edge.queue.builders import (
     AT,
     HEADER,
@@ -236,7 +238,7 @@ async def test_second_process_on_a_directory_is_refused(store: SQLiteStore, tmp_
     code = (
         "import asyncio, sys; from pathlib import Path; from datetime import datetime, UTC\n"
         "from smtp_edge.config.settings import QueueSettings\n"
-        "from smtp_edge.queue.sqlite_store import SQLiteStore\n"
+        "from smtp_edge.queue.sqlite.store import SQLiteStore\n"
         "store = SQLiteStore(Path(sys.argv[1]), QueueSettings(), incarnation='x',"
         " clock=lambda: datetime.now(UTC))\n"
         "try: asyncio.run(store.open())\n"

@@ -13,12 +13,12 @@ import pytest
 from msgspec import structs
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue import sql_read
-from smtp_edge.queue.database_store import DatabaseStore
 from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.heartbeats import DEAD_S, GAP_S, Heartbeats
 from smtp_edge.queue.ownership import OwnershipObserver
-from smtp_edge.queue.totals import Totals
+from smtp_edge.queue.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.queue.sql.totals import Totals
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import spooled
@@ -71,7 +71,7 @@ Start = Callable[[str], Awaitable[DatabaseStore]]
 @pytest.fixture
 async def start(server: PostgreSQL, tmp_path: Path) -> Iterator[Start]:  # type: ignore[misc]
     """Starts relays that share a database of their own."""
-    from smtp_edge.queue.postgres_store import PostgresStore
+    from smtp_edge.queue.postgres.store import PostgresStore
 
     database, started = f"mail{next(_numbers)}", []
     server.query(f"CREATE DATABASE {database}")
@@ -97,7 +97,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def count_rows(server: PostgreSQL, store: DatabaseStore, name: str) -> Totals:
     """The totals, as the tables have them."""
-    from smtp_edge.queue.postgres_connection import connect
+    from smtp_edge.queue.sql.postgres_connection import connect
 
     connection, totals = connect(store._settings.store, server.password_file, name), Totals()
     totals.begin(sql_read.count_everything(connection))
@@ -109,7 +109,7 @@ def count_rows(server: PostgreSQL, store: DatabaseStore, name: str) -> Totals:
 async def test_mail_of_a_stopped_relay_is_shared_by_the_others(
     server: PostgreSQL, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtp_edge.queue.postgres_takeover.STEP_COUNT", 5)
+    monkeypatch.setattr("smtp_edge.queue.postgres.takeover.STEP_COUNT", 5)
     dead, *others = [await start(name) for name in ("mx1", "mx2", "mx3")]
     stored = [(await dead.put(build_new("a", "b"))).claims for _ in range(60)]
     large = build_new(data=await spooled(tmp_path / "mx1", 700_000))
@@ -145,7 +145,7 @@ async def history_of(store: DatabaseStore, claim: Claim) -> str:
 async def test_a_relay_that_was_cut_off_sends_nothing_and_keeps_what_is_left(
     server: PostgreSQL, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtp_edge.queue.postgres_takeover.STEP_COUNT", 5)
+    monkeypatch.setattr("smtp_edge.queue.postgres.takeover.STEP_COUNT", 5)
     cut, other = await start("mx1"), await start("mx2")
     claims = [(await cut.put(build_new())).claims[0] for _ in range(10)]
     assert cut.may_attempt(claims[0].entry.queue_id)

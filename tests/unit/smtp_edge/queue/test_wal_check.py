@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue.repair import check, repair
-from smtp_edge.queue.sql_rows import PAGE_BYTES
+from smtp_edge.queue.folder.wal_check import FRAME_BYTES, HEADER, count_lost_commits
+from smtp_edge.queue.sql.rows import PAGE_BYTES
+from smtp_edge.queue.sqlite.repair import check, repair
 from smtp_edge.queue.store import StoreError
-from smtp_edge.queue.wal_check import FRAME_BYTES, HEADER, count_lost_commits
 from tests.unit.smtp_edge.queue.builders import AT, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
 

@@ -28,16 +28,16 @@ from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage, Recipient
 from smtp_edge.queue.errors import StoreFull
 from smtp_edge.reply import Reply
-from smtp_edge.server.access_rules import compile_rules
-from smtp_edge.server.auth_command import PasswordCheck
-from smtp_edge.server.data_parser import END
-from smtp_edge.server.listener import build_timeouts
-from smtp_edge.server.mail_data import MailDataOptions
-from smtp_edge.server.receive_memory import ReceiveMemory
-from smtp_edge.server.relay_policy import RelayPolicy
-from smtp_edge.server.session import SmtpSession
-from smtp_edge.server.session_options import SessionOptions
-from smtp_edge.sinks.chain import SinkChain
+from smtp_edge.server.data.parser import END
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.data.writer import MailDataOptions
+from smtp_edge.server.listeners.listener import build_timeouts
+from smtp_edge.server.policy.access_rules import compile_rules
+from smtp_edge.server.policy.relay_policy import RelayPolicy
+from smtp_edge.server.session.auth import PasswordCheck
+from smtp_edge.server.session.options import SessionOptions
+from smtp_edge.server.session.session import SmtpSession
+from smtp_edge.sinks.engine.chain import SinkChain
 from tests.unit.smtp_edge.server.listening import chain_of
 
 HOSTNAME = "relay.test"

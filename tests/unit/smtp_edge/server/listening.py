@@ -12,18 +12,18 @@ from typing import Any
 
 from cryptography import x509
 
-from gossip.identity import Authority, Identity, write_new
+from gossip.pki.identity import Authority, Identity, write_new
 from smtp_edge.config.listener_settings import ListenerSettings
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import QueueSettings, SinkSettings
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient
 from smtp_edge.queue.spool import Spool, SpoolWriter
 from smtp_edge.reply import Reply
-from smtp_edge.server.listener import Listener, MeshListener, SharedListenerOptions
-from smtp_edge.server.receive_memory import ReceiveMemory
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.sinks.api import Mail
-from smtp_edge.sinks.bindings import load_bindings
-from smtp_edge.sinks.chain import SinkChain
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import SinkChain
 
 HOSTNAME = "relay.test"
 INLINE_BYTES_MAX = 10_000

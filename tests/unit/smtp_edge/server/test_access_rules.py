@@ -6,7 +6,7 @@ import pytest
 
 from smtp_edge.config.listener_settings import AccessSettings
 from smtp_edge.config.section import parse_section
-from smtp_edge.server.access_rules import AccessRules, AccessStage, ClientFacts, at_greeting, compile_rules
+from smtp_edge.server.policy.access_rules import AccessRules, AccessStage, ClientFacts, at_greeting, compile_rules
 
 
 def rules(*sections: dict[str, object], listener: str = "smtp") -> AccessRules:

@@ -8,8 +8,8 @@ from smtp_edge.config.listener_settings import LimitsSettings
 from smtp_edge.config.networks import ClientKeys, Networks
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.types import parse_network
-from smtp_edge.server.client_limits import BUCKETS_MAX, ClientEvent, ClientLimits, ClientRates
-from smtp_edge.server.receive_memory import ReceiveMemory
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.policy.client_limits import BUCKETS_MAX, ClientEvent, ClientLimits, ClientRates
 
 
 def build_crowd(connections_max: int = 100, per_client: int = 2, **limits: object) -> ClientLimits:

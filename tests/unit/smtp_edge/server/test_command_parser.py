@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from smtp_edge.envelope import BodyType, Notify
-from smtp_edge.server.command_parser import (
+from smtp_edge.server.session.command_parser import (
     PLAIN_PATH,
     MailParameters,
     decode_line,

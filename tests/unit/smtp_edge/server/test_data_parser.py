@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.server import data_parser
-from smtp_edge.server.data_parser import DataReader, LineEnds
+from smtp_edge.server.data import parser as data_parser
+from smtp_edge.server.data.parser import DataReader, LineEnds
 from smtp_edge.smtp.dot_stuffing import DotCount
 
 PIECES = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"a", b"\x00", b"\r\n.", b"\n."]), max_size=30)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.envelope import HEADER_KEPT_MAX
-from smtp_edge.server.header_scan import HeaderScan
+from smtp_edge.server.data.header_scan import HeaderScan
 from tests.unit.smtp_edge.server.test_data_parser import cut
 
 HEADER = b"Received: a\r\n\tby b; Received: no\r\nreceived : c\r\nX-Received: no\r\nSubject: Received: no\r\n\r\n"

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.envelope import Client
 from smtp_edge.server.inbound import Inbound
-from smtp_edge.server.listen_address import ListenerError
+from smtp_edge.server.listeners.listen_address import ListenerError
 from tests.unit.smtp_edge.server.listening import HOSTNAME, RawClient, Remembering, build_identity, write_certificate
 from tests.unit.smtp_edge.server.test_listener_set import dial
 

@@ -14,9 +14,9 @@ import pytest
 from smtp_edge.config.listener_settings import LimitsSettings, ListenerSettings
 from smtp_edge.config.section import parse_section
 from smtp_edge.demo.cluster import find_port
-from smtp_edge.server.listen_address import ListenerError
-from smtp_edge.server.listener import Listener, SharedListenerOptions
-from smtp_edge.server.listener_set import ListenerSet
+from smtp_edge.server.listeners.listen_address import ListenerError
+from smtp_edge.server.listeners.listener import Listener, SharedListenerOptions
+from smtp_edge.server.listeners.listener_set import ListenerSet
 from tests.unit.smtp_edge.dispatch.fakes import until
 from tests.unit.smtp_edge.server.listening import (
     HOSTNAME,

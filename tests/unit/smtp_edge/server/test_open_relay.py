@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
-from smtp_edge.server.listener import SharedListenerOptions
+from smtp_edge.server.listeners.listener import SharedListenerOptions
 from tests.unit.smtp_edge.server.listening import (
     HOSTNAME,
     QUEUE,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from gossip.identity import Authority
+from gossip.pki.identity import Authority
 from smtp_edge.envelope import Transfer
 from smtp_edge.smtp.peer_extension import TransferFault, build_parameters, parse_backlogs, parse_transfer
 from tests.unit.smtp_edge.server.listening import build_identity, open_peer_listener

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 
 from smtp_edge.envelope import Client
-from smtp_edge.server.protocol import _amend
+from smtp_edge.server.session.protocol import _amend
 
 
 def test_an_amended_client_keeps_every_other_field() -> None:

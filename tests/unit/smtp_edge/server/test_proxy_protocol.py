@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.server.proxy_protocol import (
+from smtp_edge.server.session.proxy_protocol import (
     LENGTH_MAX,
     SIGNATURE,
     V1_BYTES_MAX,

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from smtp_edge.server.read_buffer import (
+from smtp_edge.server.session.read_buffer import (
     OVERLONG_BYTES_MAX,
     PARTIAL_BYTES,
     PAUSE_BYTES,

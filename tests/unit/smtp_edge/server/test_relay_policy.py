@@ -9,7 +9,7 @@ import pytest
 from smtp_edge.config.listener_settings import ListenerSettings
 from smtp_edge.config.section import parse_section
 from smtp_edge.envelope import Client, Recipient
-from smtp_edge.server.relay_policy import NO_RELAY, RelayPolicy
+from smtp_edge.server.policy.relay_policy import NO_RELAY, RelayPolicy
 from tests.unit.smtp_edge.server.listening import open_listener
 
 STRANGER = Client("203.0.113.9")

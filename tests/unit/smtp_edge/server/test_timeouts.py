@@ -7,7 +7,14 @@ import time
 
 import pytest
 
-from smtp_edge.server.timeouts import DATA_SLOW, DATA_TIMEOUT, IDLE, SESSION_OVER, SlowClientWatch, TimeoutLimits
+from smtp_edge.server.session.timeouts import (
+    DATA_SLOW,
+    DATA_TIMEOUT,
+    IDLE,
+    SESSION_OVER,
+    SlowClientWatch,
+    TimeoutLimits,
+)
 from tests.unit.smtp_edge.server.fuzz_harness import TLS, SessionOrdeal
 
 LIMITS = TimeoutLimits(idle_s=300, session_s=7200, bytes_per_s=100, window_s=60)

@@ -23,8 +23,8 @@ from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.routing_shell import DeliveryTargets, RoutingShell
 from smtp_edge.simulation import GossipWorld, SimulatedGossip, WorldClock, run
 from smtp_edge.simulation.loop import NothingDueError
-from smtp_edge.sinks.chain import SinkChain
-from smtp_edge.sinks.reports import Reports
+from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.reports import Reports
 
 EXIT = Hop(HopKind.SMART_HOST, "s1")
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from router.recording import RecordingError, ReplayDifference, replay
 from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.recording import RecordingError, ReplayDifference, replay
 
 
 @pytest.fixture(scope="module")

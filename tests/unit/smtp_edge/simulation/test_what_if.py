@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from router.decision import Hop, HopKind
-from router.whatif import Hypothesis, WhatIfAnswer
+from router.explain.whatif import Hypothesis, WhatIfAnswer
 from smtp_edge.simulation import Mesh
 
 LOAD = {"a": 25.0, "b": 20.0, "c": 20.0}

@@ -13,10 +13,10 @@ from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import PRIORITY_MAX, Avoid, NextHop, Route, RouteRequest, Sink, Unreachable, offload
-from smtp_edge.sinks.bindings import digest_of, load_bindings
-from smtp_edge.sinks.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError
+from smtp_edge.sinks.engine.bindings import digest_of, load_bindings
+from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError
+from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 from smtp_edge.sinks.loop_watchdog import steps
-from smtp_edge.sinks.rules import MessageFacts, RuleError, parse_rule
 from tests.unit.smtp_edge.dispatch.fakes import Ordered
 
 HERE = "tests.unit.smtp_edge.sinks.test_bindings"

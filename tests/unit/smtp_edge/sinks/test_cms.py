@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.sinks.cms import DATA, SIGNED_DATA, read_signed_content
+from smtp_edge.sinks.message.cms import DATA, SIGNED_DATA, read_signed_content
 
 
 def value(tag: int, content: bytes) -> bytes:

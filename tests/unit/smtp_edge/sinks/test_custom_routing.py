@@ -14,9 +14,9 @@ from router.policy_terms import Terms
 from router.settings import RouterSettings
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.mesh_router import MeshRouter
-from smtp_edge.sinks.rules import parse_rule
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import route
 
 REQUEST = RouteRequest("Q1", "sue@example.net", (Recipient("ann@example.org"),), "default", 5000, (), 0, user="sue")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.sinks.fields import Field, join_header, make_field, split_header
+from smtp_edge.sinks.message.fields import Field, join_header, make_field, split_header
 
 NAMES = st.text(st.sampled_from("ABCxyz-09"), min_size=1, max_size=8)
 WORDS = st.text(st.sampled_from("abc .:é\t"), max_size=12)

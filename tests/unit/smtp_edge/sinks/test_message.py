@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Recipient
 from smtp_edge.queue.spool import Spool
-from smtp_edge.server.header_scan import HeaderScan
-from smtp_edge.sinks.message import Content, Message, rewrite
+from smtp_edge.server.data.header_scan import HeaderScan
+from smtp_edge.sinks.message.message import Content, Message, rewrite
 from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
 
 ENVELOPE = Envelope("sue@example.net", (Recipient("ann@example.org"),))

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.sinks.fields import split_header
-from smtp_edge.sinks.mime import (
+from smtp_edge.sinks.message.fields import split_header
+from smtp_edge.sinks.message.mime import (
     MediaType,
     MultipartPiece,
     PieceKind,

@@ -10,8 +10,8 @@ import pytest
 
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.sinks.api import Message, Sink
-from smtp_edge.sinks.chain import Binding, SinkChain
-from smtp_edge.sinks.rules import MessageFacts, RuleError, parse_rule
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 
 ADDRESSES = [f"{name}@{domain}" for name in ("ann", "bob", "Eve") for domain in ("a.test", "b.test", "sub.a.test")]
 GLOBS = ["*@a.test", "*@*.a.test", "ann@*", "BOB@B.TEST", "*", "x@y"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from smtp_edge.sinks.fields import split_header
-from smtp_edge.sinks.protection import NONE, BodyScan, Mark, Protection, detect, find_broken
+from smtp_edge.sinks.message.fields import split_header
+from smtp_edge.sinks.message.protection import NONE, BodyScan, Mark, Protection, detect, find_broken
 
 SMIME = Protection(frozenset({Mark.SMIME}))
 PGP = Protection(frozenset({Mark.PGP}))

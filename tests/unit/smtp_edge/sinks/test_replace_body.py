@@ -27,11 +27,11 @@ from smtp_edge.envelope import BodyType, Client, Envelope, ReceivedMessage, Reci
 from smtp_edge.queue.errors import StoreFull
 from smtp_edge.queue.spool import Spool
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
-from smtp_edge.sinks.chain import ACCEPT, Binding, SinkChain
-from smtp_edge.sinks.new_body import MEMORY_BYTES_MAX, CrlfConverter, NewBody
-from smtp_edge.sinks.protection import ProtectedError, Signed
-from smtp_edge.sinks.session_hooks import SessionHooks
-from smtp_edge.sinks.smime import SmimeIdentity
+from smtp_edge.sinks.engine.chain import ACCEPT, Binding, SinkChain
+from smtp_edge.sinks.engine.session_hooks import SessionHooks
+from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, CrlfConverter, NewBody
+from smtp_edge.sinks.message.protection import ProtectedError, Signed
+from smtp_edge.sinks.message.smime import SmimeIdentity
 from smtp_edge.sinks.testing import ask
 from smtp_edge.smtp.dot_stuffing import Unstuff
 from tests.unit.smtp_edge.sinks.test_message import inline, spooled
@@ -171,7 +171,7 @@ async def test_the_body_type_is_that_of_the_new_body(
 async def test_a_sink_that_fails_or_refuses_has_changed_nothing(
     tmp_path: Path, end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtp_edge.sinks.new_body.BODY_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr("smtp_edge.sinks.message.new_body.BODY_BYTES_MAX", 1 << 20)
 
     def chunks() -> Iterator[bytes]:
         yield b"x" * 2 * MEMORY_BYTES_MAX

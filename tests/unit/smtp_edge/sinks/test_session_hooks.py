@@ -11,9 +11,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.envelope import Client, Envelope, Recipient
-from smtp_edge.server.session import SmtpSession
-from smtp_edge.sinks import chain as chain_module
-from smtp_edge.sinks import session_hooks as screen_module
+from smtp_edge.server.session.session import SmtpSession
 from smtp_edge.sinks.api import (
     Accept,
     Discard,
@@ -25,8 +23,10 @@ from smtp_edge.sinks.api import (
     TempFail,
     Verdict,
 )
-from smtp_edge.sinks.chain import BREAK_AFTER, Binding, SinkChain
-from smtp_edge.sinks.rules import parse_rule
+from smtp_edge.sinks.engine import chain as chain_module
+from smtp_edge.sinks.engine import session_hooks as screen_module
+from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain
+from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import ask
 from tests.unit.smtp_edge.server import fuzz_harness
 from tests.unit.smtp_edge.server.listening import (

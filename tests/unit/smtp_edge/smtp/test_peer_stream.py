@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.client.reply_stream import build_reply
+from smtp_edge.client.connection.reply_stream import build_reply
 from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
-from smtp_edge.server.command_parser import parse_path_argument
+from smtp_edge.server.session.command_parser import parse_path_argument
 from smtp_edge.smtp.peer_stream import (
     FRAME_BYTES_MAX,
     LENGTH_BYTES,

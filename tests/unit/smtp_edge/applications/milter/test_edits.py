@@ -13,7 +13,7 @@ from smtp_edge.applications.milter.wire import (
     Modification,
     QuarantineMessage,
 )
-from smtp_edge.sinks.fields import join_header, split_header
+from smtp_edge.sinks.message.fields import join_header, split_header
 
 HEADER = b"A: 1\r\nB:  folded\r\n here\r\nA: 2\r\n\r\n"
 

@@ -1,0 +1,488 @@
+"""The members of a cluster: each node has one key, and a certificate from the cluster's own authority.
+
+The node id is a hash of the public key, so it cannot be claimed without the key; the certificate says that the
+cluster's authority let this key in. The same key signs advertisements and secures every connection between nodes.
+
+    SAN URI   smtpmesh://CLUSTER/NODE_ID      checked on accept and on dial
+    SAN DNS   NODE_ID.smtpmesh                what TLS libraries compare when dialling
+
+Keys are ECDSA P-256: gRPC's TLS refuses certificates with Ed25519 keys.
+
+While an authority is replaced, the nodes carry the old and the new one in a single ca.crt, the trust bundle: a node
+with a certificate of either of them is a member. `docs/security.md` says what this protects, and what it does not.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import ssl
+import stat
+import tempfile
+import weakref
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from gossip.linkstate import NodeId
+from gossip.pki.certificates import (
+    MALFORMED,
+    SIGNATURE,
+    certificate_builder,
+    common_name,
+    has_key,
+    id_of_certificate,
+    id_of_key,
+    is_authority,
+    is_issued_by,
+    is_signed,
+    key_pem_of,
+    key_usage,
+    uris_of,
+)
+from gossip.pki.revocation import SIGNATURE_BYTES_MAX, Revocation
+
+SCHEME = "smtpmesh"
+AUTHORITY_DAYS = 3650
+CERTIFICATE_DAYS = 825
+AUTHORITIES_MAX = 16
+"""Certificates in a trust bundle: a rotation needs two."""
+
+
+class IdentityError(Exception):
+    """Key material that cannot be used; `str()` says what is wrong and the way out."""
+
+
+class UnknownAuthorityError(IdentityError):
+    """Signed by an authority that this node does not trust. The peer that passed it on is not at fault."""
+
+
+class RevokedError(IdentityError):
+    """The certificate is valid, but its node was revoked. A peer that passes its records on is not at fault."""
+
+
+def node_id_of(certificate_der: bytes) -> NodeId:
+    """The node id of the key in a certificate. IdentityError if it is not a certificate."""
+    try:
+        return id_of_certificate(x509.load_der_x509_certificate(certificate_der))
+    except MALFORMED as error:
+        raise IdentityError("the peer's certificate cannot be read") from error
+
+
+def certificate_der(pem: bytes) -> bytes:
+    """The first certificate of a PEM file, as it travels. IdentityError if there is none."""
+    try:
+        return x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.DER)
+    except ValueError as error:
+        raise IdentityError("it is not a PEM certificate") from error
+
+
+def new_key() -> tuple[bytes, bytes]:
+    """A new node's private key and the public half of it, both PEM."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    encoded = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return key_pem_of(key), encoded
+
+
+def server_name(node_id: NodeId) -> str:
+    """The DNS name in a node's certificate: what a dialling TLS library must be told to expect."""
+    return f"{node_id}.{SCHEME}"
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node whose certificate an authority of the cluster signed."""
+
+    node_id: NodeId
+    cluster: str
+    name: str
+    certificate_der: bytes
+    key: ec.EllipticCurvePublicKey
+    not_after: datetime
+    """When membership ends (aware UTC): the earlier of the certificate's own end and its authority's."""
+
+    def verify(self, signature: bytes, message: bytes) -> bool:
+        """True if this member's key made the signature."""
+        return is_signed(self.key, signature, message)
+
+
+class TrustBundle:
+    """The authorities by which members are known: usually one, two while they are exchanged, all of one cluster."""
+
+    def __init__(self, pem: bytes, *, source: str = "the trust bundle") -> None:
+        """`source` is what sentences call it: the file."""
+        try:
+            found = x509.load_pem_x509_certificates(pem)
+        except ValueError as error:
+            raise IdentityError(f"{source} is not a PEM certificate") from error
+        if pem.count(b"-----BEGIN ") != len(found):  # the library skips half a certificate without a word
+            raise IdentityError(f"{source} holds a block that is no whole certificate")
+        if len(found) > AUTHORITIES_MAX:
+            raise IdentityError(f"{source} holds more than {AUTHORITIES_MAX} authorities")
+        self._authorities = tuple(dict.fromkeys(found))
+        self.cluster = common_name(found[0])
+        for certificate in found:
+            if not is_authority(certificate):
+                name = common_name(certificate)
+                raise IdentityError(f"{source} holds the certificate of {name!r}, which is no authority")
+            if common_name(certificate) != self.cluster:
+                both = f"{self.cluster!r} and {common_name(certificate)!r}"
+                raise IdentityError(f"{source} holds authorities of two clusters, {both}; keep those of one")
+
+    @classmethod
+    def load(cls, path: Path) -> TrustBundle:
+        """Read the file. IdentityError names it."""
+        return cls(_read(path), source=str(path))
+
+    @property
+    def pem(self) -> bytes:
+        """The certificates and nothing else, in the order of the file."""
+        return b"".join(authority.public_bytes(serialization.Encoding.PEM) for authority in self._authorities)
+
+    def member(self, certificate_der: bytes, *, at: datetime) -> Member:
+        """The member that a certificate speaks for. IdentityError: other authority or cluster, expired, wrong id."""
+        try:
+            certificate = x509.load_der_x509_certificate(certificate_der)
+        except MALFORMED as error:
+            raise IdentityError("the certificate was not issued by this cluster's authority") from error
+        issuers = self.issuers(certificate)
+        if not certificate.not_valid_before_utc <= at <= certificate.not_valid_after_utc:
+            raise IdentityError(f"the certificate is valid until {certificate.not_valid_after_utc:%Y-%m-%d} only")
+        ends = [issuer.not_valid_after_utc for issuer in issuers if issuer.not_valid_before_utc <= at]
+        if not ends or max(ends) < at:
+            end = max(issuer.not_valid_after_utc for issuer in issuers)
+            raise IdentityError(f"the certificate's authority is valid until {end:%Y-%m-%d} only")
+        key = certificate.public_key()
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            raise IdentityError("the certificate's key is not ECDSA")
+        node_id = _check_names(certificate, self.cluster)
+        not_after = min(certificate.not_valid_after_utc, max(ends))
+        return Member(node_id, self.cluster, common_name(certificate), certificate_der, key, not_after)
+
+    def check_issued(self, certificate_der: bytes) -> None:
+        """IdentityError if these authorities did not sign it. Whether it is still valid is not asked."""
+        try:
+            certificate = x509.load_der_x509_certificate(certificate_der)
+        except MALFORMED as error:
+            raise IdentityError("the certificate cannot be read") from error
+        self.issuers(certificate)
+
+    def issuers(self, certificate: x509.Certificate) -> list[x509.Certificate]:
+        """The authorities whose key signed a certificate: more than one if an authority was renewed. IdentityError."""
+        found = [authority for authority in self._authorities if is_issued_by(certificate, authority)]
+        if not found:
+            raise IdentityError("the certificate was not issued by this cluster's authority")
+        return found
+
+    def check_revocation(self, body: bytes, signature: bytes) -> Revocation:
+        """See `Identity.check_revocation`."""
+        revocation = Revocation.decode(body)
+        if revocation.cluster != self.cluster:
+            raise IdentityError(f"the revocation is of the cluster {revocation.cluster!r}, not {self.cluster!r}")
+        keys = [key for found in self._authorities if id_of_key(key := found.public_key()) == revocation.authority]
+        if not keys:
+            raise UnknownAuthorityError("the revocation was not signed by this cluster's authority")
+        if len(signature) <= SIGNATURE_BYTES_MAX and any(
+            isinstance(key, ec.EllipticCurvePublicKey) and is_signed(key, signature, body) for key in keys
+        ):
+            return revocation
+        raise IdentityError("the revocation was not signed by this cluster's authority")
+
+
+class Authority:
+    """The certificate authority of one cluster. Its key stays where certificates are issued, not on the nodes."""
+
+    def __init__(
+        self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, trust: TrustBundle | None = None
+    ) -> None:
+        self._certificate, self._key = certificate, key
+        self.cluster = common_name(certificate)
+        self.trust = trust or TrustBundle(self.certificate_pem)
+        """What its nodes carry as ca.crt: itself, and during a rotation the other authority."""
+
+    @classmethod
+    def create(cls, cluster: str, *, at: datetime) -> Authority:
+        """A new authority for a new cluster."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, cluster)])
+        certificate = (
+            certificate_builder(name, name, key.public_key(), at, AUTHORITY_DAYS)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(key_usage(authority=True), critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+            .sign(key, hashes.SHA256())
+        )
+        return cls(certificate, key)
+
+    @classmethod
+    def load(cls, certificate: Path, key: Path) -> Authority:
+        """Read both files; of a bundle, the certificate of the key. IdentityError names the file at fault."""
+        trust, private = TrustBundle.load(certificate), _load_key(key)
+        own = [found for found in x509.load_pem_x509_certificates(trust.pem) if has_key(found, private)]
+        if not own:
+            raise IdentityError(f"{key} is not the key of {certificate}")
+        return cls(max(own, key=lambda found: found.not_valid_after_utc), private, trust)
+
+    @property
+    def certificate_pem(self) -> bytes:
+        """Its own certificate."""
+        return self._certificate.public_bytes(serialization.Encoding.PEM)
+
+    def save(self, certificate: Path, key: Path) -> None:
+        """Write both files, the key readable by its owner only. FileExistsError if either is there."""
+        write_new(key, key_pem_of(self._key), mode=0o600)
+        write_new(certificate, self.trust.pem, mode=0o644)
+
+    def issue(
+        self, name: str, *, hosts: Sequence[str] = (), at: datetime, days: int = CERTIFICATE_DAYS
+    ) -> tuple[bytes, bytes]:
+        """A new node's certificate and key, both PEM. `hosts` are further DNS names."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        return self._admit(name, key.public_key(), hosts, at, days), key_pem_of(key)
+
+    def admit(self, name: str, public_key_pem: bytes, *, at: datetime, days: int = CERTIFICATE_DAYS) -> bytes:
+        """The certificate (PEM) of a new node that made its key itself (`new_key`). IdentityError: no such key."""
+        try:
+            key = serialization.load_pem_public_key(public_key_pem)
+        except MALFORMED as error:
+            raise IdentityError("it is not a PEM public key") from error
+        if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
+            raise IdentityError("the key is not ECDSA P-256")
+        return self._admit(name, key, (), at, days)
+
+    def _admit(self, name: str, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], at: datetime, days: int) -> bytes:
+        node_id = id_of_key(key)
+        names: list[x509.GeneralName] = [
+            x509.UniformResourceIdentifier(f"{SCHEME}://{self.cluster}/{node_id}"),
+            x509.DNSName(server_name(node_id)),
+            *(x509.DNSName(host) for host in hosts),
+        ]
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        return self._certify(subject, key, x509.SubjectAlternativeName(names), at, days)
+
+    def renew(self, certificate_der: bytes, *, at: datetime, days: int = CERTIFICATE_DAYS) -> bytes:
+        """A new certificate (PEM) for the same key, and so the same node, with the same names. It may have expired.
+
+        IdentityError if it is not of this cluster: signing the key of a stranger would let it in.
+        """
+        try:
+            certificate = x509.load_der_x509_certificate(certificate_der)
+        except MALFORMED as error:
+            raise IdentityError("the certificate cannot be read") from error
+        self.trust.issuers(certificate)
+        _check_names(certificate, self.cluster)
+        key = certificate.public_key()
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            raise IdentityError("the certificate's key is not ECDSA")
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return self._certify(certificate.subject, key, names, at, days)
+
+    def revoke(self, node_id: NodeId, *, at: datetime, reason: str = "") -> Revocation:
+        """The removal of a node for ever; `sign_revocation` gives it force. RevocationError: no id, a bad reason."""
+        return Revocation(self.cluster, node_id, int(at.timestamp()), reason, id_of_certificate(self._certificate))
+
+    def sign_revocation(self, revocation: Revocation) -> bytes:
+        """The signature over `revocation.encode()`. IdentityError if it names another cluster or authority."""
+        if (revocation.cluster, revocation.authority) != (self.cluster, id_of_certificate(self._certificate)):
+            raise IdentityError("the revocation is for another authority to sign")
+        return self._key.sign(revocation.encode(), SIGNATURE)
+
+    def _certify(
+        self,
+        subject: x509.Name,
+        key: ec.EllipticCurvePublicKey,
+        names: x509.SubjectAlternativeName,
+        at: datetime,
+        days: int,
+    ) -> bytes:
+        certificate = (
+            certificate_builder(subject, self._certificate.subject, key, at, days)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(key_usage(authority=False), critical=True)
+            .add_extension(names, critical=False)
+            .add_extension(
+                x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
+                critical=False,
+            )
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+        return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+class Identity:
+    """This node's own key and certificate, the authorities by which it knows others, and who was revoked."""
+
+    def __init__(self, ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> None:
+        self._trust = TrustBundle(ca_pem)
+        self.ca_pem, self.certificate_pem, self.key_pem = self._trust.pem, certificate_pem, key_pem
+        certificate = x509.load_pem_x509_certificate(certificate_pem)
+        key = serialization.load_pem_private_key(key_pem, None)
+        assert isinstance(key, ec.EllipticCurvePrivateKey)
+        self._key = key
+        self.certificate_der = certificate.public_bytes(serialization.Encoding.DER)
+        self.cluster = self._trust.cluster
+        self.name = common_name(certificate)
+        self.node_id = id_of_certificate(certificate)
+        self._revoked: dict[NodeId, Revocation] = {}
+        self._contexts: weakref.WeakSet[ssl.SSLContext] = weakref.WeakSet()
+        """All TLS contexts that were given out and are in use: a renewal updates them."""
+
+    @classmethod
+    def load(cls, ca: Path, certificate: Path, key: Path) -> Identity:
+        """Read and check the three files. IdentityError is one sentence with the file and the way out."""
+        trust, own, private = TrustBundle.load(ca), _load_certificate(certificate), _load_key(key)
+        if stat.S_IMODE(key.stat().st_mode) & 0o077:
+            raise IdentityError(f"{key} can be read by others; run: chmod 600 {key}")
+        if not has_key(own, private):
+            raise IdentityError(f"{key} is not the key of {certificate}; issue both together with `smtpmesh init`")
+        identity = cls(trust.pem, certificate.read_bytes(), key.read_bytes())
+        try:
+            identity.member(identity.certificate_der, at=datetime.now(UTC))
+        except IdentityError as error:
+            raise IdentityError(f"{certificate} does not fit {ca}: {error}") from error
+        return identity
+
+    def renew(self, fresh: Identity) -> bool:
+        """Take over a renewed certificate and bundle, everywhere this identity is used; False if they are the same.
+
+        TLS contexts given out before show the new certificate from the next handshake on; sessions stay. Certificates
+        of an authority that left the bundle are not accepted any more. IdentityError if `fresh` is of another node.
+        """
+        self.check_renewal(fresh)
+        if (fresh.ca_pem, fresh.certificate_pem) == (self.ca_pem, self.certificate_pem):
+            return False
+        self._trust, self.ca_pem = fresh._trust, fresh.ca_pem
+        self.certificate_pem, self.certificate_der = fresh.certificate_pem, fresh.certificate_der
+        self.key_pem, self._key, self.name = fresh.key_pem, fresh._key, fresh.name
+        for context in self._contexts:
+            self._fill(context)
+        return True
+
+    def check_renewal(self, fresh: Identity) -> None:
+        """Whether `renew` would take it. IdentityError."""
+        if (fresh.node_id, fresh.cluster) != (self.node_id, self.cluster):
+            raise IdentityError(f"the files are of the node {fresh.node_id} now; another key needs a restart")
+
+    @property
+    def not_after(self) -> datetime:
+        """End of this node's certificate (aware UTC)."""
+        return x509.load_der_x509_certificate(self.certificate_der).not_valid_after_utc
+
+    @property
+    def authority_ends(self) -> tuple[datetime, ...]:
+        """End of each authority of the trust bundle."""
+        return tuple(found.not_valid_after_utc for found in x509.load_pem_x509_certificates(self.ca_pem))
+
+    def sign(self, message: bytes) -> bytes:
+        """Signature of this node over a message (ECDSA P-256, SHA-256, DER)."""
+        return self._key.sign(message, SIGNATURE)
+
+    def member(self, certificate_der: bytes, *, at: datetime) -> Member:
+        """The member that a certificate speaks for. IdentityError: other authority or cluster, expired, wrong id.
+
+        RevokedError if only that is wrong with it.
+        """
+        member = self._trust.member(certificate_der, at=at)
+        revocation = self._revoked.get(member.node_id)
+        if revocation is not None:
+            because = f": {revocation.reason}" if revocation.reason else ""
+            raise RevokedError(f"the node {member.node_id} was revoked{because}")
+        return member
+
+    def check_revocation(self, body: bytes, signature: bytes) -> Revocation:
+        """The revocation that an authority of this cluster signed. Changes nothing.
+
+        RevocationError: the bytes are none. IdentityError: of another cluster, or not signed by one of the bundle. An
+        authority that has expired still counts: what it took away does not come back with time.
+        """
+        return self._trust.check_revocation(body, signature)
+
+    def apply_revocation(self, revocation: Revocation) -> None:
+        """Revoke a node: `member` refuses it from now on. Takes a value of `check_revocation`; the first one stays."""
+        self._revoked.setdefault(revocation.node_id, revocation)
+
+    def server_context(self) -> ssl.SSLContext:
+        """Mutual TLS for the accepting side: a caller without a certificate of these authorities is refused."""
+        return self._context(ssl.PROTOCOL_TLS_SERVER)
+
+    def client_context(self) -> ssl.SSLContext:
+        """Mutual TLS for the dialling side. The caller compares `member(peer certificate).node_id` with its wish."""
+        context = self._context(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        return context
+
+    def _context(self, protocol: int) -> ssl.SSLContext:
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_REQUIRED
+        self._fill(context)
+        self._contexts.add(context)
+        return context
+
+    def _fill(self, context: ssl.SSLContext) -> None:
+        context.load_verify_locations(cadata=self.ca_pem.decode("ascii"))
+        with _key_as_file(self.certificate_pem + self.key_pem) as path:
+            context.load_cert_chain(path)
+
+
+def write_new(path: Path, content: bytes, *, mode: int) -> None:
+    """Create a file that must not exist yet, with its mode from the first instant."""
+    number = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    with os.fdopen(number, "wb") as file:
+        file.write(content)
+
+
+@contextlib.contextmanager
+def _key_as_file(pem: bytes) -> Iterator[str]:
+    """An anonymous file that lives as long as its descriptor, because Python's `ssl` reads keys from files only.
+
+    A Python that was built for an old glibc, as conda's is, lacks `memfd_create`.
+    """
+    with (
+        open(os.memfd_create("smtpmesh-key"), "wb")
+        if hasattr(os, "memfd_create")
+        else tempfile.TemporaryFile(dir="/dev/shm")
+    ) as file:
+        os.write(file.fileno(), pem)
+        yield f"/proc/self/fd/{file.fileno()}"
+
+
+def _load_certificate(path: Path) -> x509.Certificate:
+    try:
+        return x509.load_pem_x509_certificate(_read(path))
+    except ValueError as error:
+        raise IdentityError(f"{path} is not a PEM certificate") from error
+
+
+def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
+    try:
+        key = serialization.load_pem_private_key(_read(path), None)
+    except (ValueError, TypeError) as error:
+        raise IdentityError(f"{path} is not an unencrypted PEM private key") from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise IdentityError(f"{path} is not an ECDSA key; issue one with `smtpmesh init`")
+    return key
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise IdentityError(f"{path}: {error.strerror}; `smtpmesh init` makes the files of a node") from error
+
+
+def _check_names(certificate: x509.Certificate, cluster: str) -> NodeId:
+    """The node id of its key, which its names must hold together with the cluster. IdentityError."""
+    node_id = id_of_certificate(certificate)
+    expected, uris = f"{SCHEME}://{cluster}/{node_id}", uris_of(certificate)
+    if expected not in uris:
+        raise IdentityError(f"the certificate names {', '.join(uris) or 'no node'}, expected {expected}")
+    return node_id

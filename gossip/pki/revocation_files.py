@@ -1,0 +1,75 @@
+"""Files of revocations, as `smtpmesh revoke` writes them: body and signature in one text file, `*.revoked`."""
+
+from __future__ import annotations
+
+import base64
+import re
+from pathlib import Path
+
+from gossip.pki.identity import Identity, IdentityError, TrustBundle
+from gossip.pki.revocation import RevocationError
+
+FILE_BYTES_MAX = 8192
+FILES_MAX = 10_000
+SUFFIX = ".revoked"
+_TEXT = re.compile(
+    rb"-----BEGIN SMTPMESH REVOCATION-----\r?\n([A-Za-z0-9+/=\r\n]+)-----END SMTPMESH REVOCATION-----\r?\n"
+    rb"-----BEGIN SMTPMESH SIGNATURE-----\r?\n([A-Za-z0-9+/=\r\n]+)-----END SMTPMESH SIGNATURE-----"
+)
+
+
+def build_text(body: bytes, signature: bytes) -> str:
+    """A revocation and its signature as one text file."""
+    return _armour("REVOCATION", body) + _armour("SIGNATURE", signature)
+
+
+def parse_text(text: bytes) -> tuple[bytes, bytes]:
+    """Body and signature of such a file, neither of them checked yet. RevocationError."""
+    found = _TEXT.fullmatch(text.strip()) if len(text) <= FILE_BYTES_MAX else None
+    if found is None:
+        raise RevocationError("this is no file of `smtpmesh revoke`")
+    try:
+        body, signature = (base64.b64decode(b"".join(part.split()), validate=True) for part in found.groups())
+    except ValueError as error:
+        raise RevocationError("this is no file of `smtpmesh revoke`: its base64 is damaged") from error
+    return body, signature
+
+
+def load_revocations(folder: Path, identity: Identity | TrustBundle) -> list[tuple[bytes, bytes]]:
+    """Body and signature of every `*.revoked` file of a folder, by file name, all checked against the trust bundle.
+
+    No folder is no revocation. RevocationError names the first file at fault: a half-read list would let somebody in.
+    """
+    try:
+        files = sorted(path for path in folder.iterdir() if path.name.endswith(SUFFIX))
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise RevocationError(f"{folder}: {error.strerror}") from error
+    if len(files) > FILES_MAX:
+        raise RevocationError(
+            f"{folder} holds more than {FILES_MAX} revocations; start a new cluster with a new authority"
+        )
+    found = []
+    for file in files:
+        try:
+            body, signature = parse_text(_read(file))
+            identity.check_revocation(body, signature)
+        except OSError as error:
+            raise RevocationError(f"{file}: {error.strerror}") from error
+        except (RevocationError, IdentityError) as error:
+            raise RevocationError(f"{file}: {error}") from error
+        found.append((body, signature))
+    return found
+
+
+def _read(path: Path) -> bytes:
+    """At most one byte more than the limit: a folder may hold anything."""
+    with path.open("rb") as file:
+        return file.read(FILE_BYTES_MAX + 1)
+
+
+def _armour(what: str, content: bytes) -> str:
+    digits = base64.b64encode(content).decode("ascii")
+    lines = "".join(f"{digits[start : start + 64]}\n" for start in range(0, len(digits), 64))
+    return f"-----BEGIN SMTPMESH {what}-----\n{lines}-----END SMTPMESH {what}-----\n"

@@ -1,0 +1,1 @@
+"""The gossip protocol as a state machine without I/O. `gossip.protocol.machine` is its entry point."""

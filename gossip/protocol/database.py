@@ -1,0 +1,364 @@
+"""The link-state database: which record is newer, who may issue it, when it ends. Pure.
+
+    a record is stored only if
+        its cluster is ours, its origin's certificate is known and valid, and its signature is the origin's
+        it is newer than what is held for its key, or equally old with different bytes and a larger hash
+
+Certificates arrive in NODE records, which verify themselves; records of an origin without one are dropped and come
+again by repair. An expired record leaves a tombstone, so that no older version of it comes back.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, MutableMapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from gossip.linkstate import (
+    Key,
+    Kind,
+    Links,
+    LinkState,
+    Load,
+    NodeId,
+    NodeInfo,
+    NodeRecord,
+    Notices,
+    Sessions,
+    Snapshot,
+    Version,
+)
+from gossip.pki.identity import IdentityError
+from gossip.wire.codec import LIFETIME_MAX_S
+from gossip.wire.frames import Aged, Record
+from gossip.wire.frames import Held as HeldLine
+
+RECORDS_MAX = 60_000
+ORIGIN_RECORDS_MAX = 1000
+"""Of one origin: one member cannot fill the database."""
+BUCKETS = 256
+SUM_MASK = 2**64 - 1
+MARK_MASK = 2**32 - 1
+TOMBSTONE_S = float(LIFETIME_MAX_S)
+"""The longest lifetime that any older version can have."""
+TOMBSTONES_MAX = 100_000
+"""Bounds the memory that a member can take by issuing and abandoning keys; the oldest tombstones go first."""
+
+
+class RecordVerifier(Protocol):
+    """A member by its certificate (`identity.Member`), or a simulator's."""
+
+    @property
+    def node_id(self) -> NodeId: ...
+    @property
+    def certificate_der(self) -> bytes: ...
+    def verify(self, signature: bytes, message: bytes) -> bool: ...
+
+
+class RecordVerdict(enum.Enum):
+    """What became of an offered record."""
+
+    STORED = "stored"
+    KNOWN = "known"
+    """Held already, or older than what is held."""
+    CONFLICT = "conflict"
+    """Same version, other bytes: two nodes use one key, or its origin is faulty. The larger hash is kept."""
+    UNKNOWN_ORIGIN = "unknown origin"
+    UNTRUSTED = "untrusted origin"
+    """Its certificate is not valid here: it has expired by the local clock, or only other nodes know its
+    authority. The peer that passed it on is not blamed."""
+    REFUSED = "refused"
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRecord:
+    """A stored record with its times on this node's clock."""
+
+    record: Record
+    received: float
+    expires: float
+    age_s: float
+    """How old it was when it was received."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tombstone:
+    """What is left of an expired record."""
+
+    version: Version
+    until: float
+
+
+class LinkStateDatabase:
+    """Records by key. `member_of` checks a certificate against the cluster's authority (IdentityError if it fails).
+
+    `held` is where records are kept; a simulator gives one that shares what all its nodes have in common.
+    """
+
+    def __init__(
+        self,
+        cluster: str,
+        member_of: Callable[[bytes], RecordVerifier],
+        held: MutableMapping[Key, StoredRecord] | None = None,
+        sums: Iterable[int] = (0,) * BUCKETS,
+        members: MutableMapping[NodeId, RecordVerifier] | None = None,
+        expire_from: float = float("-inf"),
+    ) -> None:
+        self._cluster, self.member_of = cluster, member_of
+        self._held: MutableMapping[Key, StoredRecord] = held if held is not None else {}
+        self._tombstones: dict[Key, Tombstone] = {}
+        self._members: MutableMapping[NodeId, RecordVerifier] = members if members is not None else {}
+        self._counts: dict[NodeId, int] = {}
+        self._revoked: set[NodeId] = set()
+        self._sums = list(sums)
+        self._root = sum(self._sums) & SUM_MASK
+        self._expire_from = expire_from
+        """No record and no tombstone expires before this."""
+
+    def offer(self, record: Record, now: float, age_s: float = 0.0) -> tuple[RecordVerdict, str]:
+        """Verify a record and store it if it is new. Returns the verdict, and the reason of a refusal.
+
+        `age_s`: since its origin issued it.
+        """
+        if record.key.origin in self._revoked:
+            return RecordVerdict.KNOWN, "revoked"
+        held, tombstone = self._held.get(record.key), self._tombstones.get(record.key)
+        if held is not None and (held.record.version > record.version or held.record.mark == record.mark):
+            return RecordVerdict.KNOWN, ""
+        if held is None and tombstone is not None and tombstone.version >= record.version:
+            return RecordVerdict.KNOWN, "expired"
+        if age_s >= record.lifetime_s:
+            return RecordVerdict.KNOWN, "expired"
+        if record.cluster != self._cluster:
+            return RecordVerdict.REFUSED, "it is of another cluster"
+        if held is None and len(self._held) >= RECORDS_MAX:
+            return RecordVerdict.REFUSED, "the database is full"
+        if held is None and self._counts.get(record.key.origin, 0) >= ORIGIN_RECORDS_MAX:
+            return RecordVerdict.REFUSED, "its origin has too many records"
+        verdict, reason = self._verify(record)
+        if verdict is not RecordVerdict.STORED:
+            return verdict, reason
+        conflict = held is not None and held.record.version == record.version
+        if conflict and held is not None and held.record.mark > record.mark:
+            return RecordVerdict.CONFLICT, "same version, other content; the one held stays"
+        self._store(record, now, max(0.0, age_s))
+        return (
+            (RecordVerdict.CONFLICT, "same version, other content; replaced")
+            if conflict
+            else (RecordVerdict.STORED, "")
+        )
+
+    def expire(self, now: float, local: NodeId) -> list[Key]:
+        """Remove the records that are past their lifetime. Returns their keys."""
+        if now < self._expire_from:
+            return []
+        gone = [key for key, held in self._held.items() if held.expires <= now and key.origin != local]
+        for key in gone:
+            self._remove(key, now)
+        for key in [key for key, tombstone in self._tombstones.items() if tombstone.until <= now]:
+            del self._tombstones[key]
+        ends = [held.expires for key, held in self._held.items() if key.origin != local]
+        self._expire_from = min(
+            [*ends, *(tombstone.until for tombstone in self._tombstones.values())], default=float("inf")
+        )
+        return gone
+
+    def revoke(self, origin: NodeId, now: float) -> list[Key]:
+        """Remove all records of a revoked origin, and accept no more of them. Returns their keys."""
+        self._revoked.add(origin)
+        gone = [key for key in self._held if key.origin == origin]
+        for key in gone:
+            self._remove(key, now)
+        self._members.pop(origin, None)
+        return gone
+
+    def get(self, key: Key) -> Record | None:
+        """The record held for a key."""
+        held = self._held.get(key)
+        return held.record if held is not None else None
+
+    def age_s(self, key: Key, now: float) -> float:
+        """How long ago the origin issued what is held for a key; 0 if nothing is."""
+        held = self._held.get(key)
+        return held.age_s + max(0.0, now - held.received) if held is not None else 0.0
+
+    def is_expired(self, key: Key, version: Version) -> bool:
+        """True if this version, or a newer one, has ended here, or its origin was revoked."""
+        if key.origin in self._revoked:
+            return True
+        tombstone = self._tombstones.get(key)
+        return tombstone is not None and tombstone.version >= version
+
+    def is_news(self, record: Record) -> bool:
+        """True if the record is newer than what is held, so that its signature is worth verifying."""
+        held = self._held.get(record.key)
+        if held is None:
+            return not self.is_expired(record.key, record.version)
+        return held.record.version < record.version or (
+            held.record.version == record.version and held.record.mark != record.mark
+        )
+
+    def sessions(self, node_id: NodeId) -> tuple[NodeId, ...]:
+        """The peers that a node lists."""
+        held = self._held.get(Key(node_id, Kind.SESSIONS))
+        payload = held.record.payload if held is not None else None
+        return payload.peers if isinstance(payload, Sessions) else ()
+
+    def notices(self) -> list[tuple[NodeId, Notices]]:
+        """The notices of all nodes that have any."""
+        found = [(key.origin, held.record.payload) for key, held in self._held.items() if key.kind == Kind.NOTICES]
+        return sorted((origin, payload) for origin, payload in found if isinstance(payload, Notices))
+
+    def is_revoked(self, node_id: NodeId) -> bool:
+        """True if no record of the node is accepted any more."""
+        return node_id in self._revoked
+
+    def member(self, node_id: NodeId) -> RecordVerifier | None:
+        """The certificate with which a node's records are verified."""
+        return self._members.get(node_id)
+
+    def isolated(self, node_id: NodeId) -> bool:
+        """True if the node lists peers and none of them lists it: all of its neighbours have lost it."""
+        peers = self.sessions(node_id)
+        return bool(peers) and not any(node_id in self.sessions(peer) for peer in peers)
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    @property
+    def tombstones(self) -> int:
+        """Remembered versions of expired records."""
+        return len(self._tombstones)
+
+    def aged(self, record: Record, now: float) -> Aged:
+        """A held record with its age, as it is sent."""
+        return Aged(record, self.age_s(record.key, now))
+
+    def records(self) -> list[Record]:
+        """Every record, NODE records first."""
+        return [self._held[key].record for key in sorted(self._held, key=order)]
+
+    def root(self) -> int:
+        """64-bit sum over the marks of all records but LOAD, which changes all the time and repairs itself."""
+        return self._root
+
+    def sums(self) -> tuple[int, ...]:
+        """The same for each bucket of origins."""
+        return tuple(self._sums)
+
+    def lines(self, buckets: frozenset[int]) -> list[HeldLine]:
+        """What some buckets hold, LOAD left out."""
+        wanted = {f"{bucket:02x}" for bucket in buckets}
+        keys = [key for key in self._held if key.origin[:2] in wanted and key.kind != Kind.LOAD]
+        found = ((key, self._held[key].record) for key in sorted(keys, key=order))
+        return [HeldLine(key, record.version, record.mark & MARK_MASK) for key, record in found]
+
+    def after(self, key: Key | None, bytes_max: int) -> tuple[list[Record], bool]:
+        """The next records in `order` after a key, at most so many bytes (but one at least); True if it was the end."""
+        keys = sorted((found for found in self._held if key is None or order(found) > order(key)), key=order)
+        chunk: list[Record] = []
+        for found in keys:
+            record = self._held[found].record
+            bytes_max -= len(record.body) + len(record.signature)
+            if chunk and bytes_max < 0:
+                return chunk, False
+            chunk.append(record)
+        return chunk, True
+
+    def info(self, node_id: NodeId) -> NodeInfo | None:
+        """What a node advertises about itself."""
+        record = self.get(Key(node_id, Kind.NODE))
+        return record.payload if record is not None and isinstance(record.payload, NodeInfo) else None
+
+    def nodes(self) -> list[NodeId]:
+        """Nodes with a NODE record, sorted."""
+        return sorted(key.origin for key in self._held if key.kind == Kind.NODE)
+
+    def snapshot(self, now: float) -> Snapshot:
+        """A consistent copy."""
+        by_origin: dict[NodeId, list[StoredRecord]] = {}
+        for key in sorted(self._held):
+            by_origin.setdefault(key.origin, []).append(self._held[key])
+        nodes = [_node_record(origin, held, now) for origin, held in sorted(by_origin.items())]
+        return Snapshot(f"{self.root():016x}", tuple(node for node in nodes if node is not None))
+
+    def _verify(self, record: Record) -> tuple[RecordVerdict, str]:
+        member = self._members.get(record.key.origin)
+        if record.key.kind == Kind.NODE:  # also one that is known: it may have expired meanwhile
+            try:
+                member = self.member_of(record.certificate)
+            except IdentityError as error:
+                return RecordVerdict.UNTRUSTED, str(error)
+            if member.node_id != record.key.origin:
+                return RecordVerdict.REFUSED, "its certificate is of another node"
+        if member is None:
+            return RecordVerdict.UNKNOWN_ORIGIN, "its origin's certificate is not known yet"
+        if not member.verify(record.signature, record.body):
+            return RecordVerdict.REFUSED, "its signature is not its origin's"
+        self._members[record.key.origin] = member
+        return RecordVerdict.STORED, ""
+
+    def _store(self, record: Record, now: float, age_s: float) -> None:
+        key, old = record.key, self._held.get(record.key)
+        expires = now + record.lifetime_s - age_s
+        self._held[key] = StoredRecord(record, now, expires, age_s)
+        self._expire_from = min(self._expire_from, expires)
+        self._tombstones.pop(key, None)
+        if old is None:
+            self._counts[key.origin] = self._counts.get(key.origin, 0) + 1
+        self._count(key, record.mark - (old.record.mark if old is not None else 0))
+
+    def _remove(self, key: Key, now: float) -> None:
+        held = self._held.pop(key)
+        until = now + TOMBSTONE_S
+        self._tombstones[key] = Tombstone(held.record.version, until)
+        if len(self._tombstones) > TOMBSTONES_MAX:
+            del self._tombstones[next(iter(self._tombstones))]
+        self._expire_from = min(self._expire_from, until)
+        self._counts[key.origin] = self._counts.get(key.origin, 1) - 1
+        self._count(key, -held.record.mark)
+
+    def _count(self, key: Key, difference: int) -> None:
+        if key.kind != Kind.LOAD:
+            bucket = bucket_of(key)
+            self._sums[bucket] = (self._sums[bucket] + difference) & SUM_MASK
+            self._root = (self._root + difference) & SUM_MASK
+
+
+def order(key: Key) -> tuple[int, NodeId, int]:
+    """NODE records first: they carry the certificates that verify the others."""
+    return key.kind, key.origin, key.shard
+
+
+def bucket_of(key: Key) -> int:
+    """0..255, by origin."""
+    return int(key.origin[:2], 16)
+
+
+def _node_record(origin: NodeId, held: list[StoredRecord], now: float) -> NodeRecord | None:
+    info: NodeInfo | None = None
+    links: tuple[LinkState, ...] = ()
+    load = Load()
+    load_age_s = 0.0
+    sessions: tuple[NodeId, ...] = ()
+    epoch = max(item.record.version.epoch for item in held)
+    for item in held:
+        match item.record.payload:
+            case NodeInfo() as found:
+                info = found
+            case Links(links=found_links):
+                links = (
+                    links + found_links if links else found_links
+                )  # the payload's own tuple, so that readers can compare it by identity
+            case Load() as found_load if item.record.version.epoch == epoch:  # not one from before a restart
+                load, load_age_s = found_load, now - item.received
+            case Sessions(peers=peers):
+                sessions = peers
+            case _:
+                pass
+    if info is None:
+        return None
+    age_s = now - max(item.received for item in held)
+    newest = max(item.record.version for item in held)
+    return NodeRecord(origin, info, links, load, newest, age_s, sessions, load_age_s)

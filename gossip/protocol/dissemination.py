@@ -1,0 +1,111 @@
+"""Which peers get the body of a new record, and which only an announcement of it. Pure.
+
+Small clusters flood: every record goes to every session that is not known to have it. Above `tree_above` members,
+and for refreshes everywhere, bodies follow a tree that forms by itself (Plumtree, Leitao et al., SRDS 2007): a session
+that brings a body twice is pruned to announcements of 12 bytes, and grafted back when an announced record does not
+arrive in time. Withdrawals and degradations go to every session at once: they are rare and urgent.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from gossip.linkstate import Key, NodeId, Urgency
+from gossip.protocol.session import GossipSession
+from gossip.settings import GossipSettings
+from gossip.wire.frames import Announce, Frame, Graft, Record
+
+RECENT_MAX = 8192
+MISSING_MAX = 4096
+ID_SHIFT = 32
+
+
+def id_of(record: Record) -> int:
+    """What announcements carry: the upper 96 bits of the mark."""
+    return record.mark >> ID_SHIFT
+
+
+@dataclass(slots=True)
+class Missing:
+    """An announced record that is not here yet."""
+
+    due: float
+    peers: list[NodeId] = field(default_factory=list)
+
+
+class Dissemination:
+    """Decides what each peer gets of a new record, and asks for announced records that did not come."""
+
+    def __init__(self, settings: GossipSettings) -> None:
+        self._settings = settings
+        self._recent: OrderedDict[int, Key] = OrderedDict()
+        self._missing: dict[int, Missing] = {}
+
+    def queue(self, record: Record, sessions: Mapping[NodeId, GossipSession], *, tree: bool) -> list[NodeId]:
+        """Queue a new record for each peer that lacks it. Returns these peers."""
+        self._remember(record)
+        touched: list[NodeId] = []
+        for peer, session in sessions.items():
+            if peer == record.key.origin or session.has(record.key, record.mark):
+                continue
+            if session.eager or record.urgency <= Urgency.DEGRADE or not (tree or record.urgency is Urgency.REFRESH):
+                session.queue(record)
+            else:
+                session.announcing[id_of(record)] = None
+            touched.append(peer)
+        return touched
+
+    def record_arrival(self, record: Record) -> None:
+        """The record arrived and need not be requested."""
+        if self._missing:
+            self._missing.pop(id_of(record), None)
+
+    def on_announce(self, peer: NodeId, ids: tuple[int, ...], now: float) -> None:
+        """A peer has these records; wait a moment for them to arrive on the tree."""
+        for item in ids:
+            if item in self._recent:
+                continue
+            missing = self._missing.get(item)
+            if missing is None and len(self._missing) < MISSING_MAX:
+                missing = self._missing[item] = Missing(now + self._settings.graft_s)
+            if missing is not None and peer not in missing.peers:
+                missing.peers.append(peer)
+
+    def on_graft(self, ids: tuple[int, ...], get: Callable[[Key], Record | None]) -> list[Record]:
+        """The records that a peer asks for, as far as they are still held."""
+        found = (get(self._recent[item]) for item in ids if item in self._recent)
+        return [record for record in found if record is not None]
+
+    def grafts(self, now: float, sessions: Mapping[NodeId, GossipSession]) -> list[tuple[NodeId, Frame]]:
+        """Requests for what was announced and did not come, each to the next of its announcers."""
+        wanted: dict[NodeId, list[int]] = {}
+        for item, missing in list(self._missing.items()):
+            if missing.due > now:
+                continue
+            peers = [peer for peer in missing.peers if peer in sessions]
+            if not peers:
+                del self._missing[item]  # repair will bring it
+                continue
+            wanted.setdefault(peers[0], []).append(item)
+            missing.peers = peers[1:]
+            missing.due = now + self._settings.graft_s
+        for peer in wanted:
+            sessions[peer].eager = True
+        return [(peer, Graft(tuple(ids))) for peer, ids in wanted.items()]
+
+    def next_due(self) -> float:
+        """When a graft is due."""
+        return min((missing.due for missing in self._missing.values()), default=float("inf"))
+
+    def _remember(self, record: Record) -> None:
+        self._recent[id_of(record)] = record.key
+        self._missing.pop(id_of(record), None)
+        if len(self._recent) > RECENT_MAX:
+            self._recent.popitem(last=False)
+
+
+def announce(ids: list[int]) -> Announce:
+    """The frame."""
+    return Announce(tuple(ids))

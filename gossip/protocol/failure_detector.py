@@ -1,0 +1,179 @@
+"""Finds the sessions that are lost: measures silence, asks other neighbours of the silent peer, and decides. Pure.
+
+A session is silent when nothing was heard for longer than its limit (`silence`). The peer is then a suspect, and
+up to two of its other neighbours are asked whether they hear it (`protocol.suspicion`). A node that was paused itself
+suspects no peer until a grace period is over: messages that it missed during the pause prove nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from gossip.linkstate import NodeId
+from gossip.protocol.effects import Effects
+from gossip.protocol.reachability import path_to_neighbour
+from gossip.protocol.session import GossipSession
+from gossip.protocol.silence import PEER_LAG_MAX_S, TimeoutFactor
+from gossip.protocol.suspicion import ASKED_MAX, FRESH_S, HOPS_MAX, Suspicion
+from gossip.settings import GossipSettings
+from gossip.status import EventKind
+from gossip.wire.frames import Answer, Check
+
+
+class FailureDetector:
+    """Watches `sessions`, which belong to the machine. `peers_of` are the sessions that another node advertises."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        settings: GossipSettings,
+        sessions: Mapping[NodeId, GossipSession],
+        peers_of: Callable[[NodeId], Iterable[NodeId]],
+        now: float,
+    ) -> None:
+        self._node_id, self._settings = node_id, settings
+        self._sessions, self._peers_of = sessions, peers_of
+        self._suspicions: dict[NodeId, Suspicion] = {}
+        self._check_number = 0
+        self._look_at = float("inf")
+        """When the first session will have been silent for too long."""
+        self._active_at = now
+        self._timer_due = now
+        self.timeout_factor = TimeoutFactor()
+        self.grace_until = float("-inf")
+        """No peer is judged before this: the node itself was paused."""
+
+    # -- this node's own delays ----------------------------------------------------------------------------------------
+
+    def notice_pause(self, now: float) -> float:
+        """Call first whenever the node does something. How long it was paused just now, seconds; 0 if it was not."""
+        gap_s = now - max(self._active_at, self._timer_due)
+        self._active_at = now
+        if gap_s <= self._settings.pause_s:
+            return 0.0
+        self.grace_until = now + self._settings.pause_grace_s
+        self.timeout_factor.record_lag(gap_s, now)
+        self._suspicions.clear()
+        for session in self._sessions.values():
+            session.silence.excuse(now)
+            session.heard_back_at = now
+        self._look_at = self.grace_until
+        return gap_s
+
+    def record_timer(self, now: float) -> float:
+        """The node's timer fired; how late it was, seconds."""
+        late_s = max(0.0, now - self._timer_due)
+        self.timeout_factor.record_lag(late_s, now)
+        return late_s
+
+    def set_timer(self, due: float) -> None:
+        """The node's timer is to fire then."""
+        self._timer_due = max(self._active_at, due)
+
+    # -- sessions ------------------------------------------------------------------------------------------------------
+
+    def is_suspect(self, peer: NodeId) -> bool:
+        """Its session is silent, and nothing is decided."""
+        return peer in self._suspicions
+
+    def clear(self, peer: NodeId) -> None:
+        """Its session was replaced or is gone: there is nothing to decide any more."""
+        self._suspicions.pop(peer, None)
+
+    def is_due(self, now: float) -> bool:
+        """True if `find_lost` may have something to say."""
+        return now >= self._look_at or bool(self._suspicions)
+
+    def next_due(self, now: float) -> float:
+        """When `find_lost` is to be called, monotonic seconds."""
+        waiting = [suspicion.until for suspicion in self._suspicions.values() if suspicion.until > now]
+        return min([self._look_at, *waiting])  # a suspect that another node hears waits for `_look_at`
+
+    def plan(self, now: float) -> None:
+        """Compute when the first session will have been silent for too long."""
+        times = [session.silence.heard_at + self._limit_s(session, now) for session in self._sessions.values()]
+        self._look_at = min(times, default=float("inf")) + 0.001
+
+    def find_lost(self, effects: Effects, now: float) -> Iterator[tuple[NodeId, str]]:
+        """Lost peers with the reason. The caller removes each one's session before it asks for the next one."""
+        for peer, session in list(self._sessions.items()):
+            silent_s = now - session.silence.heard_at
+            limit_s = self._limit_s(session, now)
+            suspicion = self._suspicions.get(peer)
+            one_way = session.heard_back_at and now - session.heard_back_at > limit_s + self._settings.silence_min_s
+            if silent_s <= limit_s:
+                if suspicion is not None:
+                    del self._suspicions[peer]
+                    effects.event(EventKind.CLEARED, peer)
+                if one_way and now >= self.grace_until:
+                    yield peer, "it does not hear us"
+                continue
+            if now < self.grace_until:
+                continue
+            if suspicion is None:
+                suspicion = self._suspicions[peer] = self._ask_others(peer, effects, now)
+                effects.event(EventKind.SUSPECT, peer, f"silent for {silent_s:.1f} s")
+            if not suspicion.decided(now):
+                continue
+            if suspicion.vouched and silent_s <= 2 * limit_s:
+                continue
+            only = ", but others hear it" if suspicion.vouched else ""
+            yield peer, f"silent for {silent_s:.1f} s{only}"
+        self.plan(now)
+        if self._look_at <= now:
+            self._look_at = now + self._settings.hello_s / 2
+
+    def _limit_s(self, session: GossipSession, now: float) -> float:
+        lag_s = min(PEER_LAG_MAX_S, session.hello.lag_ms / 1000) if session.hello is not None else 0.0
+        return session.silence.limit_s * self.timeout_factor.factor(now) + lag_s
+
+    # -- questions about a suspect -------------------------------------------------------------------------------------
+
+    def _ask_others(self, peer: NodeId, effects: Effects, now: float) -> Suspicion:
+        """Ask two other neighbours of a silent peer whether they hear it."""
+        self._check_number += 1
+        suspicion = Suspicion(self._check_number, now + self._settings.check_s)
+        skipped = frozenset({peer, *self._suspicions})
+        sessions = [node for node in self._sessions if node not in skipped]
+        for _ in range(ASKED_MAX):
+            path = path_to_neighbour(self._node_id, sessions, peer, self._peers_of, skipped=skipped, hops=HOPS_MAX)
+            if path is None:
+                break
+            suspicion.asked.add(path[-1])
+            skipped |= {path[-1]}
+            effects.frames.append((path[1], Check(suspicion.number, peer, tuple(path))))
+        return suspicion
+
+    def on_check(self, peer: NodeId, session: GossipSession, check: Check, effects: Effects, now: float) -> None:
+        """Answer a question about another node, or pass it on along its path."""
+        if not self._is_on_path(peer, session, check, now) or self._pass_on(check, effects):
+            return
+        target = self._sessions.get(check.target)
+        silent_ms = int(1000 * (now - target.silence.heard_at)) if target is not None else 0
+        back = check.path[::-1]
+        effects.frames.append((peer, Answer(check.number, check.target, back, target is not None, silent_ms)))
+
+    def on_answer(self, peer: NodeId, session: GossipSession, answer: Answer, effects: Effects, now: float) -> bool:
+        """Take the answer to a question of this node, or pass it on. True if a suspicion may be decided by it."""
+        if not self._is_on_path(peer, session, answer, now) or self._pass_on(answer, effects):
+            return False
+        suspicion = self._suspicions.get(answer.target)
+        if suspicion is None or suspicion.number != answer.number:
+            return False
+        suspicion.record_answer(answer.path[0], answer.session and answer.silent_ms < FRESH_S * 1000)
+        return True
+
+    def _is_on_path(self, peer: NodeId, session: GossipSession, frame: Check | Answer, now: float) -> bool:
+        """True if the frame comes from the node before this one on its path, and the peer's budget allows it."""
+        if not session.checks.take(now) or self._node_id not in frame.path[1:]:
+            return False
+        return frame.path[frame.path.index(self._node_id) - 1] == peer
+
+    def _pass_on(self, frame: Check | Answer, effects: Effects) -> bool:
+        """Send the frame to the next node of its path; False if this node is the last one."""
+        next_index = frame.path.index(self._node_id) + 1
+        if next_index == len(frame.path):
+            return False
+        if frame.path[next_index] in self._sessions:
+            effects.frames.append((frame.path[next_index], frame))
+        return True

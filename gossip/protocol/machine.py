@@ -1,0 +1,300 @@
+"""The gossip protocol as a state machine without I/O: frames, sessions and time go in, effects come out.
+
+    session up     both sides send a hello; if their databases differ, a repair follows (`repair`)
+    change         its origin signs a new version (`origination`); others verify, store and pass it on (`dissemination`)
+    hello          every second on each session: what was heard, the database's root, the sender's own delay
+    reset          the peer is dialled again at once; if it refuses, or is not back in a moment, the link is withdrawn
+    silence        its neighbours are asked; if none hears the peer, the link is withdrawn (`failure_detector`)
+
+A node's SESSIONS record lists the peers that it hears and that hear it. A dead node leaves the routes because its
+neighbours withdraw their links to it; no message says that another node is dead.
+
+Every method takes `now` (monotonic seconds) and most take `wall` (Unix seconds, for people only). They return what the
+shell is to do (`effects`); nothing here reads a clock, a socket or a random source of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from gossip.linkstate import Kind, NodeId, NodeInfo, Payload, WaitingMail
+from gossip.pki.identity import IdentityError, UnknownAuthorityError
+from gossip.protocol.effects import Effects, PeerChange, PeerRefusal
+from gossip.protocol.machine_state import EXPIRE_S, MachineState
+from gossip.protocol.quarantine import Revocation
+from gossip.status import EventKind
+from gossip.wire.frames import (
+    Announce,
+    Answer,
+    Buckets,
+    Check,
+    Chunk,
+    Digest,
+    Fetch,
+    Frame,
+    Graft,
+    Hello,
+    Prune,
+    Push,
+    Request,
+    Revocations,
+)
+
+
+class Machine(MachineState):
+    """One node's part in the protocol."""
+
+    # -- in: news of this node -----------------------------------------------------------------------------------------
+
+    def publish(self, kind: Kind, payloads: Sequence[Payload], now: float, wall: int) -> Effects:
+        """Advertise something new about this node, at once or when the rate limit allows it (`protocol.rate_limit`)."""
+        effects = Effects()
+        if kind is Kind.LINKS:
+            payloads = self._links.update(payloads, now)
+        effects.complaints = self._origination.publish(kind, payloads, now)
+        if kind is Kind.NODE and payloads and isinstance(payloads[0], NodeInfo):
+            self._records.record_member(self._node_id, payloads[0].zone)
+        self._records.issue_due(effects, now, wall)
+        return self._finish(effects, now, wall)
+
+    def rotate(self, certificate: bytes, sign: Callable[[bytes], bytes], now: float, wall: int) -> Effects:
+        """Go on with a renewed certificate of the same key."""
+        self._origination.rotate(certificate, sign)
+        effects = Effects()
+        self._records.issue_due(effects, now, wall)
+        return self._finish(effects, now, wall)
+
+    def leave(self, waiting: tuple[WaitingMail, ...], now: float, wall: int) -> Effects:
+        """This node is being stopped: its last records go to all peers at once. `waiting`: the mail that stays here."""
+        effects = Effects()
+        for record in self._origination.leave(waiting, now, wall):
+            self._records.pass_on(record)
+        self._records.flush_all(effects, now)
+        return effects
+
+    def forget(self, node: NodeId, epoch: int, now: float, wall: int) -> Effects:
+        """An operator's order: a member that is away will not come back. `epoch`: with which it was heard last."""
+        self.notices.forget(node, epoch, wall)
+        return self.publish(Kind.NOTICES, [self.notices.payload()], now, wall)
+
+    def report_duplicated(self, nodes: tuple[NodeId, ...], now: float, wall: int) -> Effects:
+        """Members whose key was seen on two machines here; advertised to all."""
+        if nodes == self.notices.duplicated:
+            return Effects()
+        self.notices.duplicated = nodes
+        return self.publish(Kind.NOTICES, [self.notices.payload()], now, wall)
+
+    def revoke(self, items: Sequence[Revocation], now: float, wall: int) -> Effects:
+        """Take revocations from the operator. What is new is passed on to all peers."""
+        effects = Effects()
+        self._take_revocations(items, None, effects, now, wall)
+        return self._finish(effects, now, wall)
+
+    def _take_revocations(
+        self, items: Sequence[Revocation], peer: NodeId | None, effects: Effects, now: float, wall: int
+    ) -> None:
+        new: list[Revocation] = []
+        for item in self._excluded.unknown(items):
+            session = self._sessions.by_peer.get(peer) if peer is not None else None
+            if session is not None and not session.budget.take(now):
+                break
+            try:
+                node = self._excluded.revoke(item)
+            except (ValueError, IdentityError) as error:
+                if peer is None:
+                    effects.complaints.append(str(error))
+                elif isinstance(error, UnknownAuthorityError):  # its authority is being replaced
+                    effects.refusals.append(PeerRefusal(peer, "?", str(error)))
+                elif session is not None:
+                    self._records.refuse(peer, session, "?", str(error), effects, now)
+                continue
+            if node is not None:
+                new.append(item)
+                self._remove_revoked(node, effects, now, wall)
+        if new:
+            effects.frames += [(other, Revocations(tuple(new))) for other in self._sessions.by_peer if other != peer]
+
+    def _remove_revoked(self, node: NodeId, effects: Effects, now: float, wall: int) -> None:
+        """Delete a revoked member's records and end its session. The shell refuses new sessions."""
+        if self.database.revoke(node, now):
+            effects.changed = True
+        self._records.remove_member(node)
+        self.notices.read()
+        self._contacts.by_node.pop(node, None)
+        self._neighbourhood.reach_stale = True
+        effects.event(EventKind.NODE_REVOKED, node)
+        self._sessions.close(node, "its certificate was revoked", effects)
+        effects.peers.append(PeerChange(node, False, "its certificate was revoked"))
+        self._sessions.advertise(now)
+        self._records.issue_due(effects, now, wall)
+
+    # -- in: sessions --------------------------------------------------------------------------------------------------
+
+    def is_excluded(self, peer: NodeId, now: float) -> bool:
+        """True if a peer is in quarantine or revoked; the shell refuses its sessions."""
+        return self._excluded.is_excluded(peer, now)
+
+    def on_session(self, peer: NodeId, now: float, wall: int) -> Effects:
+        """A session with an authenticated peer is up, or was replaced by a newer one."""
+        self._notice_pause(now)
+        effects = Effects()
+        is_news = self._sessions.begin(peer, effects, now)
+        if self._excluded.revocations:
+            effects.frames.append((peer, Revocations(tuple(self._excluded.revocations.values()))))
+        if is_news:
+            effects.peers.append(PeerChange(peer, True, "session up"))
+            effects.event(EventKind.SESSION_UP, peer)
+        return self._finish(effects, now, wall)
+
+    def on_session_lost(self, peer: NodeId, now: float, wall: int, reason: str = "reset") -> Effects:
+        """Its stream broke, or the peer closed it."""
+        self._notice_pause(now)
+        effects = Effects()
+        if not self._sessions.end(peer, reason, effects, now):
+            return effects
+        self._records.issue_due(effects, now, wall)
+        return self._finish(effects, now, wall)
+
+    def on_dial_failed(self, peer: NodeId, now: float, wall: int, *, refused: bool) -> Effects:
+        """A dial that `Effects.dials` asked for failed. `refused`: the machine answers, and nothing listens there."""
+        self._notice_pause(now)
+        effects = Effects()
+        before = self._contacts.stepped_over(peer)
+        reason = self._contacts.by_node[peer].reason if peer in self._contacts.by_node else ""
+        if self._contacts.record_failure(peer, now, refused=refused, grace_until=self._detector.grace_until):
+            self._sessions.report_lost(peer, f"{reason}; dialled again: refused", effects, now)
+            self._records.issue_due(effects, now, wall)
+        if self._contacts.stepped_over(peer) != before:
+            self._neighbourhood.neighbours_stale = True
+        return self._finish(effects, now, wall)
+
+    def on_blocked(self, peer: NodeId, now: float, wall: int, *, blocked: bool) -> Effects:
+        """The peer reads slowly (or again): what is new waits here, the newest version of each key."""
+        session = self._sessions.by_peer.get(peer)
+        if session is not None:
+            session.blocked = blocked
+            self._records.to_flush[peer] = None
+        return self._finish(Effects(), now, wall)
+
+    # -- in: frames ----------------------------------------------------------------------------------------------------
+
+    def on_frame(self, peer: NodeId, frame: Frame, now: float, wall: int) -> Effects:
+        """A frame arrived on a session."""
+        self._notice_pause(now)
+        effects = Effects()
+        session = self._sessions.by_peer.get(peer)
+        if session is None:
+            return effects
+        match frame:
+            case Hello():
+                self._sessions.on_hello(peer, session, frame, effects, now)
+            case Push():
+                session.silence.touch(now)
+                self._records.on_items(peer, session, frame.items, frame.faults, effects, now, wall)
+            case Announce():
+                session.silence.touch(now)
+                self._records.on_announce(peer, frame, now)
+            case Graft():
+                self._records.on_graft(peer, session, frame)
+            case Prune():
+                session.eager = False
+            case Buckets():
+                self._repair.on_buckets(peer, frame, effects)
+            case Digest():
+                self._repair.on_digest(peer, session, frame, effects)
+                self._records.to_flush[peer] = None
+            case Request():
+                self._repair.on_request(session, frame)
+                self._records.to_flush[peer] = None
+            case Fetch():
+                self._repair.on_fetch(peer, frame, effects, now)
+            case Chunk():
+                session.silence.touch(now)
+                self._records.on_items(peer, session, frame.items, frame.faults, effects, now, wall)
+                self._repair.on_chunk(peer, session, frame, effects, now)
+            case Check():
+                self._detector.on_check(peer, session, frame, effects, now)
+            case Answer():
+                if self._detector.on_answer(peer, session, frame, effects, now):
+                    self._sessions.drop_silent(effects, now)
+                    self._records.issue_due(effects, now, wall)
+            case Revocations():
+                self._take_revocations(frame.items, peer, effects, now, wall)
+        return self._finish(effects, now, wall)
+
+    # -- in: time ------------------------------------------------------------------------------------------------------
+
+    def on_timer(self, now: float, wall: int) -> Effects:
+        """Do everything that is due. Call at `next_timer`."""
+        self._notice_pause(now)
+        effects = Effects()
+        late_s = self._detector.record_timer(now)
+        if now >= self._hello_at:
+            self._hello_at = max(self._hello_at + self._settings.hello_s, now)
+            self._sessions.send_hellos(effects, now, late_s)
+            links = self._links.update_if_due(now)
+            if links is not None:
+                self._origination.publish(Kind.LINKS, links, now)
+        if self._detector.is_due(now):
+            self._sessions.drop_silent(effects, now)
+        self._sessions.expire_lingering(effects, now)
+        self._records.request_missing(effects, now)
+        if now >= self._expire_at:
+            self._expire_at = now + EXPIRE_S
+            self._records.expire(effects, now)
+            if self.notices.expire(wall):
+                self._origination.publish(Kind.NOTICES, [self.notices.payload()], now)
+        self._neighbourhood.dial_silent_member(now)
+        self._records.issue_due(effects, now, wall)
+        self._records.to_flush.update(dict.fromkeys(self._sessions.by_peer))
+        return self._finish(effects, now, wall)
+
+    def next_timer(self, now: float) -> float:
+        """When `on_timer` is due."""
+        settings = self._settings
+        due = min(
+            self._hello_at,
+            self._detector.next_due(now),
+            self._expire_at,
+            self._origination.next_due(),
+            self._contacts.next_due(),
+            self._records.next_due(),
+        )
+        for session in self._sessions.by_peer.values():
+            if session.waiting or session.urgent or session.announcing:
+                due = min(due, session.due(settings.batch_s, settings.batch_busy_s))
+        if self._neighbourhood.reach_stale and settings.track_reach:
+            due = min(due, self._neighbourhood.reach_at)
+        self._detector.set_timer(due)
+        return max(now, due)
+
+    # -- the beginning and the end of a turn ---------------------------------------------------------------------------
+
+    def _notice_pause(self, now: float) -> None:
+        """Detect a pause of this node before peers are judged: messages that it missed meanwhile prove nothing."""
+        paused_s = self._detector.notice_pause(now)
+        if paused_s:
+            self._contacts.extend(self._detector.grace_until + self._settings.linger_s)
+            self._paused_s = paused_s
+
+    def _finish(self, effects: Effects, now: float, wall: int) -> Effects:
+        """Compute what became stale, dial the neighbours that are due, and send what may go now."""
+        if self._paused_s:
+            effects.event(EventKind.PAUSED, self._node_id, f"for {self._paused_s:.1f} s")
+            self._paused_s = 0.0
+        if self._neighbourhood.reach_stale and now >= self._neighbourhood.reach_at and self._settings.track_reach:
+            self._neighbourhood.compute_reached(effects, now)
+        if self._neighbourhood.neighbours_stale or self._neighbourhood.members.stale:
+            self._neighbourhood.choose(now)
+            self._sessions.advertise(now)
+            self._records.issue_due(effects, now, wall)
+        for peer in self._contacts.take_due(now):
+            info = self.database.info(peer)
+            if info is not None and info.gossip_address and not self.is_excluded(peer, now):
+                effects.dials.append((peer, info.gossip_address))
+            else:
+                self._contacts.record_failure(peer, now, refused=False, grace_until=self._detector.grace_until)
+        self._records.flush_due(effects, now)
+        for event in effects.events:
+            self.event_counts[event.kind.value] = self.event_counts.get(event.kind.value, 0) + 1
+        return effects

@@ -1,0 +1,183 @@
+"""The members and sessions as this node sees them, for people and tools: states, since when, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from gossip.linkstate import Key, Kind, NodeId, SessionStatus
+from gossip.protocol.lost_members import LostMembers, waiting_mail
+from gossip.protocol.machine import Machine
+from gossip.standing import Standing
+from gossip.status import MemberState, MemberStatus
+
+
+class ForgetError(ValueError):
+    """A member cannot be forgotten; `str()` is a sentence with the way out."""
+
+
+def find_forgettable(members: Sequence[MemberStatus], name: str) -> MemberStatus:
+    """The member of this name or id that is away. ForgetError if there is none, or more than one."""
+    found = [member for member in members if name in (member.name, member.node_id)]
+    if not found:
+        raise ForgetError(f"no member is called {name!r}; `smtpmesh nodes` lists them")
+    away = [member for member in found if member.state in (MemberState.LEFT, MemberState.UNREACHABLE)]
+    if not away:
+        raise ForgetError(
+            f"{name} is {found[0].state.value}: stop it first, or remove it for ever with `smtpmesh revoke`"
+        )
+    if len(away) > 1:
+        ids = ", ".join(member.node_id for member in away)
+        raise ForgetError(f"{len(away)} members are called {name!r}; name one by its id: {ids}")
+    return away[0]
+
+
+class MemberView:
+    """Adds to the machine's knowledge since when each member is in its state, and why the last session ended."""
+
+    def __init__(self, node_id: NodeId, machine: Machine, lost: LostMembers, now: float) -> None:
+        self._node_id, self._machine, self._lost_members, self._began_at = node_id, machine, lost, now
+        self._states: dict[NodeId, tuple[MemberState, float]] = {node_id: (MemberState.SELF, now)}
+        """Recorded when a state changes, not when somebody asks."""
+        self._certificate_names: dict[NodeId, str] = {}
+        """Names of the peers with a stream, by their certificates."""
+        self._lost: dict[NodeId, tuple[float, str]] = {}
+        self.is_duplicate = False
+        """Peers refuse this node, because another machine uses its key."""
+
+    def record_stream(self, peer: NodeId, name: str) -> None:
+        """A stream with a peer is open. `name` is that of its certificate."""
+        self._certificate_names[peer] = name
+        self._lost.pop(peer, None)
+
+    def record_lost(self, peer: NodeId, now: float, reason: str) -> None:
+        """The stream with a peer is closed."""
+        self._certificate_names.pop(peer, None)
+        self._lost[peer] = (now, reason)
+
+    def record_change(self, node: NodeId, now: float) -> None:
+        """Something happened to a node: note its state, or delete it if it is no member any more."""
+        if self._machine.database.info(node) is not None:
+            self._record_state(node, self._state(node)[0], now)
+        else:
+            self._states.pop(node, None)
+
+    def known_peers(self) -> list[NodeId]:
+        """All members but this node."""
+        return [node for node in self._machine.database.nodes() if node != self._node_id]
+
+    def name_of(self, node: NodeId) -> str:
+        """The name that a node advertises, or that of its certificate until then; empty if neither is known."""
+        info = self._machine.database.info(node)
+        return info.name if info is not None else self._certificate_names.get(node, "")
+
+    def epoch_of(self, node: NodeId) -> int:
+        """The epoch with which a node was last heard."""
+        record = self._machine.database.get(Key(node, Kind.NODE))
+        if record is not None:
+            return record.version.epoch
+        lost = self._lost_members.by_node.get(node)
+        return lost.epoch if lost is not None else 0
+
+    def sessions(self, now: float) -> tuple[SessionStatus, ...]:
+        """Every known peer, with or without a session."""
+        peers = {*self._certificate_names, *self._lost, *self.known_peers()}
+        return tuple(self._session_status(node, now) for node in sorted(peers))
+
+    def _session_status(self, node: NodeId, now: float) -> SessionStatus:
+        info = self._machine.database.info(node)
+        address = info.gossip_address if info is not None else ""
+        session = self._machine.session(node)
+        if session is not None:
+            return SessionStatus(node, address, True, now - session.since, now - session.silence.heard_at)
+        lost_at, reason = self._lost.get(node, (self._began_at, "no session yet"))
+        return SessionStatus(node, address, False, now - lost_at, None, reason)
+
+    def standing(self, now: float) -> Standing:
+        """Who hears this node, and who is away."""
+        machine, heard_at, away_s, stopped = self._machine, dict[NodeId, float](), dict[NodeId, float](), set[NodeId]()
+        sessions = {node: session for node in self.known_peers() if (session := machine.session(node)) is not None}
+        latest_at = max((session.confirmed_at for session in sessions.values()), default=float("-inf"))
+        for node in self.known_peers():
+            if machine.notices.is_forgotten(node) and machine.is_away(node):
+                continue
+            if not machine.is_away(node):
+                heard_at[node] = sessions[node].confirmed_at if node in sessions else latest_at
+                continue
+            state, _ = self._state(node)
+            away_s[node] = now - self._record_state(node, state, now)
+            if state is MemberState.LEFT:
+                stopped.add(node)
+        members = 1 + len(heard_at) + len(away_s) - len(stopped)
+        return Standing(members, heard_at, away_s, frozenset(stopped), now - self._began_at)
+
+    def members(self, now: float, wall: int) -> tuple[MemberStatus, ...]:
+        """Every member as seen from here, also one that is away with mail and whose records have expired."""
+        database, notices = self._machine.database, self._machine.notices
+        nodes = [n for n in database.nodes() if not (self._machine.is_away(n) and notices.is_forgotten(n))]
+        listed_by: dict[NodeId, list[NodeId]] = {node: [] for node in nodes}
+        for peer in nodes:  # this node's own record may still be held back by its rate limit
+            peers = self._machine.peers() if peer == self._node_id else database.sessions(peer)
+            for node in peers:
+                if node in listed_by:
+                    listed_by[node].append(peer)
+        members = [self._member_status(node, listed_by[node], now, wall) for node in nodes]
+        return (*members, *self._expired_members(wall))
+
+    def _expired_members(self, wall: int) -> Iterator[MemberStatus]:
+        for node, lost in self._lost_members.by_node.items():
+            if self._machine.database.info(node) is None:
+                state = MemberState.LEFT if lost.left else MemberState.UNREACHABLE
+                yield MemberStatus(node, lost.name, state, max(0, wall - lost.lost_at), waiting=lost.waiting)
+
+    def _member_status(self, node: NodeId, listed_by: Sequence[NodeId], now: float, wall: int) -> MemberStatus:
+        machine = self._machine
+        state, reason = self._state(node)
+        sources = listed_by
+        if state in (MemberState.UNREACHABLE, MemberState.LEFT):
+            lost_here = [self._node_id] if machine.lost_reason(node) is not None else []
+            sources = sorted({*machine.database.sessions(node), *lost_here}.difference(listed_by))
+        session = machine.session(node)
+        hello = session.hello if session is not None else None
+        round_trip_s = session.round_trip_s if session is not None else None
+        reporters = machine.notices.duplicate_reporters(node)
+        if node == self._node_id and self.is_duplicate:
+            reporters = (*reporters, node)
+        waiting, lost = waiting_mail(machine.database, node, now, wall), self._lost_members.by_node.get(node)
+        if waiting is None:
+            waiting = lost.waiting if lost is not None else ()
+        return MemberStatus(
+            node,
+            self.name_of(node),
+            state,
+            now - self._record_state(node, state, now),
+            tuple(sources),
+            reason,
+            f"{hello.root:016x}" if hello is not None else "",
+            machine.in_sync(node),
+            hello.lag_ms if hello is not None else None,
+            round_trip_s * 1000 if round_trip_s is not None else None,
+            waiting,
+            reporters,
+        )
+
+    def _state(self, node: NodeId) -> tuple[MemberState, str]:
+        machine = self._machine
+        if node == self._node_id:
+            return MemberState.SELF, ""
+        lost = machine.lost_reason(node)
+        reason = lost[1] if lost is not None else ""
+        if machine.is_suspect(node):
+            return MemberState.SUSPECT, reason
+        if machine.session(node) is not None:
+            return MemberState.UP, ""
+        if node in machine.reached():
+            return MemberState.REACHABLE, reason
+        info = machine.database.info(node)
+        return (MemberState.LEFT if info is not None and info.left else MemberState.UNREACHABLE), reason
+
+    def _record_state(self, node: NodeId, state: MemberState, now: float) -> float:
+        """Since when a node is in this state."""
+        before = self._states.get(node)
+        if before is None or before[0] is not state:
+            self._states[node] = before = (state, now)
+        return before[1]

@@ -1,0 +1,110 @@
+"""With which members this node is to have sessions, and which ones can be reached at all. Pure.
+
+The overlay names the neighbours (`protocol.overlay`); a neighbour that cannot be reached is stepped over. A member is
+reached if a path of two-way sessions leads to it.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+
+from gossip.linkstate import NodeId
+from gossip.protocol.database import LinkStateDatabase
+from gossip.protocol.dialing import Contacts
+from gossip.protocol.effects import Effects, PeerChange
+from gossip.protocol.membership import Membership
+from gossip.protocol.notices import NoticeBoard
+from gossip.protocol.reachability import reachable
+from gossip.protocol.session import GossipSession
+from gossip.settings import GossipSettings
+from gossip.status import EventKind
+
+REACH_MIN_S = 0.05
+REACH_S_PER_MEMBER = 0.001
+"""The walk over all sessions costs about a microsecond for each session of each member; this keeps it below 2 %."""
+
+
+class Neighbourhood:
+    """The neighbours of this node. Values are updated after each event; `sessions` belong to the machine."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        settings: GossipSettings,
+        rng: random.Random,
+        members: Membership,
+        database: LinkStateDatabase,
+        sessions: Mapping[NodeId, GossipSession],
+        contacts: Contacts,
+        notices: NoticeBoard,
+        now: float,
+    ) -> None:
+        self._node_id, self._settings, self._rng = node_id, settings, rng
+        self._database, self._sessions, self._contacts, self._notices = database, sessions, contacts, notices
+        self.members = members
+        self.neighbours: frozenset[NodeId] = frozenset()
+        """Members with which the overlay wants a session."""
+        self.neighbours_stale = True
+        self.reached: frozenset[NodeId] = frozenset({node_id})
+        """This node, and the members on a path of two-way sessions from here."""
+        self.reach_stale = True
+        self.reach_at = now
+        """The walk over all sessions may be repeated then."""
+        self._dial_silent_at = now + settings.silent_node_s * (0.5 + rng.random())
+
+    def has_left(self, node: NodeId) -> bool:
+        """True if the last that a member advertised was that it is being stopped."""
+        info = self._database.info(node)
+        return info is not None and info.left
+
+    def is_missed(self, node: NodeId) -> bool:
+        """True if a node is away, and neither by its own will nor with an operator's."""
+        return node not in self.reached and not self.has_left(node) and not self._notices.is_forgotten(node)
+
+    def choose(self, now: float) -> None:
+        """Ask the overlay again with whom this node is to have sessions."""
+        self.neighbours_stale = False
+        neighbours = self.members.neighbours(self._is_stepped_over)
+        if neighbours is not None:
+            self.neighbours = neighbours
+            self._contacts.set_neighbours(neighbours, self._sessions, now)
+
+    def _is_stepped_over(self, node: NodeId) -> bool:
+        """True if the overlay is to take the next member instead."""
+        if node in self._sessions:
+            return False
+        return self._contacts.stepped_over(node) or self._database.isolated(node)
+
+    def dial_silent_member(self, now: float) -> None:
+        """Every so often dial one random lost member: this ends a partition whose two sides step over each other."""
+        if now < self._dial_silent_at:
+            return
+        self._dial_silent_at = now + self._settings.silent_node_s * (0.5 + self._rng.random())
+        silent = [
+            node
+            for node in self.members
+            if node != self._node_id and node not in self._sessions and node not in self._contacts.by_node
+        ]
+        lost = [
+            node
+            for node in silent
+            if (node not in self.reached if self._settings.track_reach else self._database.isolated(node))
+        ]
+        if lost:
+            self._contacts.try_once(self._rng.choice(lost), now)
+
+    def compute_reached(self, effects: Effects, now: float) -> None:
+        """Walk over all sessions, and report the members that became reachable or unreachable."""
+        self.reach_stale = False
+        self.reach_at = now + max(REACH_MIN_S, REACH_S_PER_MEMBER * len(self.members))
+        found = reachable(self._node_id, [*self._sessions, *self._contacts.lingering()], self._database.sessions)
+        for node in sorted(found - self.reached):
+            effects.event(EventKind.NODE_REACHABLE, node)
+            if node not in self._sessions:
+                effects.peers.append(PeerChange(node, True, "reachable through others"))
+        for node in sorted(self.reached - found):
+            left = self.has_left(node)
+            effects.event(EventKind.NODE_LEFT if left else EventKind.NODE_UNREACHABLE, node)
+            effects.peers.append(PeerChange(node, False, "it was stopped" if left else "its neighbours have lost it"))
+        self.reached = found

@@ -1,0 +1,275 @@
+"""The records that this node issues about itself: when a new version may go out, and with which number. Pure.
+
+Each kind of record has a rate limit (`protocol.rate_limit`). A node may hear a newer version of one of its records than
+it has issued: from before a restart, or because its clock was set back. It then issues all of them again above that
+version (RFC 2328 section 13.4). Two machines with one key would do that for ever, so after a few rounds a duplicate
+identity is reported, and further rounds are delayed.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+from gossip.linkstate import (
+    Key,
+    Kind,
+    Links,
+    LinkState,
+    Load,
+    NodeId,
+    NodeInfo,
+    Payload,
+    Sessions,
+    Urgency,
+    Version,
+    WaitingMail,
+)
+from gossip.protocol.change_severity import is_return, urgency_of
+from gossip.protocol.database import LinkStateDatabase, RecordVerdict
+from gossip.protocol.rate_limit import AdvertisementRate
+from gossip.settings import GossipSettings
+from gossip.wire.codec import LIFETIME_MAX_S, decode_record, encode_body
+from gossip.wire.frames import Record
+from gossip.wire.payloads import EPOCH_MAX
+from gossip.wire.sharding import fit
+
+REISSUES_MAX = 3
+"""More of them within `REISSUE_WINDOW_S` mean that another machine uses this node's key."""
+REISSUE_WINDOW_S = 60.0
+REISSUE_PAUSE_MAX_S = 60.0
+
+
+@dataclass(slots=True)
+class LocalRecords:
+    """This node's records of one kind: what is issued, and what waits for the rate limit."""
+
+    rate: AdvertisementRate
+    pending: tuple[Payload, ...] | None = None
+    pending_since: float = 0.0
+    urgency: Urgency = Urgency.REFRESH
+    returned: bool = False
+    """What waits shows a link as up that was down."""
+    issued: tuple[Payload, ...] = ()
+
+    def latest(self) -> tuple[Payload, ...]:
+        """The newest content, issued or not."""
+        return self.pending if self.pending is not None else self.issued
+
+
+@dataclass(slots=True)
+class Reissues:
+    """Recent reissues."""
+
+    times: list[float] = field(default_factory=list)
+    pause_until: float = float("-inf")
+    pause_s: float = 0.0
+
+
+class Origination:
+    """Issues and stores this node's records. `wall` are Unix seconds, for people and for the epoch."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        cluster: str,
+        certificate: bytes,
+        sign: Callable[[bytes], bytes],
+        database: LinkStateDatabase,
+        settings: GossipSettings,
+        epoch: int,
+        rng: random.Random,
+    ) -> None:
+        self._node_id, self._cluster, self.certificate, self._sign = node_id, cluster, certificate, sign
+        self._database, self._settings, self._rng = database, settings, rng
+        self.epoch, self._sequence = epoch, 0
+        self._local = {kind: LocalRecords(_rate_of(kind, settings)) for kind in Kind}
+        self._reissues = Reissues()
+        self._refresh_at = float("inf")
+        """One time for all kinds, so that their records share frames."""
+        self.issued: dict[str, int] = {}
+        self.members = 1
+
+    def resume(self, issued: dict[Kind, tuple[Payload, ...]], now: float) -> None:
+        """These records were issued already, as the first versions of this epoch."""
+        self._refresh_at = now + self._refresh_s() * self._rng.random()
+        for kind, payloads in issued.items():
+            self._local[kind].issued = payloads
+            self._sequence += len(payloads)
+
+    def rotate(self, certificate: bytes, sign: Callable[[bytes], bytes]) -> None:
+        """A renewed certificate of the same key: the NODE record carries it from the next version on."""
+        self.certificate, self._sign = certificate, sign
+        node = self._local[Kind.NODE]
+        if node.latest():
+            node.pending, node.urgency, node.issued = node.latest(), Urgency.RECOVER, ()
+
+    def advertised_sessions(self) -> frozenset[NodeId]:
+        """The peers that the last SESSIONS record lists."""
+        return frozenset(
+            peer for item in self._local[Kind.SESSIONS].issued if isinstance(item, Sessions) for peer in item.peers
+        )
+
+    def publish(self, kind: Kind, payloads: Sequence[Payload], now: float, *, calm: bool = False) -> list[str]:
+        """Have new content issued by a later `issue_due`. Returns what cannot be advertised, as sentences.
+
+        `calm`: the sessions that disappear still work, so that the change is not urgent.
+        """
+        fitted = [fit(payload) for payload in payloads]
+        local = self._local[kind]
+        latest = local.latest()
+        wanted = tuple(payload for payload, _ in fitted)
+        if kind is Kind.LINKS:  # a shard that is no longer needed says so, or its links would stay at the peers
+            wanted += (Links(),) * (max(len(latest), len(local.issued)) - len(wanted))
+        if wanted == local.issued:
+            local.pending = None  # what waited was taken back
+        elif wanted != latest:
+            if local.pending is None:
+                local.pending_since = now
+            local.pending = wanted
+            local.urgency = max(_urgency(local.issued, wanted), Urgency.RECOVER if calm else Urgency.WITHDRAW)
+            local.returned = is_return(_links(local.issued), _links(wanted))
+        return [text for _, texts in fitted for text in texts]
+
+    def issue_due(self, now: float, wall: int) -> list[Record]:
+        """Issue what is due. The records are stored already."""
+        if now < self._reissues.pause_until or not self._local[Kind.NODE].latest():
+            return []  # the NODE record comes first: its certificate verifies the others
+        records: list[Record] = []
+        for kind, local in self._local.items():
+            if local.pending is not None and now >= self._due(kind, local):
+                records += self._issue(kind, local, local.pending, local.urgency, now, wall)
+        if now >= self._refresh_at:
+            self._plan_refresh(now)
+            for kind, local in self._local.items():
+                if local.pending is None and local.issued:
+                    records += self._issue(kind, local, local.issued, Urgency.REFRESH, now, wall)
+        return records
+
+    def leave(self, waiting: tuple[WaitingMail, ...], now: float, wall: int) -> list[Record]:
+        """Issue the last records of this node: it is being stopped. None while another machine uses its key."""
+        node = self._local[Kind.NODE]
+        info = node.latest()[0] if node.latest() else None
+        if not isinstance(info, NodeInfo) or now < self._reissues.pause_until:
+            return []
+        load = self._local[Kind.LOAD]
+        latest = load.latest()[0] if load.latest() else None
+        rest = fit(replace(latest if isinstance(latest, Load) else Load(), waiting=waiting))[0]
+        return [
+            *self._issue(Kind.NODE, node, (replace(info, left=True),), Urgency.WITHDRAW, now, wall),
+            *self._issue(Kind.LOAD, load, (rest,), Urgency.WITHDRAW, now, wall),
+        ]
+
+    def next_due(self) -> float:
+        """When `issue_due` has something, monotonic seconds."""
+        if not self._local[Kind.NODE].latest():
+            return float("inf")
+        times = [self._due(kind, local) for kind, local in self._local.items() if local.pending is not None]
+        return max(min([*times, self._refresh_at]), self._reissues.pause_until)
+
+    def reissue(self, heard: Version, now: float, wall: int) -> tuple[bool, bool]:
+        """A peer holds a newer record of this node than was issued here: issue all again above it (RFC 2328 13.4).
+
+        Returns whether a new epoch began, and whether another machine seems to use this node's key."""
+        if heard < Version(self.epoch, self._sequence) or now < self._reissues.pause_until:
+            return False, False
+        reissues = self._reissues
+        reissues.times = [at for at in reissues.times if now - at < REISSUE_WINDOW_S] + [now]
+        duplicate = len(reissues.times) > REISSUES_MAX
+        if duplicate:
+            reissues.pause_s = min(REISSUE_PAUSE_MAX_S, max(1.0, reissues.pause_s * 2))
+            reissues.pause_until = now + reissues.pause_s * (0.5 + self._rng.random())
+        self.epoch, self._sequence = min(EPOCH_MAX, max(heard.epoch + 1, wall)), 0
+        for local in self._local.values():
+            if local.latest():
+                local.pending, local.urgency, local.issued = local.latest(), Urgency.WITHDRAW, ()
+                local.rate.issued_at = float("-inf")
+        return True, duplicate
+
+    def withdraw_shard(self, key: Key) -> None:
+        """A peer holds a shard of links from before a restart that is not used any more: have an empty one issued."""
+        local = self._local[Kind.LINKS]
+        latest = local.latest()
+        if key.kind == Kind.LINKS and latest and key.shard >= len(latest):
+            local.pending = latest + (Links(),) * (key.shard + 1 - len(latest))
+            local.urgency = Urgency.WITHDRAW
+
+    def _due(self, kind: Kind, local: LocalRecords) -> float:
+        if kind is Kind.LOAD:
+            settings = self._settings
+            return local.rate.issued_at + max(settings.load_s, self.members / settings.load_per_s)
+        due = local.rate.due(local.urgency, returned=local.returned)
+        return max(due, local.pending_since + self._settings.trifle_s) if local.urgency is Urgency.REFRESH else due
+
+    def _plan_refresh(self, now: float) -> None:
+        jitter = 1 + self._settings.refresh_jitter * (self._rng.random() * 2 - 1)
+        self._refresh_at = now + self._refresh_s() * jitter
+
+    def _refresh_s(self) -> float:
+        settings = self._settings
+        return min(settings.refresh_max_s, max(settings.refresh_s, self.members / settings.refresh_per_s))
+
+    def _issue(
+        self, kind: Kind, local: LocalRecords, payloads: tuple[Payload, ...], urgency: Urgency, now: float, wall: int
+    ) -> list[Record]:
+        settings = self._settings
+        refresh_s = self._refresh_s()
+        lifetime_s = min(LIFETIME_MAX_S, int(settings.lifetime_factor * refresh_s))
+        changed = [
+            shard
+            for shard, payload in enumerate(payloads)
+            if urgency is Urgency.REFRESH or shard >= len(local.issued) or local.issued[shard] != payload
+        ]
+        local.rate.record_issue(urgency, now, returned=local.returned)
+        local.pending, local.issued, local.returned = None, payloads, False
+        if self._refresh_at == float("inf"):
+            self._plan_refresh(now)
+        records: list[Record] = []
+        for shard in changed:
+            self._sequence += 1
+            body = encode_body(
+                Key(self._node_id, kind, shard),
+                Version(self.epoch, self._sequence),
+                self._cluster,
+                payloads[shard],
+                certificate=self.certificate if kind is Kind.NODE else b"",
+                issued_at=wall,
+                lifetime_s=lifetime_s,
+                urgency=urgency,
+            )
+            record = decode_record(body, self._sign(body))
+            verdict, reason = self._database.offer(record, now)
+            if verdict is RecordVerdict.UNTRUSTED:  # this node's certificate has expired: no peer would take it
+                continue
+            assert verdict is RecordVerdict.STORED, reason
+            records.append(record)
+        self.issued[kind.name.lower()] = self.issued.get(kind.name.lower(), 0) + len(records)
+        return records
+
+
+def _rate_of(kind: Kind, settings: GossipSettings) -> AdvertisementRate:
+    longest = settings.hold_sessions_max_s if kind is Kind.SESSIONS else settings.hold_max_s
+    return AdvertisementRate(settings.hold_first_s, longest, settings.hold_quiet_s, settings.hold_bypass_s)
+
+
+def _urgency(before: tuple[Payload, ...], after: tuple[Payload, ...]) -> Urgency:
+    first = after[0] if after else None
+    match first:
+        case Links():
+            if not before:
+                return Urgency.RECOVER
+            found = urgency_of(_links(before), _links(after))
+            return found if found is not None else Urgency.REFRESH
+        case Sessions(peers=peers):
+            was = before[0].peers if before and isinstance(before[0], Sessions) else ()
+            return Urgency.WITHDRAW if set(was) - set(peers) else Urgency.RECOVER
+        case NodeInfo() as info:
+            known = before[0] if before and isinstance(before[0], NodeInfo) else None
+            worse = known is not None and (info.draining, info.overloaded) > (known.draining, known.overloaded)
+            return Urgency.DEGRADE if worse else Urgency.RECOVER
+    return Urgency.RECOVER
+
+
+def _links(payloads: tuple[Payload, ...]) -> list[LinkState]:
+    return [link for item in payloads if isinstance(item, Links) for link in item.links]

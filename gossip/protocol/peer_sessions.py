@@ -1,0 +1,186 @@
+"""The sessions of this node: their hellos, which of them are advertised, and which are lost. Pure.
+
+A session is advertised while it is two-way, wanted by one end at least, and not flapping. One that neither end wants
+any more is closed; one that is lost is reported, and its peer is dialled again (`gossip.protocol.dialing`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gossip.linkstate import Kind, NodeId, Sessions
+from gossip.protocol.advertised import AdvertisedSessions
+from gossip.protocol.database import LinkStateDatabase
+from gossip.protocol.dialing import Contacts
+from gossip.protocol.effects import Effects, PeerChange
+from gossip.protocol.failure_detector import FailureDetector
+from gossip.protocol.neighbourhood import Neighbourhood
+from gossip.protocol.origination import Origination
+from gossip.protocol.repair import DatabaseRepair
+from gossip.protocol.session import GossipSession
+from gossip.protocol.silence import Silence
+from gossip.protocol.verify_budget import VerifyBudget
+from gossip.settings import GossipSettings
+from gossip.status import EventKind
+from gossip.wire.frames import Hello
+
+CHECKS_PER_S = 50.0
+"""Questions about other nodes, and answers, that one peer may send."""
+CONTINUES_S = 2.5
+"""How long a session that follows a broken one may take to show that it is two-way."""
+
+
+class PeerSessions:
+    """`by_peer` is shared with the other parts of the machine; sessions are added and removed here only."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        settings: GossipSettings,
+        by_peer: dict[NodeId, GossipSession],
+        database: LinkStateDatabase,
+        origination: Origination,
+        detector: FailureDetector,
+        repair: DatabaseRepair,
+        contacts: Contacts,
+        neighbourhood: Neighbourhood,
+    ) -> None:
+        self._node_id, self._settings, self._database = node_id, settings, database
+        self._origination, self._detector, self._repair = origination, detector, repair
+        self._contacts, self._neighbourhood = contacts, neighbourhood
+        self.by_peer = by_peer
+        self.advertised = AdvertisedSessions()
+
+    def resume(self, peers: Sequence[NodeId], now: float) -> None:
+        """These sessions have been up for a while."""
+        for peer in peers:
+            session = self.by_peer[peer] = self._create(now)
+            session.hello, session.hellos_sent, session.hello_at = Hello(1, 1, self._database.root()), 1, now
+            session.heard_back, session.heard_back_at = 1, now
+        self.advertised.listed = frozenset(peers)
+
+    def _create(self, now: float, *, continues: bool = False) -> GossipSession:
+        settings = self._settings
+        return GossipSession(
+            Silence(settings, now),
+            now,
+            VerifyBudget.full(settings.verify_per_s, settings.verify_burst, now),
+            VerifyBudget.full(CHECKS_PER_S, CHECKS_PER_S, now),
+            continues=continues,
+        )
+
+    def advertise(self, now: float) -> None:
+        """Have the sessions advertised as they are now."""
+        neighbours = self._neighbourhood.neighbours
+        up = [
+            peer
+            for peer, session in self.by_peer.items()
+            if session.two_way() and (peer in neighbours or session.hello is None or session.hello.wanted)
+        ]
+        shown = self.advertised.update(up, self._contacts.lingering(), now)
+        withdrawn = self._origination.advertised_sessions() - shown
+        calm = all(peer in self.by_peer for peer in withdrawn)  # superfluous, not lost
+        self._origination.publish(Kind.SESSIONS, [Sessions(tuple(sorted(shown)))], now, calm=calm)
+
+    # -- begin and end -------------------------------------------------------------------------------------------------
+
+    def begin(self, peer: NodeId, effects: Effects, now: float) -> bool:
+        """A session is up, or was replaced by a newer one. True if the peer was advertised as down before."""
+        known = peer in self.by_peer
+        self.by_peer[peer] = self._create(now, continues=peer in self.advertised.listed)
+        self._detector.clear(peer)
+        is_news = self._contacts.record_session(peer)
+        self._neighbourhood.neighbours_stale = self._neighbourhood.reach_stale = True
+        self._send_hello(peer, effects, now)
+        return is_news and not known
+
+    def end(self, peer: NodeId, reason: str, effects: Effects, now: float) -> bool:
+        """Its stream broke, or the peer closed it. False if there was none."""
+        session = self.by_peer.pop(peer, None)
+        if session is None:
+            return False
+        self._detector.clear(peer)
+        self._neighbourhood.neighbours_stale = self._neighbourhood.reach_stale = True
+        if self._neighbourhood.has_left(peer):
+            self._contacts.record_lost(peer, now, "it was stopped")
+            self.report_lost(peer, "it was stopped", effects, now)
+        elif peer in self._neighbourhood.neighbours or peer in self.advertised.listed:
+            grace_until = self._detector.grace_until
+            self._contacts.record_reset(peer, now, reason, grace_until=grace_until, was_up_s=now - session.since)
+        self.expire_lingering(effects, now)
+        self.advertise(now)
+        return True
+
+    def close(self, peer: NodeId, reason: str, effects: Effects) -> None:
+        """End the session with a peer, if there is one. It does not count as lost."""
+        if self.by_peer.pop(peer, None) is not None:
+            effects.drops.append((peer, reason))
+
+    # -- hellos --------------------------------------------------------------------------------------------------------
+
+    def send_hellos(self, effects: Effects, now: float, late_s: float) -> None:
+        """Once in each hello interval, on all sessions; those that neither end wants any more are closed instead."""
+        for peer, session in list(self.by_peer.items()):
+            session.age_known()
+            session.continues = session.continues and now - session.since < CONTINUES_S and not session.heard_back
+            wanted = (
+                peer in self._neighbourhood.neighbours
+                or session.fetching
+                or session.hello is None
+                or session.hello.wanted
+            )
+            if wanted:
+                session.unwanted_since = None
+            elif session.unwanted_since is None:
+                session.unwanted_since = now
+            elif now - session.unwanted_since > self._settings.unwanted_s and self._node_id < peer:
+                del self.by_peer[peer]
+                self._neighbourhood.neighbours_stale = True
+                effects.drops.append((peer, "no longer neighbours"))
+                continue
+            self._send_hello(peer, effects, now, lag_ms=int(late_s * 1000))
+        self.advertise(now)
+        self._detector.plan(now)
+
+    def _send_hello(self, peer: NodeId, effects: Effects, now: float, *, lag_ms: int = 0) -> None:
+        session = self.by_peer[peer]
+        wanted = peer in self._neighbourhood.neighbours or session.fetching
+        hello = session.next_hello(self._database.root(), len(self._database), now, lag_ms=lag_ms, wanted=wanted)
+        effects.frames.append((peer, hello))
+
+    def on_hello(self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float) -> None:
+        """The peer's next hello."""
+        first, now_two_way = session.hello is None, session.hear_hello(hello, now)
+        if first:
+            self._send_hello(peer, effects, now)
+        if now_two_way or first:
+            self.advertise(now)
+        self._repair.on_hello(peer, session, hello, effects, now, first=first)
+
+    # -- lost sessions -------------------------------------------------------------------------------------------------
+
+    def drop_silent(self, effects: Effects, now: float) -> None:
+        """End the sessions that the failure detector gives up."""
+        for peer, reason in self._detector.find_lost(effects, now):
+            self.drop(peer, reason, effects, now)
+
+    def drop(self, peer: NodeId, reason: str, effects: Effects, now: float) -> None:
+        """End a session that counts as lost."""
+        del self.by_peer[peer]
+        self._detector.clear(peer)
+        self._neighbourhood.neighbours_stale = self._neighbourhood.reach_stale = True
+        effects.drops.append((peer, reason))
+        self._contacts.record_lost(peer, now, reason)
+        self.report_lost(peer, reason, effects, now)
+
+    def expire_lingering(self, effects: Effects, now: float) -> None:
+        """Report the peers that did not come back within their moment."""
+        for peer, reason in self._contacts.take_expired(now):
+            self.report_lost(peer, reason, effects, now)
+
+    def report_lost(self, peer: NodeId, reason: str, effects: Effects, now: float) -> None:
+        """The link to a peer is down from now on."""
+        self._neighbourhood.neighbours_stale = self._neighbourhood.reach_stale = True
+        effects.peers.append(PeerChange(peer, False, reason))
+        effects.event(EventKind.SESSION_DOWN, peer, reason)
+        self.advertise(now)

@@ -1,0 +1,270 @@
+"""The records that pass through this node: what arrives is verified, stored and passed on; its own are issued. Pure."""
+
+from __future__ import annotations
+
+from gossip.linkstate import Kind, NodeId, NodeInfo, Sessions, Urgency
+from gossip.pki.identity import IdentityError
+from gossip.protocol.database import LinkStateDatabase, RecordVerdict
+from gossip.protocol.dialing import Contacts
+from gossip.protocol.dissemination import Dissemination, announce
+from gossip.protocol.effects import Effects, PeerRefusal
+from gossip.protocol.neighbourhood import Neighbourhood
+from gossip.protocol.notices import NoticeBoard
+from gossip.protocol.origination import Origination
+from gossip.protocol.peer_sessions import PeerSessions
+from gossip.protocol.quarantine import REFUSALS_MAX, ExcludedMembers
+from gossip.protocol.repair import DatabaseRepair
+from gossip.protocol.session import PUSH_MAX, GossipSession
+from gossip.settings import GossipSettings
+from gossip.status import EventKind
+from gossip.wire.frames import Aged, Announce, Graft, Prune, Push, Record
+
+
+class RecordExchange:
+    """Moves records between `database` and the sessions."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        settings: GossipSettings,
+        database: LinkStateDatabase,
+        sessions: PeerSessions,
+        origination: Origination,
+        repair: DatabaseRepair,
+        excluded: ExcludedMembers,
+        contacts: Contacts,
+        neighbourhood: Neighbourhood,
+        notices: NoticeBoard,
+    ) -> None:
+        self._node_id, self._settings, self._database = node_id, settings, database
+        self._sessions, self._origination, self._repair = sessions, origination, repair
+        self._excluded, self._contacts, self._neighbourhood = excluded, contacts, neighbourhood
+        self._notices = notices
+        self._dissemination = Dissemination(settings)
+        self.to_flush: dict[NodeId, None] = {}
+        """Sessions that may have something to send at the end of this turn."""
+        self.counts: dict[str, int] = {}
+        """Offered records by verdict."""
+
+    # -- members -------------------------------------------------------------------------------------------------------
+
+    def record_member(self, node: NodeId, zone: str) -> bool:
+        """A NODE record is held; True if its origin is a new member."""
+        is_new = self._neighbourhood.members.record(node, zone)
+        self._origination.members = len(self._neighbourhood.members)
+        return is_new
+
+    def remove_member(self, node: NodeId) -> bool:
+        """Its NODE record is gone; True if it was a member."""
+        was_member = self._neighbourhood.members.remove(node)
+        self._origination.members = max(1, len(self._neighbourhood.members))
+        return was_member
+
+    # -- this node's records -------------------------------------------------------------------------------------------
+
+    def issue_due(self, effects: Effects, now: float, wall: int) -> None:
+        """Issue what is new about this node, as far as the rate limits allow it."""
+        for record in self._origination.issue_due(now, wall):
+            effects.changed = True
+            if record.key.kind == Kind.SESSIONS:
+                self._neighbourhood.reach_stale = True
+            elif record.key.kind == Kind.NOTICES:
+                self._read_notices(effects)
+            self.pass_on(record)
+            self._repair.record_root()
+
+    def _read_notices(self, effects: Effects) -> None:
+        before = {node for node in self._neighbourhood.members if self._notices.is_forgotten(node)}
+        self._notices.read()
+        for node in self._neighbourhood.members:
+            if node not in before and self._notices.is_forgotten(node):
+                effects.event(EventKind.NODE_FORGOTTEN, node)
+
+    # -- arrivals ------------------------------------------------------------------------------------------------------
+
+    def on_items(
+        self,
+        peer: NodeId,
+        session: GossipSession,
+        items: tuple[Aged, ...],
+        faults: tuple[str, ...],
+        effects: Effects,
+        now: float,
+        wall: int,
+    ) -> None:
+        """Records of a peer, and what could not be read of its frame."""
+        for fault in faults:
+            self.refuse(peer, session, "?", fault, effects, now)
+        for item in items:
+            if peer not in self._sessions.by_peer:
+                return  # it was quarantined because of an earlier record of the same frame
+            if item.record.key.origin == self._node_id:
+                self._on_local_record(peer, session, item.record, effects, now, wall)
+            else:
+                self._on_record(peer, session, item, effects, now)
+
+    def _on_record(self, peer: NodeId, session: GossipSession, item: Aged, effects: Effects, now: float) -> None:
+        record = item.record
+        session.known[record.key] = record.mark
+        session.unqueue(record.key)
+        self._dissemination.record_arrival(record)
+        if not self._database.is_news(record):
+            self._count("known")
+            held = self._database.get(record.key)
+            if held is not None and held.mark == record.mark and self._is_on_tree(record):
+                self._prune(peer, session, effects, now)
+            elif held is not None and held.version > record.version:
+                session.known.pop(record.key, None)
+            return
+        if not session.budget.take(now):
+            self._count("over-budget")  # repair will bring it
+            return
+        old = self._database.get(record.key)
+        verdict, reason = self._database.offer(record, now, item.age_s)
+        self._count(verdict.value.replace(" ", "-"))
+        match verdict:
+            case RecordVerdict.REFUSED:
+                self.refuse(peer, session, record.key.origin, reason, effects, now)
+            case RecordVerdict.UNTRUSTED:
+                effects.refusals.append(PeerRefusal(peer, record.key.origin, reason))
+            case RecordVerdict.CONFLICT:
+                effects.refusals.append(PeerRefusal(peer, record.key.origin, reason))
+                effects.event(EventKind.CONFLICT, record.key.origin, reason, peer)
+            case RecordVerdict.STORED | RecordVerdict.KNOWN | RecordVerdict.UNKNOWN_ORIGIN:
+                pass
+        if self._database.get(record.key) is record:
+            self._on_stored(record, old, effects, peer)
+
+    def _on_stored(self, record: Record, old: Record | None, effects: Effects, peer: NodeId) -> None:
+        effects.changed = True
+        self._repair.record_root()
+        origin, kind = record.key.origin, record.key.kind
+        if kind == Kind.NODE and isinstance(record.payload, NodeInfo):
+            if self.record_member(origin, record.payload.zone):
+                effects.event(EventKind.NODE_JOINED, origin, record.payload.name, peer)
+        elif kind == Kind.NOTICES:
+            self._read_notices(effects)
+        elif kind == Kind.SESSIONS:
+            self._neighbourhood.reach_stale = True
+            before = old.payload.peers if old is not None and isinstance(old.payload, Sessions) else ()
+            for node in (*before, origin):  # it may be isolated now, and the overlay steps over it
+                if node in self._neighbourhood.neighbours and node not in self._sessions.by_peer:
+                    self._neighbourhood.neighbours_stale = True
+        if record.urgency < Urgency.REFRESH and kind in (Kind.LINKS, Kind.SESSIONS) and old is not None:
+            effects.event(EventKind.CHANGED, origin, f"{Kind(kind).name.lower()} {record.urgency.name.lower()}", peer)
+        self.pass_on(record)
+
+    def _on_local_record(
+        self, peer: NodeId, session: GossipSession, record: Record, effects: Effects, now: float, wall: int
+    ) -> None:
+        """A peer holds a record of this node: it counts only if it bears this node's signature."""
+        session.known[record.key] = record.mark
+        held = self._database.get(record.key)
+        if held is not None and (held.mark == record.mark or held.version > record.version):
+            return
+        try:
+            member = self._database.member_of(self._origination.certificate)
+            genuine = member.verify(record.signature, record.body)
+        except IdentityError:
+            genuine = False
+        if not genuine:
+            self.refuse(peer, session, record.key.origin, "it claims to be ours and is not", effects, now)
+            return
+        self._origination.withdraw_shard(record.key)
+        if record.key.kind == Kind.NOTICES and held is None:  # from before a restart
+            self._origination.publish(Kind.NOTICES, [self._notices.payload()], now)
+        began, duplicate = self._origination.reissue(record.version, now, wall)
+        if duplicate:
+            effects.event(EventKind.DUPLICATE_IDENTITY, self._node_id, "another machine uses our key", peer)
+            effects.complaints.append(
+                "another machine uses this node's key: stop one of them, and issue it a key of its own"
+            )
+        if began:
+            self.issue_due(effects, now, wall)
+
+    def refuse(
+        self, peer: NodeId, session: GossipSession, origin: str, reason: str, effects: Effects, now: float
+    ) -> None:
+        """A peer sent what no honest node sends. After too many of these it is quarantined."""
+        session.refusals += 1
+        effects.refusals.append(PeerRefusal(peer, origin, reason))
+        effects.event(EventKind.REFUSED, peer, reason)
+        if session.refusals < REFUSALS_MAX or peer not in self._sessions.by_peer:
+            return
+        length_s = self._excluded.begin_quarantine(peer, now)
+        effects.event(EventKind.QUARANTINED, peer, f"for {length_s:.0f} s")
+        self._sessions.drop(peer, "too many refused advertisements", effects, now)
+        self._contacts.by_node.pop(peer, None)
+
+    def expire(self, effects: Effects, now: float) -> None:
+        """Remove the records whose time is over."""
+        expired = self._database.expire(now, self._node_id)
+        for key in expired:
+            effects.changed = self._neighbourhood.reach_stale = True
+            if key.kind == Kind.NODE and self.remove_member(key.origin):
+                effects.event(EventKind.NODE_EXPIRED, key.origin)
+        if any(key.kind == Kind.NOTICES for key in expired):
+            self._notices.read()
+        if expired:
+            self._repair.record_root()
+
+    def _count(self, verdict: str) -> None:
+        self.counts[verdict] = self.counts.get(verdict, 0) + 1
+
+    # -- passing on ----------------------------------------------------------------------------------------------------
+
+    def pass_on(self, record: Record) -> None:
+        """Queue a new record for the peers that lack it."""
+        tree = len(self._neighbourhood.members) > self._settings.tree_above
+        self.to_flush.update(dict.fromkeys(self._dissemination.queue(record, self._sessions.by_peer, tree=tree)))
+
+    def on_announce(self, peer: NodeId, announced: Announce, now: float) -> None:
+        """A peer has these records."""
+        self._dissemination.on_announce(peer, announced.ids, now)
+
+    def on_graft(self, peer: NodeId, session: GossipSession, wanted: Graft) -> None:
+        """A peer asks for announced records, and for bodies from now on."""
+        session.eager = True
+        for record in self._dissemination.on_graft(wanted.ids, self._database.get):
+            session.queue(record)
+        self.to_flush[peer] = None
+
+    def request_missing(self, effects: Effects, now: float) -> None:
+        """Ask for what was announced and did not come."""
+        effects.frames += self._dissemination.grafts(now, self._sessions.by_peer)
+
+    def next_due(self) -> float:
+        """When `request_missing` is due, monotonic seconds."""
+        return self._dissemination.next_due()
+
+    def _is_on_tree(self, record: Record) -> bool:
+        """True if its body travels on a tree of sessions: a second copy shows a session that is not needed for that."""
+        if record.urgency <= Urgency.DEGRADE:
+            return False
+        return record.urgency is Urgency.REFRESH or len(self._neighbourhood.members) > self._settings.tree_above
+
+    def _prune(self, peer: NodeId, session: GossipSession, effects: Effects, now: float) -> None:
+        if now - session.pruned_at > self._settings.graft_s:
+            session.pruned_at = now
+            effects.frames.append((peer, Prune()))
+
+    def flush_due(self, effects: Effects, now: float) -> None:
+        """Send what may go now, at the end of a turn."""
+        for peer in self.to_flush:
+            session = self._sessions.by_peer.get(peer)
+            if session is not None and session.due(self._settings.batch_s, self._settings.batch_busy_s) <= now:
+                self._flush(peer, session, effects, now)
+        self.to_flush.clear()
+
+    def flush_all(self, effects: Effects, now: float) -> None:
+        """Send everything at once: this node is being stopped."""
+        for peer, session in self._sessions.by_peer.items():
+            self._flush(peer, session, effects, now)
+
+    def _flush(self, peer: NodeId, session: GossipSession, effects: Effects, now: float) -> None:
+        records, ids = session.take(now)
+        for start in range(0, len(records), PUSH_MAX):
+            group = records[start : start + PUSH_MAX]
+            effects.frames.append((peer, Push(tuple(self._database.aged(record, now) for record in group))))
+        if ids:
+            effects.frames.append((peer, announce(ids)))

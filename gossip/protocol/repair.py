@@ -1,0 +1,174 @@
+"""Makes two databases equal again (anti-entropy). Pure.
+
+Each hello carries the root, a sum over all records. When the roots of two peers go on differing, the peers compare the
+sums of 256 buckets, then the contents of the buckets that differ, and send each other the records that are missing. A
+node that holds far less than its peer (it has just joined) fetches the whole database instead, one chunk at a time; if
+the peer is lost, it goes on with another one from the same place.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+
+from gossip.linkstate import Key, NodeId
+from gossip.protocol.database import MARK_MASK, LinkStateDatabase
+from gossip.protocol.effects import Effects
+from gossip.protocol.session import GossipSession
+from gossip.status import EventKind
+from gossip.wire.frames import Buckets, Chunk, Digest, Fetch, Frame, Held, Hello, Record, Request
+
+MISMATCHES_BEFORE_REPAIR = 2
+"""Hellos with another root: one alone may have crossed a record on its way."""
+REPAIR_FIRST_S = 2.0
+REPAIR_MAX_S = 30.0
+"""Pause between two repairs with one peer; it doubles while the roots stay different."""
+FETCH_TOKENS = 2000
+"""Verifications beyond the peer's budget that each fetched chunk may cost."""
+FETCH_TIMEOUT_S = 3.0
+"""A peer whose next chunk takes longer is given up, and the fetch goes on with another one."""
+ROOTS_KEPT = 128
+"""Recent roots of this node: a peer that shows one of them is in sync, and only a moment behind."""
+
+LINES_MAX = 4000
+"""Lines of one digest frame; a bucket is never split."""
+KEYS_MAX = 4000
+CHUNK_BYTES_MAX = 256 * 1024
+FETCH_ABOVE = 64
+"""Records of a peer above which a node that has less than half of them fetches."""
+
+
+class DatabaseRepair:
+    """Decides when to compare databases with a peer, and answers the peer's questions about this one."""
+
+    def __init__(self, node_id: NodeId, database: LinkStateDatabase, sessions: Mapping[NodeId, GossipSession]) -> None:
+        self._node_id, self._database, self._sessions = node_id, database, sessions
+        self._roots: deque[int] = deque(maxlen=ROOTS_KEPT)
+        self._fetched_to: Key | None = None
+        self.synced = False
+        """The root was equal to a peer's once."""
+
+    def record_root(self) -> None:
+        """The database changed."""
+        root = self._database.root()
+        if not self._roots or self._roots[-1] != root:
+            self._roots.append(root)
+
+    def is_recent_root(self, root: int) -> bool:
+        """True if the local database has, or had a moment ago, this root."""
+        return root == self._database.root() or root in self._roots
+
+    def on_hello(
+        self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float, *, first: bool
+    ) -> None:
+        """Compare roots, and begin a repair if they go on differing. `first`: of this session."""
+        if self.is_recent_root(hello.root):
+            session.mismatches, session.repair_pause_s = 0, 0.0
+            session.fetching = False
+            if not self.synced:
+                self.synced = True
+                effects.event(EventKind.IN_SYNC, self._node_id, peer=peer)
+            return
+        session.mismatches += 1
+        stranger = first and (not self.synced or hello.records != len(self._database))
+        if stranger or (session.mismatches >= MISMATCHES_BEFORE_REPAIR and now >= session.repair_after):
+            session.mismatches = 0
+            self._begin(peer, session, hello, effects, now)
+
+    def _begin(self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float) -> None:
+        session.repair_pause_s = min(REPAIR_MAX_S, max(REPAIR_FIRST_S, session.repair_pause_s * 2))
+        session.repair_after = now + session.repair_pause_s
+        if hello.records > FETCH_ABOVE and 2 * len(self._database) < hello.records:
+            if any(other.fetching and now - other.fetched_at < FETCH_TIMEOUT_S for other in self._sessions.values()):
+                return  # one after the other: all of them have the same
+            session.fetching, session.fetched_at = True, now
+            session.budget.tokens += FETCH_TOKENS
+            effects.frames.append((peer, Fetch(self._fetched_to)))
+        elif self._node_id < peer or session.repair_pause_s > REPAIR_FIRST_S:
+            effects.frames.append((peer, Buckets(self._database.sums())))
+
+    def on_buckets(self, peer: NodeId, buckets: Buckets, effects: Effects) -> None:
+        """Answer with the contents of the buckets that differ."""
+        different = differing(self._database.sums(), buckets.sums)
+        effects.frames += [(peer, digest) for digest in digests(self._database, different)]
+
+    def on_digest(self, peer: NodeId, session: GossipSession, digest: Digest, effects: Effects) -> None:
+        """Queue what the peer lacks, and request what is missing here."""
+        newer, missing = compare(self._database, digest)
+        for record in newer:
+            session.queue(record)
+        if missing:
+            effects.frames.append((peer, Request(tuple(missing))))
+
+    def on_request(self, session: GossipSession, wanted: Request) -> None:
+        """Queue what the peer asks for."""
+        for key in wanted.keys:
+            record = self._database.get(key)
+            if record is not None:
+                session.queue(record)
+
+    def on_fetch(self, peer: NodeId, fetch: Fetch, effects: Effects, now: float) -> None:
+        """Answer with the next chunk of the whole database."""
+        records, done = self._database.after(fetch.after, CHUNK_BYTES_MAX)
+        last = records[-1].key if records else None
+        aged = tuple(self._database.aged(record, now) for record in records)
+        effects.frames.append((peer, Chunk(aged, last, done)))
+
+    def on_chunk(self, peer: NodeId, session: GossipSession, chunk: Chunk, effects: Effects, now: float) -> None:
+        """A chunk is stored: fetch the next one."""
+        if chunk.done or chunk.last is None:
+            session.fetching, self._fetched_to = False, None
+            session.repair_after = now
+        elif session.fetching:
+            self._fetched_to, session.fetched_at = chunk.last, now
+            session.budget.tokens += FETCH_TOKENS
+            effects.frames.append((peer, Fetch(chunk.last)))
+
+
+def differing(ours: tuple[int, ...], theirs: tuple[int, ...]) -> list[int]:
+    """Buckets whose sums differ."""
+    return [bucket for bucket, (one, other) in enumerate(zip(ours, theirs, strict=True)) if one != other]
+
+
+def digests(database: LinkStateDatabase, buckets: Iterable[int]) -> list[Frame]:
+    """The contents of some buckets, as frames of bounded size."""
+    frames: list[Frame] = []
+    lines: list[Held] = []
+    chosen: set[int] = set()
+    by_bucket: dict[int, list[Held]] = {bucket: [] for bucket in buckets}
+    for line in database.lines(frozenset(by_bucket)):
+        by_bucket[int(line.key.origin[:2], 16)].append(line)
+    for bucket, found in by_bucket.items():
+        if lines and len(lines) + len(found) > LINES_MAX:
+            frames.append(Digest(frozenset(chosen), tuple(lines)))
+            lines, chosen = [], set()
+        lines += found
+        chosen.add(bucket)
+    if chosen:
+        frames.append(Digest(frozenset(chosen), tuple(lines)))
+    return frames
+
+
+def compare(database: LinkStateDatabase, digest: Digest) -> tuple[list[Record], list[Key]]:
+    """What the sender of a digest lacks, and what it has that is missing here."""
+    theirs = {line.key: line for line in digest.held}
+    newer: list[Record] = []
+    for line in database.lines(digest.buckets):
+        other = theirs.get(line.key)
+        if other is None or other.version < line.version or _conflict(line, other):
+            record = database.get(line.key)
+            if record is not None:
+                newer.append(record)
+    missing: list[Key] = []
+    for key, line in theirs.items():
+        record = database.get(key)
+        if record is None:
+            if not database.is_expired(key, line.version):
+                missing.append(key)
+        elif record.version < line.version or _conflict(line, Held(key, record.version, record.mark & MARK_MASK)):
+            missing.append(key)
+    return newer, missing[:KEYS_MAX]
+
+
+def _conflict(one: Held, other: Held) -> bool:
+    return one.version == other.version and one.mark != other.mark

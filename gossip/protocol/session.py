@@ -1,0 +1,148 @@
+"""One session: records that wait for the peer, records that it is known to have, and its hellos. Pure.
+
+Only the newest version of each key waits, so the number of keys bounds the memory. Records leave in the order withdraw,
+degrade, recover, refresh. So a burst of other changes delays a withdrawal by no more than the frame in flight.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from gossip.linkstate import Key, Urgency
+from gossip.protocol.silence import Silence
+from gossip.protocol.verify_budget import VerifyBudget
+from gossip.wire.frames import Hello, Record
+
+PUSH_MAX = 64
+"""Advertisements in one frame."""
+FLUSH_MAX = 256
+"""Advertisements of one turn; the rest waits for the next one."""
+BUSY = 16
+"""Advertisements of one turn after which the next turn waits longer, to send more at once."""
+SENT_KEPT = 8
+"""Hellos whose times are kept, for the round trip."""
+
+
+@dataclass(slots=True)
+class GossipSession:
+    """The machine's side of a gossip session."""
+
+    silence: Silence
+    since: float
+    budget: VerifyBudget
+    checks: VerifyBudget
+    eager: bool = True
+    """Bodies go to this peer; else announcements."""
+    blocked: bool = False
+    """The peer reads too slowly: what is new waits here."""
+    urgent: dict[Key, Record] = field(default_factory=dict)
+    """Withdrawals and degradations that wait."""
+    waiting: dict[Key, Record] = field(default_factory=dict)
+    """All else that waits."""
+    announcing: dict[int, None] = field(default_factory=dict)
+    flushed_at: float = float("-inf")
+    busy: bool = False
+    known: dict[Key, int] = field(default_factory=dict)
+    """Marks of records that the peer has sent or was sent since the last hello, by key."""
+    known_before: dict[Key, int] = field(default_factory=dict)
+    continues: bool = False
+    """It follows a two-way session that broke a moment ago, and counts as two-way until `CONTINUES_S` is over."""
+    hello: Hello | None = None
+    """The last one heard."""
+    hello_at: float = 0.0
+    hellos_sent: int = 0
+    sent_at: dict[int, float] = field(default_factory=dict)
+    """When the last few hellos were sent, for the round trip."""
+    round_trip_s: float | None = None
+    heard_back: int = 0
+    heard_back_at: float = 0.0
+    """When the peer last showed that it hears us."""
+    confirmed_at: float = float("-inf")
+    """When the newest hello was sent that the peer is known to have heard."""
+    unwanted_since: float | None = None
+    mismatches: int = 0
+    repair_after: float = float("-inf")
+    repair_pause_s: float = 0.0
+    fetching: bool = False
+    fetched_at: float = 0.0
+    """When its last chunk came, or was asked for first."""
+    refusals: int = 0
+    pruned_at: float = float("-inf")
+
+    def has(self, key: Key, mark: int) -> bool:
+        """The peer has exactly this content already."""
+        return self.known.get(key) == mark or self.known_before.get(key) == mark
+
+    def next_hello(self, root: int, records: int, now: float, *, lag_ms: int, wanted: bool) -> Hello:
+        """The next hello to this peer: what was heard of it, and what is held here."""
+        self.hellos_sent += 1
+        self.sent_at[self.hellos_sent] = now
+        if len(self.sent_at) > SENT_KEPT:
+            del self.sent_at[next(iter(self.sent_at))]
+        heard, held_ms = 0, 0
+        if self.hello is not None:
+            heard, held_ms = self.hello.sequence, int(1000 * (now - self.hello_at))
+        return Hello(self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms)
+
+    def hear_hello(self, hello: Hello, now: float) -> bool:
+        """The peer's next hello; True if it is the first one that shows that the peer hears us."""
+        self.silence.hear(now)
+        now_two_way = hello.heard > 0 and (self.hello is None or self.hello.heard == 0)
+        self.hello, self.hello_at = hello, now
+        sent_at = self.sent_at.get(hello.heard)
+        if hello.heard > self.heard_back:
+            self.heard_back, self.heard_back_at = hello.heard, now
+            if sent_at is not None:
+                self.confirmed_at = sent_at
+                trip_s = max(0.0, now - sent_at - hello.held_ms / 1000)
+                before = self.round_trip_s
+                self.round_trip_s = trip_s if before is None else before + (trip_s - before) / 8
+        return now_two_way
+
+    def two_way(self) -> bool:
+        """The peer hears us, too."""
+        return self.continues or (self.hello is not None and self.hello.heard > 0)
+
+    def age_known(self) -> None:
+        """Forget what was known longer than one hello ago."""
+        self.known_before, self.known = self.known, {}
+
+    def queue(self, record: Record) -> None:
+        """Send a body at the next turn, instead of any older version of its key."""
+        self.unqueue(record.key)
+        (self.urgent if record.urgency <= Urgency.DEGRADE else self.waiting)[record.key] = record
+
+    def unqueue(self, key: Key) -> None:
+        """The peer has it now."""
+        self.urgent.pop(key, None)
+        self.waiting.pop(key, None)
+
+    def queued(self) -> int:
+        """Records that wait."""
+        return len(self.urgent) + len(self.waiting)
+
+    def due(self, batch_s: float, busy_s: float) -> float:
+        """When the next turn is; infinity if nothing waits."""
+        if self.blocked:
+            return float("inf")
+        if self.urgent:
+            return self.flushed_at + batch_s
+        if self.waiting or self.announcing:
+            return self.flushed_at + (busy_s if self.busy else batch_s)
+        return float("inf")
+
+    def take(self, now: float) -> tuple[list[Record], list[int]]:
+        """One turn: bodies, most urgent first, and announcements."""
+        taken: list[Record] = []
+        for waiting in (self.urgent, self.waiting):
+            first = sorted(waiting.values(), key=lambda record: record.urgency)[: FLUSH_MAX - len(taken)]
+            for record in first:
+                del waiting[record.key]
+                self.known[record.key] = record.mark
+            taken += first
+        ids = list(self.announcing)[: 2 * FLUSH_MAX]
+        for item in ids:
+            del self.announcing[item]
+        self.busy = len(taken) + len(ids) > BUSY
+        self.flushed_at = now
+        return taken, ids

@@ -1,0 +1,378 @@
+"""The streams with peers on grpc.aio: they are accepted, dialled, read and written here.
+
+There is one stream for each pair of nodes. Both ends may dial at once: of two streams with one peer the one dialled by
+the smaller node id stays, and a newer one by the same end replaces an older one, because the peer was restarted. A
+seed's node id is not known before the first contact, so a plain TLS handshake fetches its certificate first; that also
+gives a readable reason when the node is of another cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import enum
+import ssl
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import grpc
+import structlog
+
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Identity, IdentityError, Member
+from gossip.protocol.effects import Effects
+from gossip.protocol.machine import Machine
+from gossip.protocol.member_view import MemberView
+from gossip.settings import GossipSettings
+from gossip.status import EventKind, GossipEvent
+from gossip.transport.client import fetch_certificate, open_stream
+from gossip.transport.duplicate_identity import INSTANCE_KEY, DuplicateIdentities, read_instance
+from gossip.transport.memos import KeptMemos
+from gossip.transport.peer_stream import OUTBOX_BLOCKED, PeerStream
+from gossip.transport.repeated_refusals import Repeats
+from gossip.transport.seeds import Seeds
+from gossip.wire.codec import decode_frame, encode_frame, encode_memo, frame_kind
+from gossip.wire.frames import Frame, Memo
+from gossip.wire.payloads import WireError
+from smtpmesh.gossip.v1 import gossip_pb2 as pb
+from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
+
+log = structlog.get_logger()
+
+LEAVE_S = 1.0
+"""A node that is being stopped gives its peers this long to read its last record."""
+
+
+class Failure(enum.Enum):
+    """Why a dial failed."""
+
+    REFUSED = "refused"
+    """The machine answers, and nothing listens at the port."""
+    OTHER = "other"
+
+
+class PeerStreams(pb_grpc.GossipServicer):
+    """All streams of one node. `act` does what the machine asks for; `instance` names this process."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        settings: GossipSettings,
+        machine: Machine,
+        view: MemberView,
+        seeds: Seeds,
+        memos: KeptMemos,
+        *,
+        instance: int,
+        act: Callable[[Effects], None],
+        on_event: Callable[[GossipEvent], None],
+    ) -> None:
+        self._identity, self._settings, self._machine, self._view = identity, settings, machine, view
+        self._seeds, self._memos, self._instance = seeds, memos, instance
+        self._act, self._on_event = act, on_event
+        self._repeats = Repeats()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.stopping = False
+        """No stream begins any more, and the machine hears of no end."""
+        self.by_peer: dict[NodeId, PeerStream] = {}
+        self.duplicates = DuplicateIdentities()
+        self.changed = asyncio.Event()
+        """A stream began or ended."""
+        self._memo: Memo | None = None
+        """Of this node."""
+        self.frames_sent: Counter[str] = Counter()
+        self.frames_received: Counter[str] = Counter()
+        self.bytes_sent = self.bytes_received = 0
+
+    async def leave(self) -> None:
+        """End all streams: the peers have a moment to read what was sent last, and to close their ends."""
+        self.stopping = True
+        for stream in self.by_peer.values():
+            stream.finish("stopping")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_S):
+                while self.by_peer:
+                    self.changed.clear()
+                    await self.changed.wait()
+        for stream in self.by_peer.values():
+            stream.close("stopping")
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def member_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> Member:
+        """The member that makes a call. IdentityError."""
+        return self._identity.member(_certificate_of(context), at=datetime.now(UTC))
+
+    # -- accepting -----------------------------------------------------------------------------------------------------
+
+    async def Session(
+        self, request_iterator: AsyncIterator[pb.Frame], context: grpc.aio.ServicerContext[pb.Frame, pb.Frame]
+    ) -> AsyncIterator[pb.Frame]:
+        """A peer dialled this node."""
+        try:
+            member = self.member_of(context)
+        except IdentityError as error:
+            client = context.peer()
+            if self._repeats.is_new(("client", client.rpartition(":")[0], str(error)), time.monotonic()):
+                log.warning("gossip.peer_refused", client=client, reason=str(error))
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
+            return
+        instance = read_instance(context.invocation_metadata())
+        stream = PeerStream(
+            member.node_id, member.name, context.peer(), dialled=False, not_after=member.not_after, instance=instance
+        )
+        if not self._adopt(stream):
+            if member.node_id in self.duplicates.duplicated(time.monotonic()):
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another machine uses the key of this node")
+            await context.abort(grpc.StatusCode.ALREADY_EXISTS, "there is a session already")
+            return
+        await context.send_initial_metadata(((INSTANCE_KEY, str(self._instance)),))
+        reader = self._spawn(self._read(stream, request_iterator))
+        try:
+            async for frame in stream.frames():
+                yield frame
+        finally:
+            reader.cancel()
+            self._lose(stream, stream.closed or "the peer closed the session")
+
+    async def Recall(
+        self, request: pb.RecallRequest, context: grpc.aio.ServicerContext[pb.RecallRequest, pb.RecallResponse]
+    ) -> pb.RecallResponse:
+        """A member asks for its own memo."""
+        try:
+            author = self.member_of(context)
+        except IdentityError:
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
+        memo = self._memos.by_node.get(author.node_id)
+        return pb.RecallResponse(memo=encode_memo(memo) if memo is not None else None)
+
+    async def _read(self, stream: PeerStream, frames: AsyncIterator[pb.Frame]) -> None:
+        reason = "the peer closed the session"
+        try:
+            async for frame in frames:
+                if not self._is_current(stream):
+                    break
+                self._receive(stream, frame)
+        except (grpc.RpcError, asyncio.InvalidStateError) as error:
+            reason = _describe(error)
+        except Exception:
+            log.exception("gossip.bug", peer=stream.peer)
+            reason = "a fault of our own"
+        self._lose(stream, stream.closed or reason)
+        stream.close(reason)
+
+    # -- dialling ------------------------------------------------------------------------------------------------------
+
+    def dial_seeds(self, bound: str, now: float) -> None:
+        """Dial the seeds that have not led to a member yet. Members are dialled when the machine asks for it."""
+        known = self._view.known_peers()
+        addresses = {info.gossip_address for node in known if (info := self._machine.database.info(node)) is not None}
+        local = (bound, self._settings.advertise)
+        for seed in self._seeds.take_due(local, known, addresses, now, alone=not self.by_peer):
+            self._spawn(self._dial_seed(seed))
+
+    async def _dial_seed(self, address: str) -> None:
+        failure: Failure | None = Failure.OTHER
+        try:
+            failure = await self._dial(address, None)
+        finally:
+            self._seeds.record_end(address, time.monotonic(), was_up=failure is None)
+            self.changed.set()
+
+    def dial(self, node: NodeId, address: str) -> None:
+        """Dial a member; the machine hears of the result."""
+        self._spawn(self._dial_member(node, address))
+
+    async def _dial_member(self, node: NodeId, address: str) -> None:
+        failed = await self._dial(address, node)
+        if failed is not None:
+            now, wall = time.monotonic(), int(time.time())
+            self._act(self._machine.on_dial_failed(node, now, wall, refused=failed is Failure.REFUSED))
+
+    async def _dial(self, address: str, node: NodeId | None) -> Failure | None:
+        """Dial, and stay until the session ends. Returns why there was none."""
+        try:
+            return None if await self._dial_once(address, node) else Failure.OTHER
+        except ConnectionRefusedError:
+            return Failure.REFUSED
+        except (OSError, ssl.SSLError, TimeoutError, grpc.RpcError) as error:
+            log.debug("gossip.dial_failed", address=address, reason=_describe(error))
+        except IdentityError as error:
+            if self._repeats.is_new(("address", address, str(error)), time.monotonic()):
+                log.warning("gossip.peer_refused", address=address, reason=str(error))
+        return Failure.OTHER
+
+    async def _dial_once(self, address: str, expected: NodeId | None) -> bool:
+        """True if there is a session now, or there was one that has just ended."""
+        async with asyncio.timeout(self._settings.dial_timeout_s):
+            member = self._identity.member(await fetch_certificate(self._identity, address), at=datetime.now(UTC))
+        if address in self._seeds.addresses:
+            self._seeds.answered[address] = member.node_id
+        if member.node_id == self._identity.node_id:
+            return False
+        if expected is not None and member.node_id != expected:
+            raise IdentityError(f"{address} is the node {member.name} now, expected {expected}")
+        if member.node_id in self.by_peer:
+            return True
+        opened = open_stream(
+            self._identity, member, address, instance=self._instance, timeout_s=self._settings.dial_timeout_s
+        )
+        try:
+            async with opened as (stream, frames):
+                if not self._adopt(stream):
+                    return member.node_id in self.by_peer
+                try:
+                    await self._read(stream, frames)
+                finally:
+                    self._lose(stream, stream.closed or "the session ended")
+        except grpc.aio.AioRpcError as error:
+            self._note_refusal(error.code())
+            if member.node_id not in self.by_peer:
+                raise
+        return True
+
+    def _note_refusal(self, code: grpc.StatusCode) -> None:
+        """A peer refused the session. If another machine uses this node's key, say so once."""
+        duplicate = code is grpc.StatusCode.FAILED_PRECONDITION
+        if duplicate and not self._view.is_duplicate:
+            log.error("gossip.duplicate_identity", reason="another machine uses the key of this node; stop one of them")
+            self._on_event(
+                GossipEvent(EventKind.DUPLICATE_IDENTITY, self._identity.node_id, "peers refuse this machine")
+            )
+        self._view.is_duplicate = self._view.is_duplicate or duplicate
+
+    # -- sessions ------------------------------------------------------------------------------------------------------
+
+    def _adopt(self, stream: PeerStream) -> bool:
+        """Take a new stream as the session with its peer. False if an older stream stays."""
+        if self.stopping or stream.peer == self._identity.node_id:
+            return False
+        if self._machine.is_excluded(stream.peer, time.monotonic()):
+            return False
+        if self.duplicates.is_refused(stream.peer, stream.instance, time.monotonic()):
+            return False
+        current = self.by_peer.get(stream.peer)
+        if current is not None:
+            if self._keeps(current, stream):
+                return False
+            current.close("replaced by a newer session")
+        self.by_peer[stream.peer] = stream
+        self._view.is_duplicate = False
+        self._view.record_stream(stream.peer, stream.name)
+        stream.on_open = lambda: self._open(stream)
+        self._act(self._machine.on_session(stream.peer, time.monotonic(), int(time.time())))
+        if self._memo is not None:
+            self.send(stream.peer, self._memo)
+        self.changed.set()
+        return True
+
+    def _keeps(self, current: PeerStream, stream: PeerStream) -> bool:
+        """True if a session stays although its peer opens another one."""
+        now = time.monotonic()
+        session = self._machine.session(stream.peer)
+        silent_s = now - session.silence.heard_at if session is not None else float("inf")
+        stays = self.duplicates.keeps_session(stream.peer, current.instance, stream.instance, silent_s, now)
+        if stays is None:
+            return current.dialled != stream.dialled and self._is_preferred(current) and not self._is_preferred(stream)
+        return stays
+
+    def _open(self, stream: PeerStream) -> None:
+        if self._is_current(stream):
+            self._act(self._machine.on_blocked(stream.peer, time.monotonic(), int(time.time()), blocked=False))
+
+    def _receive(self, stream: PeerStream, message: pb.Frame) -> None:
+        """Handle one frame of a peer. One that cannot be decoded ends the session."""
+        self.bytes_received += message.ByteSize()
+        try:
+            frame = decode_frame(message)
+        except WireError as error:
+            log.warning("gossip.bad_frame", peer=stream.peer, reason=str(error))
+            self._lose(stream, f"a bad frame: {error}")
+            stream.close("a bad frame")
+            return
+        if frame is None:  # of a kind that only newer versions know
+            return
+        self.frames_received[frame_kind(frame)] += 1
+        if isinstance(frame, Memo):
+            self._memos.keep(stream.peer, frame)
+        else:
+            self._act(self._machine.on_frame(stream.peer, frame, time.monotonic(), int(time.time())))
+
+    def _is_preferred(self, stream: PeerStream) -> bool:
+        """Dialled by the node with the smaller id."""
+        return stream.dialled == (self._identity.node_id < stream.peer)
+
+    def _is_current(self, stream: PeerStream) -> bool:
+        return self.by_peer.get(stream.peer) is stream
+
+    def _lose(self, stream: PeerStream, reason: str) -> None:
+        if not self._is_current(stream):
+            return
+        del self.by_peer[stream.peer]
+        self._view.record_lost(stream.peer, time.monotonic(), reason)
+        if not self.stopping:
+            now = time.monotonic()
+            self._act(self._machine.on_session_lost(stream.peer, now, int(time.time()), reason))
+            self._view.record_change(stream.peer, now)
+        self.changed.set()
+
+    def drop(self, peer: NodeId, reason: str) -> None:
+        """End a stream whose session the machine has ended."""
+        stream = self.by_peer.pop(peer, None)
+        if stream is not None:
+            self._view.record_lost(peer, time.monotonic(), reason)
+            stream.close(reason)
+
+    def end_expired(self) -> None:
+        """End the streams of peers whose certificates have expired."""
+        at = datetime.now(UTC)
+        for stream in [stream for stream in self.by_peer.values() if stream.not_after <= at]:
+            log.warning("gossip.peer_expired", peer=stream.peer, not_after=stream.not_after.isoformat())
+            self._lose(stream, "its certificate has expired")
+            stream.close("its certificate has expired")
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def show_memo(self, memo: Memo) -> None:
+        """Have all peers keep a memo of this node, also those that come later."""
+        self._memo = memo
+        for peer in list(self.by_peer):
+            self.send(peer, memo)
+
+    def send(self, peer: NodeId, frame: Frame) -> None:
+        """Send a frame, if there is a stream; a peer that does not read at all is dropped."""
+        stream = self.by_peer.get(peer)
+        if stream is None:
+            return
+        message = encode_frame(frame)
+        if stream.outbox.full():
+            self._lose(stream, "it does not read")
+            stream.close("it does not read")
+            return
+        self.frames_sent[frame_kind(frame)] += 1
+        self.bytes_sent += message.ByteSize()
+        stream.outbox.put_nowait(message)
+        if not stream.blocked and stream.outbox.qsize() > OUTBOX_BLOCKED:
+            stream.blocked = True
+            self._act(self._machine.on_blocked(peer, time.monotonic(), int(time.time()), blocked=True))
+
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
+        task: asyncio.Task[None] = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
+def _certificate_of(context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
+    pem = next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
+    return ssl.PEM_cert_to_DER_cert(pem.decode("ascii")) if pem else b""
+
+
+def _describe(error: BaseException) -> str:
+    if isinstance(error, grpc.aio.AioRpcError):
+        return f"{error.code().name.lower()}: {error.details()}"
+    return str(error) or type(error).__name__

@@ -1,0 +1,66 @@
+"""Asks other nodes for the memos that this one has left with them (`gossip.transport.memos`)."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import grpc
+
+from gossip.pki.identity import Identity, IdentityError
+from gossip.transport.client import fetch_certificate, open_channel
+from gossip.transport.memos import is_written_by
+from gossip.wire.codec import decode_memo
+from gossip.wire.payloads import WireError
+from smtpmesh.gossip.v1 import gossip_pb2 as pb
+from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
+
+FIRST_S = 3.0
+"""For the first answer."""
+OTHERS_S = 1.0
+"""For all others after it: the memos of neighbours differ by seconds at most."""
+
+
+@dataclass(frozen=True, slots=True)
+class Recalled:
+    """A node's answer."""
+
+    keeper: str
+    """Its name."""
+    body: bytes
+    """Of the memo; empty if it keeps none."""
+
+
+async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]:
+    """The answers that come in time. Nodes that are away, or of a release without memos, give none."""
+    loop = asyncio.get_running_loop()
+    waiting = {asyncio.create_task(_ask(identity, address)) for address in addresses}
+    answers: list[Recalled] = []
+    deadline = loop.time() + FIRST_S
+    while waiting and (left_s := deadline - loop.time()) > 0:
+        done, waiting = await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        found = [answer for task in done if (answer := task.result()) is not None]
+        if found and not answers:
+            deadline = min(deadline, loop.time() + OTHERS_S)
+        answers += found
+    for task in waiting:
+        task.cancel()
+    await asyncio.gather(*waiting, return_exceptions=True)
+    return answers
+
+
+async def _ask(identity: Identity, address: str) -> Recalled | None:
+    at = datetime.now(UTC)
+    try:
+        keeper = identity.member(await fetch_certificate(identity, address), at=at)
+        if keeper.node_id == identity.node_id:
+            return None
+        async with open_channel(identity, keeper.node_id, address) as channel:
+            answer: pb.RecallResponse = await pb_grpc.GossipStub(channel).Recall(pb.RecallRequest(), timeout=FIRST_S)
+        memo = decode_memo(answer.memo) if answer.HasField("memo") else None
+    except (OSError, ssl.SSLError, grpc.RpcError, IdentityError, WireError):
+        return None
+    return Recalled(keeper.name, memo.body if memo is not None and is_written_by(identity, memo, at) else b"")

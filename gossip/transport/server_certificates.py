@@ -1,0 +1,45 @@
+"""The certificate that gRPC's server shows, and the authorities that it trusts, renewed while the server runs."""
+
+from __future__ import annotations
+
+import grpc
+
+from gossip.pki.identity import Identity
+
+
+class ServerCertificates:
+    """Answers gRPC, which asks at each handshake, on threads of its own, whether the certificates have changed.
+
+    Each answer other than None replaces what all handshakes use, and a handshake that runs at that moment may crash the
+    process (grpcio 1.85, sixteen clients at once: within a thousand). So there is one such answer for each renewal.
+    """
+
+    def __init__(self, identity: Identity) -> None:
+        self._identity = identity
+        self._in_use = self._current()
+
+    def credentials(self) -> grpc.ServerCredentials:
+        """Mutual TLS for a server: a client without a certificate of the cluster's authorities is refused."""
+        return grpc.dynamic_ssl_server_credentials(
+            self.configuration(),
+            self.renewed,  # type: ignore[arg-type]  # None is in the documentation, and not in the stubs
+            require_client_authentication=True,
+        )
+
+    def configuration(self) -> grpc.ServerCertificateConfiguration:
+        """The certificates in use."""
+        certificate_pem, ca_pem = self._in_use
+        return grpc.ssl_server_certificate_configuration(
+            [(self._identity.key_pem, certificate_pem)], root_certificates=ca_pem
+        )
+
+    def renewed(self) -> grpc.ServerCertificateConfiguration | None:
+        """New certificates, if the identity was renewed since the last answer."""
+        current = self._current()
+        if current == self._in_use:
+            return None
+        self._in_use = current
+        return self.configuration()
+
+    def _current(self) -> tuple[bytes, bytes]:
+        return self._identity.certificate_pem, self._identity.ca_pem

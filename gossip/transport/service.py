@@ -1,0 +1,374 @@
+"""The shell of the gossip machine: its timer, its files, and what the node asks of it and tells it.
+
+The streams with peers are in `gossip.transport.peer_streams`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import random
+import time
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import grpc
+import structlog
+
+from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, SessionStatus, Snapshot, WaitingMail
+from gossip.pki.expiry import (
+    CertificateEnd,
+    CertificateKind,
+    find_ending,
+    find_ends,
+)
+from gossip.pki.identity import Identity, Member
+from gossip.protocol.effects import Effects
+from gossip.protocol.lost_members import LostMembers
+from gossip.protocol.machine import Machine
+from gossip.protocol.member_view import MemberView, find_forgettable
+from gossip.settings import GossipSettings
+from gossip.standing import Standing
+from gossip.status import EventKind, GossipEvent, GossipStats, MemberStatus
+from gossip.transport.change_reports import ChangeReports
+from gossip.transport.client import OPTIONS
+from gossip.transport.duplicate_identity import INSTANCE_BITS
+from gossip.transport.memos import KeptMemos, write_memo
+from gossip.transport.peer_streams import PeerStreams
+from gossip.transport.recall import Recalled, recall
+from gossip.transport.repeated_refusals import Repeats
+from gossip.transport.seeds import Seeds
+from gossip.transport.server_certificates import ServerCertificates
+from gossip.transport.state_file import SavedState, encode_state, load_state, save_state
+from gossip.wire.codec import decode_record
+from gossip.wire.payloads import WireError
+from gossip.wire.sharding import fit_waiting, shard_links
+from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
+
+log = structlog.get_logger()
+
+SAVE_S = 10.0
+AFTER_BUG_S = 1.0
+WAITING_PER_CLASS_S = 0.006
+"""Mail of ten thousand classes is counted once a minute."""
+WAITING_S = 5.0
+"""How long a count of all waiting mail is advertised: with direct delivery there are thousands of classes."""
+WARN_AGAIN = timedelta(days=1)
+ASKED_MAX = 100
+"""Members that are asked for memos."""
+STATE_EVENTS = frozenset(
+    {
+        EventKind.SESSION_UP,
+        EventKind.SESSION_DOWN,
+        EventKind.SUSPECT,
+        EventKind.CLEARED,
+        EventKind.NODE_JOINED,
+        EventKind.NODE_REACHABLE,
+        EventKind.NODE_UNREACHABLE,
+        EventKind.NODE_LEFT,
+        EventKind.NODE_EXPIRED,
+        EventKind.NODE_REVOKED,
+    }
+)
+"""Events after which a member may be in another state."""
+
+
+class GossipError(Exception):
+    """Gossip cannot start; `str()` says why."""
+
+
+class GossipService:
+    """Gossip for one node. Callbacks run on the event loop."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        settings: GossipSettings,
+        *,
+        state_path: Path,
+        on_change: Callable[[Snapshot], None],
+        on_session: Callable[[NodeId, bool, str], None],
+        on_event: Callable[[GossipEvent], None] = lambda _: None,
+        find_waiting: Callable[[], Iterable[WaitingMail]] = tuple,
+        add_calls: Callable[[grpc.aio.Server], None] = lambda _: None,
+    ) -> None:
+        """`find_waiting`: all undelivered mail of this node, advertised with its load.
+
+        `add_calls` adds other calls of members to the listener; `member_of` tells who calls.
+        """
+        self._add_calls = add_calls
+        self._find_waiting, self._waiting, self._waiting_until = find_waiting, tuple[WaitingMail, ...](), 0.0
+        self._identity, self._settings, self._state_path = identity, settings, state_path
+        self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
+        self._reports = ChangeReports(lambda: self._on_change(self.snapshot()))
+        self._server: grpc.aio.Server | None = None
+        self._timer: asyncio.Task[None] | None = None
+        self._saved_at = 0.0
+        self._warned_at = datetime.min.replace(tzinfo=UTC)
+        self._bound = ""
+        self._repeats = Repeats()
+        self._seeds = Seeds(settings, identity.node_id, list(settings.join), random.Random())
+        state = load_state(state_path)
+        epoch = max(state.epoch + 1, int(time.time()))
+        self._machine = Machine(
+            node_id=identity.node_id,
+            cluster=identity.cluster,
+            certificate=identity.certificate_der,
+            sign=identity.sign,
+            member_of=self._member_of,
+            check_revocation=self._check_revocation,
+            settings=settings,
+            epoch=epoch,
+            rng=random.Random(),
+            now=time.monotonic(),
+        )
+        self._lost = LostMembers(dict(state.lost))
+        self._memos = KeptMemos(state.memos)
+        self._view = MemberView(identity.node_id, self._machine, self._lost, time.monotonic())
+        self._streams = PeerStreams(
+            identity,
+            settings,
+            self._machine,
+            self._view,
+            self._seeds,
+            self._memos,
+            instance=(epoch << INSTANCE_BITS) | random.getrandbits(INSTANCE_BITS),
+            act=self._act,
+            on_event=lambda event: self._on_event(event),
+        )
+        self._restore(state)
+
+    # -- life ----------------------------------------------------------------------------------------------------------
+
+    async def start(self) -> str:
+        """Listen and begin to dial; the bound host:port. GossipError if the address cannot be had."""
+        credentials = ServerCertificates(self._identity).credentials()
+        self._server = grpc.aio.server(options=OPTIONS)
+        pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
+        self._add_calls(self._server)
+        host, _, port_wanted = self._settings.listen.rpartition(":")
+        try:
+            port = self._server.add_secure_port(self._settings.listen, credentials)
+        except RuntimeError as error:
+            raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?") from error
+        if port == 0:
+            raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?")
+        await self._server.start()
+        self._save(self._encode_state())
+        self._bound = f"{host}:{port}"
+        self._timer = asyncio.create_task(self._run())
+        return self._bound
+
+    async def stop(self) -> None:
+        """Notify the peers that this node leaves, and close all sessions."""
+        self._streams.stopping = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self._reports.stop()
+        self._act(self._machine.leave(tuple(self._find_waiting()), time.monotonic(), int(time.time())))
+        await self._streams.leave()
+        if self._server is not None:
+            await self._server.stop(0)
+        self._save(self._encode_state())
+
+    def forget(self, name: str) -> MemberStatus:
+        """An operator's order: take a member that is away and will not come back off the lists of all nodes.
+
+        `name` may be its id, too. Returns what was known of it. ForgetError says why not.
+        """
+        member = find_forgettable(self.members(), name)
+        epoch = self._view.epoch_of(member.node_id)
+        self._act(self._machine.forget(member.node_id, epoch, time.monotonic(), int(time.time())))
+        self._update_lost()
+        return member
+
+    def certificate_ends(self) -> tuple[CertificateEnd, ...]:
+        """When the certificates of this node, of its authorities and of the members that are up end."""
+        database = self._machine.database
+        members = (database.member(node) for node in database.nodes() if not self._machine.is_away(node))
+        return find_ends(self._identity, [member for member in members if isinstance(member, Member)])
+
+    def revoke(self, items: Sequence[tuple[bytes, bytes]]) -> None:
+        """Revocations from files (`revocation_files.load_revocations`); every member learns of them."""
+        self._act(self._machine.revoke(items, time.monotonic(), int(time.time())))
+
+    def renewed(self) -> None:
+        """The identity was renewed in place: advertise the new certificate. Sessions stay."""
+        now, wall = time.monotonic(), int(time.time())
+        self._act(self._machine.rotate(self._identity.certificate_der, self._identity.sign, now, wall))
+
+    # -- this node's records -------------------------------------------------------------------------------------------
+
+    def publish_info(self, info: NodeInfo) -> None:
+        """Advertise who this node is."""
+        self._act(self._machine.publish(Kind.NODE, [info], time.monotonic(), int(time.time())))
+
+    def publish_links(self, links: Sequence[LinkState]) -> None:
+        """Advertise the local links; bad news goes out at once, other news as `gossip.protocol.rate_limit` allows."""
+        payloads, complaints = shard_links(links)
+        self._act(Effects(complaints=complaints))
+        self._act(self._machine.publish(Kind.LINKS, payloads, time.monotonic(), int(time.time())))
+
+    def publish_load(self, load: Load) -> None:
+        """Advertise how much mail waits here, a few times a second at most."""
+        if time.monotonic() >= self._waiting_until:
+            waiting = tuple(self._find_waiting())
+            self._waiting = fit_waiting(waiting)
+            self._waiting_until = time.monotonic() + max(WAITING_S, WAITING_PER_CLASS_S * len(waiting))
+        load = dataclasses.replace(load, waiting=self._waiting)
+        self._act(self._machine.publish(Kind.LOAD, [load], time.monotonic(), int(time.time())))
+
+    def leave_memo(self, body: bytes) -> None:
+        """Have all peers keep a memo for this node; it replaces the last one."""
+        self._streams.show_memo(write_memo(self._identity, body))
+
+    async def recall(self) -> list[Recalled]:
+        """Ask the known members for the memos of this node; also before `start`."""
+        infos = map(self._machine.database.info, self._view.known_peers())
+        addresses = {info.gossip_address for info in infos if info is not None} | set(self._seeds.addresses)
+        return await recall(self._identity, sorted(addresses - {"", self._settings.advertise})[:ASKED_MAX])
+
+    def snapshot(self) -> Snapshot:
+        """The database."""
+        return self._machine.snapshot(time.monotonic())
+
+    @property
+    def joining(self) -> bool:
+        """True until the database was equal to a peer's once: before that it is no basis for routing."""
+        return not self._machine.synced and bool(self._seeds.addresses or self._view.known_peers())
+
+    def sessions(self) -> tuple[SessionStatus, ...]:
+        """Every known peer, with or without a session."""
+        return self._view.sessions(time.monotonic())
+
+    def members(self) -> tuple[MemberStatus, ...]:
+        """Every member as seen from here."""
+        return self._view.members(time.monotonic(), int(time.time()))
+
+    def standing(self) -> Standing:
+        """Who hears this node, and who is away."""
+        return self._view.standing(time.monotonic())
+
+    def name_of(self, node: NodeId) -> str:
+        """The name of a node, for people; empty if it is not known here."""
+        return self._view.name_of(node)
+
+    def stats(self) -> GossipStats:
+        """Counters and gauges."""
+        return dataclasses.replace(
+            self._machine.stats(time.monotonic()),
+            frames_sent=dict(self._streams.frames_sent),
+            frames_received=dict(self._streams.frames_received),
+            bytes_sent=self._streams.bytes_sent,
+            bytes_received=self._streams.bytes_received,
+        )
+
+    # -- the loop ------------------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._run_once()
+            except Exception:  # without the timer this node would fall silent
+                log.exception("gossip.bug", task="timer")
+                await asyncio.sleep(AFTER_BUG_S)
+
+    async def _run_once(self) -> None:
+        now = time.monotonic()
+        self._act(self._machine.on_timer(now, int(time.time())))
+        self._act(self._machine.report_duplicated(self._streams.duplicates.duplicated(now), now, int(time.time())))
+        self._streams.dial_seeds(self._bound, now)
+        self._streams.end_expired()
+        if now - self._saved_at > SAVE_S:
+            self._saved_at = now
+            self._warn_of_ends()
+            self._update_lost()
+            await asyncio.to_thread(self._save, self._encode_state())
+        due = min(self._machine.next_timer(now), self._seeds.next_due())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(0.01, due - time.monotonic())):
+                await self._streams.changed.wait()
+        self._streams.changed.clear()
+
+    def _act(self, effects: Effects) -> None:
+        now = time.monotonic()
+        for refusal in effects.refusals:
+            if self._repeats.is_new(refusal, now):
+                log.warning(
+                    "gossip.advertisement_refused", peer=refusal.peer, origin=refusal.origin, reason=refusal.reason
+                )
+        for complaint in effects.complaints:
+            if self._repeats.is_new(complaint, now):
+                log.warning("gossip.not_advertised", reason=complaint)
+        for peer, frame in effects.frames:
+            self._streams.send(peer, frame)
+        for peer, reason in effects.drops:
+            self._streams.drop(peer, reason)
+        for node, address in effects.dials:
+            self._streams.dial(node, address)
+        for change in effects.peers:
+            self._on_session(change.node_id, change.up, change.reason)
+        for event in effects.events:
+            if event.kind in STATE_EVENTS:
+                self._view.record_change(event.node_id, now)
+            self._on_event(event)
+        if effects.changed or effects.peers:
+            self._reports.changed()
+        if effects.changed or effects.dials or effects.drops:
+            self._streams.changed.set()
+
+    def _encode_state(self) -> bytes:
+        return encode_state(self._machine, self._lost, self._memos)
+
+    def _save(self, content: bytes) -> None:
+        save_state(self._state_path, content)
+
+    def _update_lost(self) -> None:
+        machine = self._machine
+        self._lost.update(machine.database, machine.is_away, machine.notices, time.monotonic(), int(time.time()))
+
+    def _warn_of_ends(self) -> None:
+        """Once a day: an authority ends soon. Each node renews its own certificate, or warns of it."""
+        at = datetime.now(UTC)
+        if at < self._warned_at + WARN_AGAIN:
+            return
+        self._warned_at = at
+        for end in find_ending(find_ends(self._identity), at):
+            if end.kind is CertificateKind.AUTHORITY:
+                log.warning("gossip.authority_ends", reason=end.describe(at), days=end.days_left(at))
+
+    def _check_revocation(self, body: bytes, signature: bytes) -> NodeId:
+        revocation = self._identity.check_revocation(body, signature)
+        self._identity.apply_revocation(revocation)
+        if revocation.node_id == self._identity.node_id:
+            log.error("gossip.revoked", reason=revocation.reason or "this node's certificate was taken back")
+        else:
+            log.warning("gossip.node_revoked", node=revocation.node_id, reason=revocation.reason)
+        return revocation.node_id
+
+    def member_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> Member:
+        """The member that makes a call. IdentityError."""
+        return self._streams.member_of(context)
+
+    def _member_of(self, certificate_der: bytes) -> Member:
+        return self._identity.member(certificate_der, at=datetime.now(UTC))
+
+    def _restore(self, state: SavedState) -> None:
+        """Take the members known before a restart: they are dialled, and mail may go to them meanwhile."""
+        self._machine.revoke(state.revocations, time.monotonic(), int(time.time()))
+        if state.forgotten:
+            notices = self._machine.notices
+            notices.ordered.update(state.forgotten)
+            self._act(self._machine.publish(Kind.NOTICES, [notices.payload()], time.monotonic(), int(time.time())))
+        for body, signature, expires_at in state.records:
+            with contextlib.suppress(WireError):
+                record = decode_record(body, signature)
+                if record.key.origin == self._identity.node_id:
+                    continue
+                age_s = record.lifetime_s - (expires_at - time.time())
+                self._machine.restore(record, time.monotonic(), age_s)
+                if age_s >= record.lifetime_s and isinstance(record.payload, NodeInfo):
+                    self._seeds.addresses.append(record.payload.gossip_address)  # too old to be used; worth dialling

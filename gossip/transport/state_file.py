@@ -1,0 +1,94 @@
+"""What gossip keeps across a restart, in one JSON file: the epoch, known members, revocations, and members' memos."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from gossip.durable_file import replace_file
+from gossip.linkstate import Kind, NodeId, WaitingMail
+from gossip.protocol.lost_members import LostMember, LostMembers
+from gossip.protocol.machine import Machine
+from gossip.transport.memos import KeptMemos
+from gossip.wire.frames import Memo
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class SavedState:
+    """The content of the file."""
+
+    epoch: int = 0
+    records: tuple[tuple[bytes, bytes, int], ...] = ()
+    """NODE records: body, signature, end of life (Unix seconds)."""
+    revocations: tuple[tuple[bytes, bytes], ...] = ()
+    forgotten: tuple[tuple[NodeId, tuple[int, int]], ...] = ()
+    """Operators' orders: epoch, and when."""
+    lost: tuple[tuple[NodeId, LostMember], ...] = ()
+    memos: tuple[tuple[NodeId, Memo], ...] = ()
+
+
+def load_state(path: Path) -> SavedState:
+    """Read the file. A missing or damaged one gives an empty state, because the cluster sends all of it again."""
+    try:
+        raw = json.loads(path.read_text("ascii"))
+        records = ((base64.b64decode(body), base64.b64decode(sign), int(end)) for body, sign, end in raw["records"])
+        revocations = ((base64.b64decode(body), base64.b64decode(sign)) for body, sign in raw.get("revocations", []))
+        forgotten = ((NodeId(node), (int(epoch), int(at))) for node, epoch, at in raw.get("forgotten", []))
+        lost = ((NodeId(node), _decode_lost(item)) for node, item in raw.get("lost", {}).items())
+        memos = ((NodeId(node), Memo(*map(base64.b64decode, memo))) for node, memo in raw.get("memos", {}).items())
+        return SavedState(
+            int(raw["epoch"]), tuple(records), tuple(revocations), tuple(forgotten), tuple(lost), tuple(memos)
+        )
+    except FileNotFoundError:
+        return SavedState()
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        log.warning("gossip.state_unreadable", path=str(path), reason=str(error))
+        return SavedState()
+
+
+def encode_state(machine: Machine, lost: LostMembers, memos: KeptMemos) -> bytes:
+    """The content of the file as things are now."""
+    now, wall, database = time.monotonic(), time.time(), machine.database
+    records = [
+        [
+            *_encode_signed(record.body, record.signature),
+            int(wall + record.lifetime_s - database.age_s(record.key, now)),
+        ]
+        for record in database.records()
+        if record.key.kind == Kind.NODE
+    ]
+    state = {
+        "epoch": machine.epoch,
+        "records": records,
+        "revocations": [_encode_signed(*item) for item in machine.revocations.values()],
+        "forgotten": [[node, epoch, at] for node, (epoch, at) in machine.notices.ordered.items()],
+        "lost": {node: dataclasses.asdict(item) for node, item in lost.by_node.items()},
+        "memos": {node: _encode_signed(memo.body, memo.signature) for node, memo in memos.by_node.items()},
+    }
+    return json.dumps(state).encode("ascii")
+
+
+def _encode_signed(body: bytes, signature: bytes) -> list[str]:
+    return [base64.b64encode(part).decode() for part in (body, signature)]
+
+
+def _decode_lost(item: dict[str, Any]) -> LostMember:
+    waiting = tuple(WaitingMail(str(w["class_id"]), int(w["count"]), int(w["oldest_at"])) for w in item["waiting"])
+    return LostMember(str(item["name"]), int(item["epoch"]), bool(item["left"]), int(item["lost_at"]), waiting)
+
+
+def save_state(path: Path, content: bytes) -> None:
+    """Replace the file. A disk that refuses is logged, and gossip goes on."""
+    try:
+        replace_file(path, content, mode=0o644)
+    except OSError as error:
+        log.error("gossip.state_not_saved", path=str(path), reason=str(error))

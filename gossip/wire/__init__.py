@@ -1,0 +1,1 @@
+"""The frames and records that nodes exchange, and their encoding as protocol buffers."""

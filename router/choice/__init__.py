@@ -1,0 +1,1 @@
+"""The choice of a next hop for one message."""

@@ -1,0 +1,292 @@
+"""Which links can take the mail of each class, and how far it is from there to an exit. Pure.
+
+A `ClassView` is built when the first message of a class needs it, and again only after membership, policy, a state or
+a weight changed: never because of load or latency. An exit of this node that opens or closes concerns only the classes
+that leave by it: there can be thousands of each.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from gossip.linkstate import NodeId, Snapshot
+from router.choice.backlog import Backlogs
+from router.choice.forwarding import ClassView, build_view
+from router.decision import Hop, HopKind, Pin
+from router.links.adjacency import PER_LINK_S, Adjacency
+from router.links.measured_link import MeasuredLink
+from router.links.refusals import Refusals
+from router.planning.ranks import compute_ranks, rank_beside
+from router.planning.topology import Arc, Digests, Topology, build_topology, by_ends, measured_arcs, rank_key
+from router.policy import DIRECT_PREFIX, DestinationClass, RouteTable
+from router.policy_terms import PolicyRefusal
+
+CLOSED_WEIGHT = math.inf
+"""What is known of a closed link fades, and changes no rank."""
+CLASSES_MAX = 10_000
+"""Classes remembered; past it direct ones without mail are forgotten."""
+WEIGHTS_SPARE = 100
+"""Weights of links that are gone are removed when there are more."""
+
+
+class ClassViews:
+    """The classes of one node, and what the forwarding rule reads of each."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        table: RouteTable,
+        adjacency: Adjacency,
+        backlogs: Backlogs,
+        refusals: Refusals,
+        *,
+        digests: Digests,
+    ) -> None:
+        self._node_id, self._adjacency, self._backlogs, self._digests = node_id, adjacency, backlogs, digests
+        self.refusals, self.snapshot = refusals, Snapshot("")
+        self.pins: dict[str, Pin] = {}
+        """One may be over and not yet forgotten."""
+        self._rank_key: tuple[object, ...] = ()
+        self._weights: dict[Hop, float] = {}
+        """Of this node's links; a closed one is in no path, and has `CLOSED_WEIGHT`."""
+        self._reweigh_at = -math.inf
+        self._topology: Topology | None = None
+        self._peers: list[MeasuredLink] = []
+        """The links to other relays, as of the topology."""
+        self._views: dict[str, ClassView] = {}
+        self._leaving_by: dict[Hop, set[str]] = {}
+        """Exit -> classes with a view that depends on it."""
+        self._stranded: set[str] = set()
+        """Classes whose mail was put aside for want of a way."""
+        self.take_routes(table)
+
+    def __len__(self) -> int:
+        return len(self._views)
+
+    def take_routes(self, table: RouteTable) -> None:
+        """Replace the routes and their classes."""
+        self._table = table
+        self._digests.compare_with(table.digest())
+        self._delivers_direct = any(rule.direct for rule in table.rules)
+        self.classes = {wanted.class_id: wanted for wanted in table.classes()}
+        self._rank_key, self._weights = (), {}
+        self._stranded.clear()
+        self.forget()
+
+    def take_database(self, snapshot: Snapshot) -> None:
+        """Replace the link-state database. The views stand until `follow_database` or `forget`."""
+        self.snapshot, self._topology = snapshot, None
+
+    def follow_database(self, *, met: bool) -> bool:
+        """True if ranks may be others with the new database: the views are forgotten. `met`: it has other members."""
+        key = rank_key(self.snapshot, self._digests, without=self._node_id)
+        if key == self._rank_key and not met:
+            return False
+        self._rank_key = key
+        self.forget()
+        return True
+
+    def forget(self) -> None:
+        """All ranks may be others now."""
+        self._topology = None
+        self._views.clear()
+        self._leaving_by.clear()
+
+    def forget_class(self, class_id: str) -> None:
+        """Other links may take its mail now."""
+        self._views.pop(class_id, None)
+
+    # -- classes -------------------------------------------------------------------------------------------------------
+
+    def ensure_class(self, class_id: str) -> None:
+        """Add a class by its id. One of direct delivery gets its link with its first decision."""
+        if class_id in self.classes or (found := self._table.find_class(class_id)) is None:
+            return
+        if len(self.classes) >= CLASSES_MAX:
+            self._forget_idle_classes()
+        self.classes[class_id] = found
+
+    def find_class(self, class_id: str) -> DestinationClass:
+        """The class; one without exits if no route knows it."""
+        self.ensure_class(class_id)
+        return self.classes.get(class_id) or DestinationClass(class_id, ())
+
+    def _forget_idle_classes(self) -> None:
+        for class_id in [name for name in self.classes if name.startswith(DIRECT_PREFIX)]:
+            if not self._backlogs.here(class_id):
+                for hop in map(Hop.parse, self.classes.pop(class_id).exits):
+                    names = self._leaving_by.pop(hop, set()) - {class_id}
+                    if names:
+                        self._leaving_by[hop] = names
+                self.forget_class(class_id)
+
+    # -- ways ----------------------------------------------------------------------------------------------------------
+
+    def note_stranded(self, class_id: str) -> None:
+        """There is no way for the class: its mail may wait on disk until there is one."""
+        if len(self._stranded) < CLASSES_MAX:
+            self._stranded.add(class_id)
+
+    def take_reached(self, now: float) -> tuple[str, ...]:
+        """Stranded classes that another relay can take by now."""
+        if not self._stranded or not self.topology(now).own_peers:
+            return ()
+        reached = [name for name in self._stranded if self._is_reached(name, now)]
+        self._stranded.difference_update(reached)
+        return tuple(sorted(reached))
+
+    def _is_reached(self, class_id: str, now: float) -> bool:
+        """The first question is cheap, and answers for nearly all of thousands."""
+        elsewhere = self.topology(now).exits_of(self.find_class(class_id))
+        return bool(elsewhere) and any(edge.usable for edge, _ in self.of(class_id, now).peers)
+
+    # -- weights -------------------------------------------------------------------------------------------------------
+
+    def reweigh(self, now: float, hops: Collection[Hop] | None = None) -> bool:
+        """Ranks are old if a link opened, closed, or weighs something else; True if one did. `hops`: None = all.
+
+        A dead hop that fails its trial changed its state twice, but not the ranks.
+        """
+        changed, weights = False, self._weights
+        for edge in self._adjacency.all() if hops is None else filter(None, map(self._adjacency.get, hops)):
+            weight = edge.weight(now) if edge.open else CLOSED_WEIGHT
+            before, weights[edge.hop] = weights.get(edge.hop), weight
+            if weight == before or (before is None and hops is None):
+                continue  # the first look at all links only notes what they weigh
+            changed = True
+            if edge.exit:
+                for class_id in self._leaving_by.pop(edge.hop, ()):
+                    self.forget_class(class_id)
+            else:
+                self.forget()
+        if len(weights) > 2 * len(self._adjacency) + WEIGHTS_SPARE:
+            self._weights = {hop: weight for hop, weight in weights.items() if self._adjacency.get(hop) is not None}
+        return changed
+
+    def on_timer(self, now: float) -> bool:
+        """Weights drift without news: compare all of them, the more rarely the more there are."""
+        if now < self._reweigh_at:
+            return False
+        changed = self.reweigh(now)
+        self._reweigh_at = now + PER_LINK_S * len(self._weights)
+        return changed
+
+    # -- the graph -----------------------------------------------------------------------------------------------------
+
+    def topology(self, now: float) -> Topology:
+        """The mesh as the database and this node's links to other relays show it: without its own exits."""
+        if self._topology is None:
+            self._peers = [edge for edge in self._adjacency.all() if not edge.exit]
+            self._topology = build_topology(self._node_id, self.snapshot, self._peers, now, self._digests)
+        return self._topology
+
+    def peers(self) -> Sequence[MeasuredLink]:
+        """The links to other relays, as of the topology."""
+        return self._peers
+
+    def arcs(self, wanted: DestinationClass, now: float) -> Sequence[Arc]:
+        """What may carry mail of the class. Exits of other nodes that refuse it are not advertised for it."""
+        exits, _ = self._exits(wanted, now)
+        own = measured_arcs(self._node_id, exits, now)
+        both = sorted([*self.topology(now).of_class(wanted), *own], key=by_ends)
+        arcs = self._pinned(both, wanted.class_id, now)
+        if not self.refusals:
+            return arcs
+        refused = {hop for hop, class_id, _ in self.refusals.all() if class_id == wanted.class_id}
+        return [arc for arc in arcs if arc.origin != self._node_id or arc.hop not in refused]
+
+    def _pinned(self, arcs: Sequence[Arc], class_id: str, now: float) -> Sequence[Arc]:
+        """Only the arc to which the class is pinned, if there is a pin; else all."""
+        pin = self.pins.get(class_id)
+        if pin is None or now >= pin.until:
+            return arcs
+        return [arc for arc in arcs if arc.origin != self._node_id or arc.hop == pin.hop]
+
+    # -- views ---------------------------------------------------------------------------------------------------------
+
+    def of(self, class_id: str, now: float) -> ClassView:
+        """What the rule reads for every message of a class."""
+        return self._views.get(class_id) or self._build(class_id, now)
+
+    def _build(self, class_id: str, now: float) -> ClassView:
+        wanted = self.find_class(class_id)
+        if len(self._views) >= CLASSES_MAX:
+            self._views.clear()
+            self._leaving_by.clear()
+        exits, refused = self._exits(wanted, now)
+        topology = self.topology(now)
+        arcs, closed = topology.exits_of(wanted), topology.closed_to(wanted.policy)
+        there = compute_ranks(arcs, topology.senders, without=self._node_id, no_transit=closed)
+        there = {node: rank for node, rank in there.items() if node not in closed}
+        peers = self._peers
+        refusing = self._refusing(exits, [edge for edge in peers if edge.hop.name in there], class_id)
+        exits = [edge for edge in exits if edge.hop not in refusing]
+        own = self._pinned([*measured_arcs(self._node_id, exits, now), *topology.own_peers], class_id, now)
+        here = rank_beside(own, there)
+        blocked = ""
+        if wanted.policy.judges_relays:
+            relays = topology.refused_relays(wanted.policy)
+            refused |= {edge.hop: relays[edge.hop.name] for edge in peers if edge.hop.name in relays}
+        if refused and not any(edge.open for edge in exits) and not any(edge.hop.name in there for edge in peers):
+            lifted = compute_ranks(arcs, topology.senders, without=self._node_id, no_transit=topology.no_transit)
+            blocked = self._blocked(refused, lifted)
+        view = self._views[class_id] = build_view(
+            wanted,
+            exits,
+            peers,
+            here=here,
+            there=there,
+            refused=refused,
+            blocked=blocked,
+            pin=self.pins.get(class_id),
+            refusing=refusing,
+            beyond=_exits_by_relay(arc for arc in arcs if arc.origin != self._node_id),
+        )
+        return view
+
+    def _refusing(self, exits: Sequence[MeasuredLink], peers: Sequence[MeasuredLink], class_id: str) -> dict[Hop, str]:
+        """Exits that refuse the class, with their reply. Empty without an alternative: then each message tries them."""
+        if not self.refusals:
+            return {}
+        found = {edge.hop: text for edge in exits if (text := self.refusals.describe(edge.hop, class_id))}
+        others = any(edge.open and edge.hop not in found for edge in exits) or any(edge.open for edge in peers)
+        return found if others else {}
+
+    def _blocked(self, refused: Mapping[Hop, PolicyRefusal], lifted: Mapping[str, float]) -> str:
+        """Names the policy rules that exclude hops which could take mail; `lifted`: ranks without the policy."""
+        rules = set[str]()
+        for hop, refusal in refused.items():
+            edge = self._adjacency.get(hop)
+            if edge is not None and edge.open and (edge.exit or hop.name in lifted):
+                rules.add(refusal.rule)
+        return f"policy: {', '.join(sorted(rules))}" if rules else ""
+
+    def _exits(self, wanted: DestinationClass, now: float) -> tuple[list[MeasuredLink], dict[Hop, PolicyRefusal]]:
+        """Links to the exits of a class, and those that its policy excludes.
+
+        A class of direct delivery gets its link here, if this node delivers to exchangers.
+        """
+        found, refused = list[MeasuredLink](), dict[Hop, PolicyRefusal]()
+        for hop in map(Hop.parse, wanted.exits):
+            self._leaving_by.setdefault(hop, set()).add(wanted.class_id)
+            edge = self._adjacency.get(hop)
+            if edge is None and hop.kind is HopKind.MX and self._delivers_direct:
+                edge, forgotten = self._adjacency.add_direct(hop.name, now)
+                for gone in forgotten:
+                    self._views.pop(gone.id, None)
+            if edge is None:
+                continue
+            refusal = wanted.policy.refuse_exit(edge.terms)
+            if refusal is None:
+                found.append(edge)
+            else:
+                refused[edge.hop] = refusal
+        return found, refused
+
+
+def _exits_by_relay(arcs: Iterable[Arc]) -> dict[str, frozenset[Hop]]:
+    found: dict[str, set[Hop]] = {}
+    for arc in arcs:
+        found.setdefault(arc.origin, set()).add(arc.hop)
+    return {relay: frozenset(hops) for relay, hops in found.items()}

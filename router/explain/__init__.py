@@ -1,0 +1,1 @@
+"""Explanations of routing decisions for operators."""

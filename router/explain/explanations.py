@@ -1,0 +1,145 @@
+"""Answers what people ask about the routes of one node: why this hop, what bounds the way, what would be if. Pure.
+
+It reads what the forwarding rule reads. Its answers take milliseconds: they are not for every message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from gossip.linkstate import NodeId
+from router.choice.backlog import Backlogs
+from router.choice.class_views import ClassViews
+from router.choice.forwarding import ClassView, ForwardingRule
+from router.decision import Candidate, Decision, Explanation, Hop, HopState, RouteQuery
+from router.explain.candidates import Case, explain_candidates
+from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, forecast
+from router.links.adjacency import Adjacency
+from router.links.cluster_limits import ClusterLimits
+from router.links.measured_link import MeasuredLink
+from router.planning.plan_refresh import Planning
+from router.planning.topology import without_backups
+from router.policy import DIRECT_PREFIX
+
+EDGES_SHOWN_MAX = 100
+"""With more links than this, a decision names only those of its route: a table of all routes would grow with both."""
+OPEN_STATES = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
+
+
+@dataclass(frozen=True, slots=True)
+class Explanations:
+    """The parts of the engine that are asked; none is changed."""
+
+    node_id: NodeId
+    node_name: str
+    views: ClassViews
+    adjacency: Adjacency
+    backlogs: Backlogs
+    forwarding: ForwardingRule
+    planning: Planning
+    limits: ClusterLimits
+
+    def describe(self, query: RouteQuery, chosen: MeasuredLink | None, rule: str, now: float) -> Decision:
+        """A choice, with every link of this node as a candidate and its verdict."""
+        view, forwarding = self.views.of(query.class_id, now), self.forwarding
+        no_transit = self.views.topology(now).no_transit
+        pin = view.pin if view.pin is not None and now < view.pin.until else None
+        tags: dict[str, tuple[str, ...]] = {node.node_id: node.info.tags for node in self.views.snapshot.nodes}
+        case = Case(
+            query,
+            view,
+            no_transit,
+            chosen,
+            rule,
+            forwarding.hops_max,
+            now,
+            self.planning.of_class(query.class_id),
+            forwarding.draining,
+            pin,
+            tags,
+        )
+        candidates = explain_candidates(case, self._edges_for(view), forwarding, self.backlogs)
+        if self.views.refusals:
+            candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
+        return Decision(
+            query.class_id,
+            chosen.hop if chosen is not None else None,
+            rule,
+            tuple(map(self._name_limits, candidates)),
+            self.views.snapshot.root,
+            now,
+            query,
+            self.node_id,
+            forwarding.hops_max,
+            forwarding.beta,
+            view.blocked,
+            forwarding.draining,
+            pin,
+        )
+
+    def _edges_for(self, view: ClassView) -> Iterable[MeasuredLink]:
+        """All links, or if there are very many those of other routes are left out."""
+        if len(self.adjacency) <= EDGES_SHOWN_MAX:
+            return self.adjacency.all()
+        exits = (self.adjacency.get(Hop.parse(name)) for name in view.wanted.exits)
+        return [*self.views.peers(), *(edge for edge in exits if edge is not None)]
+
+    def _name_refusal(self, candidate: Candidate, class_id: str, now: float) -> Candidate:
+        """Mark an exit that refuses the class, also if it is the only one and is still tried."""
+        found = self.views.refusals.find_closed(candidate.hop, class_id)
+        if found is None or candidate.state not in OPEN_STATES:
+            return candidate
+        reason = f"refuses mail of class {class_id} for {now - found.since:.0f} s: {found.reply}"
+        return replace(candidate, state=HopState.REFUSING, reason=reason)
+
+    def _name_limits(self, candidate: Candidate) -> Candidate:
+        limits = self.limits.describe(candidate.hop)
+        return replace(candidate, reason=f"{candidate.reason}; {limits}") if limits else candidate
+
+    def explain(self, decision: Decision, now: float) -> Explanation:
+        """The decision with bound, bottleneck and alternatives."""
+        from router.planning.flow import compute_bound, find_paths  # the first time it takes 0.2 s: see there
+
+        topology, wanted = self.views.topology(now), self.views.find_class(decision.class_id)
+        arcs, closed = self.views.arcs(wanted, now), topology.closed_to(wanted.policy)
+        bound = compute_bound(without_backups(arcs), self.node_id, no_transit=closed)
+        paths = find_paths(arcs, self.node_id, no_transit=closed)
+        names = {**topology.names, self.node_id: self.node_name}
+        return Explanation(
+            decision=decision,
+            bound_mps=bound.flow_mmps / 1000,
+            bottleneck=tuple(f"{names.get(u, u)} -> {names.get(v, v)}" for u, v in bound.cut),
+            paths=tuple(" -> ".join(names.get(step, step) for step in path) for path in paths),
+        )
+
+    def what_if(
+        self,
+        hypothesis: Hypothesis,
+        now: float,
+        *,
+        load_mps: float | None,
+        at: Sequence[str],
+        offered_mps: Mapping[str, Mapping[str, float]] | None,
+    ) -> tuple[WhatIfAnswer, ...]:
+        """`RoutingEngine.what_if`."""
+        topology, draining = self.views.topology(now), self.forwarding.draining
+        relays = sorted(at) or sorted({self.node_id, *topology.names} - self._leaving())
+        found = []
+        for class_id, wanted in sorted(self.views.classes.items()):
+            if class_id.startswith(DIRECT_PREFIX):
+                continue
+            arcs, closed = self.views.arcs(wanted, now), topology.closed_to(wanted.policy)
+            closed |= {self.node_id} if draining else set()
+            load = sum(exit_capacities(arcs).values()) if load_mps is None else load_mps
+            demand: Mapping[str, float] = {relay: load / len(relays) for relay in relays}
+            if offered_mps is not None:
+                demand = offered_mps.get(class_id, {})
+            today, then = (forecast(arcs, demand, changes, no_transit=closed) for changes in (Hypothesis(), hypothesis))
+            found.append(WhatIfAnswer(class_id, today, then))
+        return tuple(found)
+
+    def _leaving(self) -> set[str]:
+        """Draining relays: clients use others."""
+        told = {str(node.node_id) for node in self.views.snapshot.nodes if node.info.draining}
+        return told - {self.node_id} | ({self.node_id} if self.forwarding.draining else set())

@@ -1,0 +1,203 @@
+"""Forecasts traffic after a change: the forwarding rule as a fluid model, on a changed copy of the view. Pure.
+
+    demand ──> local exits, by their capacities ──> full? ──> peers, by the free capacity of their exits ──> exits
+
+That is what `choice.forwarding` does with single messages: exits first, by shares; peers only when those are full. A
+joint optimum would move more mail between relays than the rule does.
+
+A relay measures only its own part of an exit's capacity. When other relays fail it gets theirs, so an exit's capacity
+is the sum over all relays, before any change. Peer links have no limit here: it is seldom known, as a link is measured
+by the mail that it was given.
+
+The capacity is the measured rate (`LinkState.sustained_mmps`), not the higher estimate with which the forwarding rule
+tries an exit: where several relays fill one, these estimates add up to more than it has. An exit that was never at its
+limit may carry more than the forecast says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from router.decision import Hop, HopKind
+from router.planning.topology import Arc
+
+UNLIMITED_MMPS = 10**9
+ROUNDS_MAX = 50
+TRIFLE_MPS = 0.001
+
+
+@dataclass(frozen=True, slots=True)
+class Hypothesis:
+    """Changes to the view."""
+
+    relays_down: frozenset[str] = frozenset()
+    """Node ids."""
+    exits_down: frozenset[Hop] = frozenset()
+    factors: Mapping[Hop, float] = field(default_factory=dict)
+    """Exit -> factor on its capacity."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExitForecast:
+    """One exit of the class."""
+
+    hop: Hop
+    delivered_mps: float
+    capacity_mps: float
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """Where the mail of a class would go."""
+
+    offered_mps: float
+    delivered_mps: float
+    bound_mps: float
+    """What the relays with demand could deliver at most (maximum flow)."""
+    exits: tuple[ExitForecast, ...]
+    transfers: tuple[tuple[str, str, float], ...]
+    """(from, to, messages a second) between relays, node ids."""
+    stranded: tuple[str, ...]
+    """Relays with demand that reach no exit, node ids."""
+
+    @property
+    def waiting_mps(self) -> float:
+        """Mail that would wait, messages per second."""
+        return max(0.0, self.offered_mps - self.delivered_mps)
+
+    def share(self, hop: Hop) -> float:
+        """A hop's share of the delivered mail, 0..1."""
+        found = sum(item.delivered_mps for item in self.exits if item.hop == hop)
+        return found / self.delivered_mps if self.delivered_mps else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class WhatIfAnswer:
+    """A class now, and after the changes."""
+
+    class_id: str
+    now: Forecast
+    then: Forecast
+
+
+def forecast(
+    arcs: Sequence[Arc],
+    demand_mps: Mapping[str, float],
+    hypothesis: Hypothesis,
+    *,
+    no_transit: frozenset[str] = frozenset(),
+) -> Forecast:
+    """The forecast for one class. `arcs`: its current ones; `demand_mps`: mail that clients submit, by node id."""
+    free = exit_capacities(arcs)
+    for hop, factor in hypothesis.factors.items():
+        if hop in free:
+            free[hop] *= factor
+    left = [arc for arc in arcs if _stands(arc, hypothesis)]
+    alive = {relay: mps for relay, mps in sorted(demand_mps.items()) if relay not in hypothesis.relays_down}
+    capacities = {hop: mps for hop, mps in free.items() if any(arc.hop == hop for arc in left)}
+    fluid = _Fluid(left, alive, dict(capacities), no_transit)
+    fluid.settle()
+    reaching = {arc.origin for arc in left if arc.hop.kind is not HopKind.PEER}
+    through = reaching - no_transit
+    near = {arc.origin for arc in left if arc.hop.kind is HopKind.PEER and arc.hop.name in through}
+    return Forecast(
+        offered_mps=sum(alive.values()),
+        delivered_mps=sum(fluid.delivered.values()),
+        bound_mps=_bound(left, alive, capacities, no_transit),
+        exits=tuple(ExitForecast(hop, fluid.delivered.get(hop, 0.0), mps) for hop, mps in sorted(capacities.items())),
+        transfers=tuple((u, v, mps) for (u, v), mps in sorted(fluid.moved.items()) if mps >= TRIFLE_MPS),
+        stranded=tuple(relay for relay, mps in alive.items() if mps and relay not in reaching | near),
+    )
+
+
+def exit_capacities(arcs: Iterable[Arc]) -> dict[Hop, float]:
+    """Exit -> messages a second that it took from all relays together; an estimate for one that was not used yet."""
+    found: dict[Hop, float] = {}
+    for arc in arcs:
+        if arc.hop.kind is not HopKind.PEER:
+            found[arc.hop] = found.get(arc.hop, 0.0) + (arc.sustained_mmps or arc.capacity_mmps) / 1000
+    return found
+
+
+def _stands(arc: Arc, hypothesis: Hypothesis) -> bool:
+    if arc.origin in hypothesis.relays_down or arc.hop in hypothesis.exits_down:
+        return False
+    return arc.hop.kind is not HopKind.PEER or arc.hop.name not in hypothesis.relays_down
+
+
+def _bound(
+    arcs: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float], no_transit: frozenset[str]
+) -> float:
+    """The maximum flow, with each exit's limit applied to all relays together."""
+    from router.planning.flow import compute_joint_bound  # the first time it takes 0.2 s: see there
+
+    open_arcs = [
+        Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS, arc.classes)
+        for arc in arcs
+        if arc.hop.kind is not HopKind.PEER or arc.hop.name not in no_transit
+    ]
+    limits = {hop.id: round(1000 * mps) for hop, mps in capacities.items()}
+    return compute_joint_bound(open_arcs, [relay for relay, mps in demand.items() if mps], limits) / 1000
+
+
+class _Fluid:
+    """Mail as a fluid: it fills the local exits first, and the rest goes to peers."""
+
+    def __init__(
+        self, arcs: Sequence[Arc], demand: Mapping[str, float], free: dict[Hop, float], no_transit: frozenset[str]
+    ) -> None:
+        self._waiting, self._free = dict(demand), free
+        self._exits: dict[str, list[Arc]] = {}
+        self._peers: dict[str, list[str]] = {}
+        for arc in arcs:
+            if arc.hop.kind is not HopKind.PEER:
+                self._exits.setdefault(arc.origin, []).append(arc)
+            elif arc.hop.name not in no_transit:
+                self._peers.setdefault(arc.origin, []).append(arc.hop.name)
+        self.delivered: dict[Hop, float] = {}
+        self.moved: dict[tuple[str, str], float] = {}
+
+    def settle(self) -> None:
+        for _ in range(ROUNDS_MAX):
+            while self._pour():
+                pass
+            if not self._spill():
+                return
+
+    def _pour(self) -> bool:
+        """Each relay divides its waiting mail among its exits with free capacity, in proportion to their capacities."""
+        wanted: dict[tuple[str, Hop], float] = {}
+        for relay, mps in self._waiting.items():
+            exits = [arc for arc in self._exits.get(relay, ()) if self._free.get(arc.hop, 0.0) >= TRIFLE_MPS]
+            total = sum(max(1, arc.capacity_mmps) for arc in exits)
+            if mps >= TRIFLE_MPS:
+                wanted |= {(relay, arc.hop): mps * max(1, arc.capacity_mmps) / total for arc in exits}
+        asked: dict[Hop, float] = {}
+        for (_, hop), mps in wanted.items():
+            asked[hop] = asked.get(hop, 0.0) + mps
+        fits = {hop: min(1.0, self._free[hop] / mps) for hop, mps in asked.items()}
+        for (relay, hop), mps in wanted.items():
+            given = mps * fits[hop]
+            self._waiting[relay] -= given
+            self.delivered[hop] = self.delivered.get(hop, 0.0) + given
+        for hop, mps in asked.items():
+            self._free[hop] = max(0.0, self._free[hop] - mps * fits[hop])
+        return bool(wanted)
+
+    def _spill(self) -> bool:
+        """Mail that the local exits do not take goes to peers, in proportion to the free capacity of their exits."""
+        moves: list[tuple[str, str, float]] = []
+        for relay, mps in self._waiting.items():
+            capacities = {peer: self._capacity_of(peer) for peer in self._peers.get(relay, ())}
+            total = sum(capacities.values())
+            if mps >= TRIFLE_MPS and total >= TRIFLE_MPS:
+                moves += [(relay, peer, min(mps, total) * free / total) for peer, free in capacities.items() if free]
+        for relay, peer, mps in moves:
+            self._waiting[relay] -= mps
+            self._waiting[peer] = self._waiting.get(peer, 0.0) + mps
+            self.moved[relay, peer] = self.moved.get((relay, peer), 0.0) + mps
+        return bool(moves)
+
+    def _capacity_of(self, relay: str) -> float:
+        return sum(self._free.get(arc.hop, 0.0) for arc in self._exits.get(relay, ()))

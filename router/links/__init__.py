@@ -1,0 +1,1 @@
+"""Measurements of the links to next hops: availability, reliability, capacity and limits."""

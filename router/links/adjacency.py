@@ -1,0 +1,457 @@
+"""The links of this node: which exist, how they do, which need a probe, and what is advertised of them. Pure.
+
+Links to configured exits always exist. Links to peers follow the members of the link-state database, and links to the
+exchangers of a domain are added when a class needs them. Every change of a breaker's state passes `_note`.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from gossip.linkstate import NO_LIMITS, LinkState, LinkStatus, NodeId, NodeRecord, RevealedLimits, Snapshot
+from router.decision import (
+    MX,
+    NO_CHANGES,
+    UP,
+    AttemptOutcome,
+    ExitHop,
+    Hop,
+    HopKind,
+    HopState,
+    RoutingChanges,
+    Transition,
+)
+from router.links.breaker import CLOSED
+from router.links.measured_link import MeasuredLink, build_edge
+from router.policy import RouteRule, RouteTable
+from router.policy_terms import KEEPS_ANY_FLOOR, NO_TERMS, Terms
+from router.settings import RouterSettings
+
+DIRECT_WINDOW_MAX = 20
+DIRECT_EDGES_MAX = 10_000
+"""Links to exchangers of domains; beyond it the idle ones are removed."""
+DIRECT_ADVERTISED_MAX = 200
+"""Of those, the most recently used ones are advertised."""
+UNUSED_ADVERTISED_MAX = 200
+"""Smart hosts that are down or not tried yet. To other relays, a link that is left out is as good as down."""
+DRIFT_S = 0.5
+PER_LINK_S = 0.002
+"""A look at all links is taken so rarely that it costs little, however many they are."""
+TRIALS_PER_S = 10
+"""Trials of closed links, of all together: a hundred dead hosts are each tried every 10 s."""
+PROBES_AT_ONCE = 50
+REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
+UNUSED = frozenset({HopState.UNKNOWN, HopState.HALF_OPEN, *CLOSED})
+ON_TRIAL = frozenset({HopState.HALF_OPEN, HopState.SUSPECT})
+
+
+@dataclass(frozen=True, slots=True)
+class Reported:
+    """What other relays report of an exit."""
+
+    down: bool
+    """Most of them report it down."""
+    up: frozenset[NodeId]
+    """The relays that report it up. A report from before this node found it down may be out of date."""
+    statuses: Mapping[NodeId, LinkStatus]
+
+
+UNHEARD = Reported(down=False, up=frozenset(), statuses={})
+
+
+class Adjacency:
+    """The links of one node. `RoutingChanges` are what the caller has to act on."""
+
+    def __init__(
+        self,
+        table: RouteTable,
+        exits: Sequence[ExitHop],
+        settings: RouterSettings,
+        rng: random.Random,
+        now: float,
+        *,
+        tags: Sequence[str] = (),
+    ) -> None:
+        """`tags`: of this node."""
+        self._settings, self._rng = settings, rng
+        self._edges: dict[str, MeasuredLink] = {}
+        """By hop id."""
+        self._reported: dict[Hop, Reported] = {}
+        """The last reports, by exit: only a change of them matters."""
+        self.revealed: dict[str, list[RevealedLimits]] = {}
+        """Limits of exits that other relays have found, by hop id."""
+        self._advertised: tuple[tuple[object, ...], ...] = ()
+        self._drift_at = self._scan_at = -math.inf
+        self._active: set[MeasuredLink] = set()
+        """Links with something in flight, or on trial: those whose timers change.
+
+        Never the exchangers of a domain, which are neither probed nor found silent.
+        """
+        self._new: deque[MeasuredLink] = deque()
+        """Links that wait for their first probe."""
+        self._pauses: list[tuple[float, str, Hop]] = []
+        """Heap of the ends of pauses; one that is over or was changed is skipped."""
+        self._closed = 0
+        self._classes: dict[Hop, tuple[str, ...]] = {}
+        """Of smart hosts, as long as the configuration stands."""
+        self._configured: set[Hop] = set()
+        self.reconfigure(table, exits, now, tags=tags)
+
+    def reconfigure(
+        self,
+        table: RouteTable,
+        exits: Sequence[ExitHop],
+        now: float,
+        *,
+        tags: Sequence[str] = (),
+        anew: Collection[Hop] = (),
+    ) -> tuple[Hop, ...]:
+        """Apply a changed configuration and return the exits that are new in it. The others keep their measurements.
+
+        `anew`: exits that now stand for another server. Links to exchangers are removed if no route delivers directly.
+        """
+        self._classes = {}
+        self._table, self._direct_terms = table, Terms(tuple(sorted(tags)), KEEPS_ANY_FLOOR)
+        direct, wanted = any(rule.direct for rule in table.rules), {exit_hop.hop for exit_hop in exits}
+        for edge in list(self._edges.values()):
+            hop = edge.hop
+            if hop.kind is HopKind.MX:
+                edge.terms = self._direct_terms
+            if edge.breaker.state is HopState.REFUSING:
+                self._note(edge, HopState.REFUSING, edge.breaker.regain("the configuration was loaded again", now), now)
+            leaves = not direct if self._is_on_demand(hop) else hop not in wanted or hop in anew
+            if leaves and hop.kind is not HopKind.PEER:
+                del self._edges[hop.id]
+                self._reported.pop(hop, None)
+        self._configured = wanted
+        return tuple(exit_hop.hop for exit_hop in exits if self._configure(exit_hop, now, begins=exit_hop.hop in anew))
+
+    def _is_on_demand(self, hop: Hop) -> bool:
+        """A domain that has a link only because it had mail. One with limits always has: its users divide them."""
+        return hop.kind is HopKind.MX and hop not in self._configured
+
+    def _configure(self, exit_hop: ExitHop, now: float, *, begins: bool) -> bool:
+        """True if the exit is new."""
+        edge = self._edges.get(exit_hop.hop.id)
+        new = edge is None
+        if edge is None:
+            edge = self.add(exit_hop.hop, exit_hop.label, now, window_max=exit_hop.window_max)
+            edge.began_at = now if begins else edge.began_at
+        edge.configure(
+            cost=exit_hop.cost,
+            window_max=exit_hop.window_max,
+            terms=self._direct_terms if exit_hop.hop.kind is HopKind.MX else exit_hop.terms,
+            reserve=exit_hop.reserve,
+            now=now,
+            messages_per_minute=exit_hop.messages_per_minute,
+            shared_window=exit_hop.shared_window,
+        )
+        return new
+
+    # -- which exist ---------------------------------------------------------------------------------------------------
+
+    def __len__(self) -> int:
+        return len(self._edges)
+
+    def all(self) -> Iterable[MeasuredLink]:
+        """All links, in no particular order."""
+        return self._edges.values()
+
+    def get(self, hop: Hop) -> MeasuredLink | None:
+        """The link to a hop, if there is one."""
+        return self._edges.get(hop.id)
+
+    def peer(self, node_id: str) -> MeasuredLink | None:
+        """The link to a relay, if there is one."""
+        return self.get(Hop(HopKind.PEER, node_id))
+
+    def add(
+        self,
+        hop: Hop,
+        label: str,
+        now: float,
+        *,
+        window_max: int = DIRECT_WINDOW_MAX,
+        terms: Terms = NO_TERMS,
+    ) -> MeasuredLink:
+        """Add a link without measurements."""
+        edge = self._edges[hop.id] = build_edge(
+            hop, label, window_max=window_max, settings=self._settings, rng=self._rng, now=now, terms=terms
+        )
+        if hop.kind is not HopKind.MX:
+            self._new.append(edge)
+        return edge
+
+    def add_direct(self, domain: str, now: float) -> tuple[MeasuredLink, tuple[Hop, ...]]:
+        """Add a link to the exchangers of a domain; also the links that were removed to stay within the limit."""
+        forgotten: list[Hop] = []
+        if len(self._edges) >= DIRECT_EDGES_MAX:
+            forgotten = [edge.hop for edge in self.all() if self._is_on_demand(edge.hop) and not edge.open_count]
+            for hop in forgotten:
+                del self._edges[hop.id]
+        return self.add(Hop(HopKind.MX, domain), domain, now, terms=self._direct_terms), tuple(forgotten)
+
+    def meet(self, self_id: NodeId, snapshot: Snapshot, now: float) -> bool:
+        """Keep one link for each other relay of the database; True if some were added or removed."""
+        members = {node.node_id for node in snapshot.nodes}
+        peers = [edge for edge in self._edges.values() if edge.hop.kind is HopKind.PEER]
+        gone = [edge.hop for edge in peers if edge.hop.name not in members and not edge.open_count]
+        for hop in gone:
+            del self._edges[hop.id]
+        before = len(self._edges)
+        for node in snapshot.nodes:
+            if node.node_id == self_id:
+                continue
+            edge = self.peer(node.node_id) or self.add(
+                Hop(HopKind.PEER, node.node_id), node.info.name, now, window_max=self._settings.window_max
+            )
+            edge.label, edge.headroom_permille = node.info.name, node.load.headroom_permille
+        return bool(gone) or len(self._edges) != before
+
+    # -- what happens to them ------------------------------------------------------------------------------------------
+
+    def record(self, outcome: AttemptOutcome, now: float) -> RoutingChanges:
+        """Take the result of an attempt or a probe; it is ignored if the link no longer exists."""
+        edge = self._edges.get(outcome.hop.id)
+        if edge is None or outcome.began < edge.began_at:
+            return RoutingChanges()
+        before = edge.breaker.state
+        was_first_trial = before is not UP and edge.breaker.on_first_trial
+        edge.breaker.pause_min_s = self._closed / TRIALS_PER_S if self._closed > TRIALS_PER_S else 0.0
+        reason = edge.record(outcome, now)
+        if reason is None and not was_first_trial:
+            return NO_CHANGES
+        transitions = self._note(edge, before, reason, now)
+        passed = was_first_trial and edge.breaker.state is HopState.HALF_OPEN and edge.breaker.successes > 0
+        recovered = bool(transitions) and before in (HopState.HALF_OPEN, *CLOSED) and edge.usable
+        return _changes(transitions, opened=(edge.hop,) if passed or recovered else ())
+
+    def note_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
+        """The gossip session with a peer began or was lost."""
+        edge = self.peer(node_id)
+        if edge is None:
+            return RoutingChanges()
+        before = edge.breaker.state
+        if up:
+            edge.breaker.pause_s = 0.0
+            reason = edge.breaker.regain("gossip session is up", now)
+        else:
+            reason = edge.breaker.lose("gossip session lost", now)
+        return _changes(self._note(edge, before, reason, now))
+
+    def drain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
+        """Start nothing new on this link, by order of the operator; transactions in flight continue."""
+        edge = self._edges.get(hop.id)
+        if edge is None:
+            return RoutingChanges()
+        before = edge.breaker.state
+        return _changes(self._note(edge, before, edge.breaker.drain(reason, now), now))
+
+    def undrain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
+        """Allow its use again, after a trial."""
+        edge = self._edges.get(hop.id)
+        if edge is None:
+            return RoutingChanges()
+        before = edge.breaker.state
+        return _changes(self._note(edge, before, edge.breaker.undrain(reason, now), now))
+
+    def hear_reports(self, others: Sequence[NodeRecord], now: float) -> tuple[Transition, ...]:
+        """Changed reports of other relays about this node's exits lead to a probe; they never change a state to down.
+
+        A change arrives while it is fresh. After that a report stands: its refreshments are no news.
+        """
+        self.revealed = {}
+        if not others:
+            self._reported = {}
+            return ()
+        exits = {edge.hop.id: edge for edge in self._edges.values() if edge.exit}
+        reports: dict[str, dict[NodeId, LinkStatus]] = {}
+        for node in others:
+            fresh = node.age_s <= self._settings.report_fresh_s
+            for link in node.links:
+                if link.revealed is not NO_LIMITS and link.hop in exits:
+                    self.revealed.setdefault(link.hop, []).append(link.revealed)
+                if link.hop in exits and link.status is not LinkStatus.UNKNOWN:
+                    known = self._reported.get(exits[link.hop].hop, UNHEARD)
+                    if fresh or known.statuses.get(node.node_id) is link.status:
+                        reports.setdefault(link.hop, {})[node.node_id] = link.status
+        before, self._reported = self._reported, {}
+        transitions: list[Transition] = []
+        for hop, heard in reports.items():
+            edge, told = exits[hop], self._count(heard)
+            self._reported[edge.hop] = told
+            state = edge.breaker.state
+            reason = _believe(edge, before.get(edge.hop, UNHEARD), told, now)
+            transitions += self._note(edge, state, reason, now)
+        return tuple(transitions)
+
+    def on_timer(self, now: float) -> tuple[tuple[Transition, ...], bool]:
+        """Try links that were down long enough. Also: did measurements drift from what is advertised?"""
+        transitions: list[Transition] = []
+        for edge in list(self._active):
+            stall_at = edge.stall_at()
+            if stall_at is not None and now >= stall_at:
+                transitions += self._note(edge, edge.breaker.state, edge.note_stall(now), now)
+            elif not self._is_active(edge):
+                self._active.discard(edge)
+        while self._pauses and self._pauses[0][0] <= now:
+            found = self.get(heapq.heappop(self._pauses)[2])
+            if found is not None:
+                before = found.breaker.state
+                transitions += self._note(found, before, found.breaker.on_timer(now), now, trial=True)
+        return tuple(transitions), self._drifted(now)
+
+    def _is_active(self, edge: MeasuredLink) -> bool:
+        if self._edges.get(edge.hop.id) is not edge:
+            return False
+        state = edge.breaker.state
+        return bool(edge.inflight) or edge.probing or state is HopState.UNKNOWN or state in ON_TRIAL
+
+    def use(self, edge: MeasuredLink) -> None:
+        """Something is in flight there, or to be found out."""
+        if edge.hop.kind is not MX:
+            self._active.add(edge)
+
+    def _drifted(self, now: float) -> bool:
+        """Levels drift slowly, and there can be a thousand links: this compares them every `DRIFT_S` only."""
+        if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self._edges)):
+            return False
+        self._drift_at = now
+        key = tuple(edge.advert_key(now) for edge in self._edges.values())
+        drifted, self._advertised = key != self._advertised, key
+        return drifted
+
+    # -- when ----------------------------------------------------------------------------------------------------------
+
+    def next_timer(self) -> float | None:
+        """The earliest end of a pause, of the wait for a reply, or of the time between two probes."""
+        while self._pauses and self._is_over(*self._pauses[0]):
+            heapq.heappop(self._pauses)
+        pauses = [self._pauses[0][0]] if self._pauses else []
+        active = [edge for edge in self._active if self._edges.get(edge.hop.id) is edge]
+        trials = [
+            edge.used_at + self._settings.trial_interval_s
+            for edge in active
+            if edge.breaker.state in ON_TRIAL and not edge.probing and (edge.stalled or not edge.inflight)
+        ]
+        stalls = [at for at in (edge.stall_at() for edge in active) if at is not None]
+        return min([*pauses, *trials, *stalls], default=None)
+
+    def _is_over(self, at: float, _: str, hop: Hop) -> bool:
+        edge = self._edges.get(hop.id)
+        return edge is None or edge.breaker.retry_at != at
+
+    def take_probes(self, now: float) -> tuple[Hop, ...]:
+        """Hops to probe now; each is marked as being probed until its outcome is recorded."""
+        while self._new and not self._is_new(self._new[0]):
+            self._new.popleft()
+        known: Iterable[MeasuredLink] = self._active.union(filter(self._is_new, islice(self._new, PROBES_AT_ONCE)))
+        if now >= self._scan_at:
+            self._scan_at = now + PER_LINK_S * len(self._edges)
+            known = self._edges.values()
+        due = [edge for edge in known if self._probe_due(edge, now)]
+        due.sort(key=lambda edge: (edge.used_at, edge.hop.id))
+        del due[PROBES_AT_ONCE:]
+        for edge in due:
+            edge.probing, edge.used_at = True, now
+            self._active.add(edge)
+        return tuple(sorted(edge.hop for edge in due))
+
+    def _is_new(self, edge: MeasuredLink) -> bool:
+        return edge.breaker.state is HopState.UNKNOWN and edge not in self._active and self.get(edge.hop) is edge
+
+    # -- what is advertised --------------------------------------------------------------------------------------------
+
+    def links(self, now: float) -> tuple[LinkState, ...]:
+        """The links for an advertisement, sorted by hop id."""
+        edges, direct, unused = list[MeasuredLink](), list[MeasuredLink](), list[MeasuredLink]()
+        for edge in self._edges.values():
+            if edge.hop.kind is HopKind.SMART_HOST and edge.breaker.state in UNUSED:
+                unused.append(edge)
+            else:
+                (direct if self._is_on_demand(edge.hop) else edges).append(edge)
+        unused.sort(key=lambda edge: -edge.breaker.succeeded_at)
+        direct.sort(key=lambda edge: (-edge.used_at, edge.hop.id))
+        edges += direct[:DIRECT_ADVERTISED_MAX] + unused[:UNUSED_ADVERTISED_MAX]
+        edges.sort(key=lambda edge: edge.hop.id)
+        return tuple(edge.link_state(self._classes_of(edge), now) for edge in edges)
+
+    # -- private -------------------------------------------------------------------------------------------------------
+
+    def _count(self, heard: Mapping[NodeId, LinkStatus]) -> Reported:
+        down = sum(status in REPORTED_DOWN for status in heard.values()) > len(heard) * self._settings.report_majority
+        return Reported(down, frozenset(node for node, status in heard.items() if status is LinkStatus.UP), heard)
+
+    def _note(
+        self, edge: MeasuredLink, before: HopState, reason: str | None, now: float, *, trial: bool = False
+    ) -> list[Transition]:
+        """`trial`: its time had come, nothing else is known."""
+        after = edge.breaker.state
+        if reason is None or after is before:
+            return []
+        edge.note_state(now)
+        self._closed += (after in CLOSED) - (before in CLOSED)
+        if edge.breaker.retry_at is not None:
+            heapq.heappush(self._pauses, (edge.breaker.retry_at, edge.hop.id, edge.hop))
+        if after in ON_TRIAL:
+            self.use(edge)
+        quiet = trial and after is HopState.HALF_OPEN
+        if after in CLOSED:
+            quiet = before is HopState.HALF_OPEN and after is edge.breaker.closed_as
+            edge.breaker.closed_as = after
+        return [Transition(edge.hop, before, after, reason, quiet)]
+
+    def _probe_due(self, edge: MeasuredLink, now: float) -> bool:
+        """Exchangers of domains belong to others: only mail is a reason to connect."""
+        if edge.probing or (edge.inflight and not edge.stalled) or not edge.usable or edge.hop.kind is HopKind.MX:
+            return False
+        idle_s = now - edge.used_at
+        if edge.breaker.state in ON_TRIAL or edge.breaker.state is HopState.UNKNOWN:
+            return idle_s >= self._settings.trial_interval_s  # a new link is probed before mail depends on it
+        return edge.exit and idle_s >= self._settings.probe_interval_s
+
+    def _classes_of(self, edge: MeasuredLink) -> tuple[str, ...]:
+        """Destinations that it serves, worked out once for a configuration."""
+        if edge.hop.kind is not HopKind.SMART_HOST:
+            return (edge.hop.id,) if edge.exit else ()
+        found = self._classes.get(edge.hop)
+        if found is None:
+            if not self._classes:
+                self._serving = _rules_by_host(self._table)
+            found = self._classes[edge.hop] = self._find_classes(edge)
+        return found
+
+    def _find_classes(self, edge: MeasuredLink) -> tuple[str, ...]:
+        """Classes that it serves by their policies; its size limit is advertised separately."""
+        serving = self._serving.get(edge.hop.name, ())
+        return tuple(sorted(rule.name for rule in serving if rule.policy.refuse_exit(edge.terms) is None))
+
+
+def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:
+    found: dict[str, list[RouteRule]] = {}
+    for rule in table.rules:
+        for name in dict.fromkeys(rule.via):
+            found.setdefault(name, []).append(rule)
+    return found
+
+
+def _believe(edge: MeasuredLink, before: Reported, told: Reported, now: float) -> str | None:
+    """React to a change of the reports; the reason if the state changed."""
+    if told.down and not before.down:
+        return edge.breaker.suspect("most other relays report it down", now)
+    if told.up - before.up:
+        return edge.breaker.regain("another relay reports it up", now)
+    return None
+
+
+def _changes(transitions: Sequence[Transition], opened: tuple[Hop, ...] = ()) -> RoutingChanges:
+    if not transitions and not opened:
+        return NO_CHANGES
+    changed = not all(change.quiet for change in transitions)
+    return RoutingChanges(tuple(transitions), opened, routes_changed=changed, links_changed=changed)

@@ -1,0 +1,203 @@
+"""The `aliases` sink: replaces recipients by the entries of a file like Postfix's aliases(5).
+
+The most specific entry applies: the whole address, with `plus` the address without its detail, the name, the catch-all
+of the domain, and at last `*`: every other address but the targets of `*` themselves.
+ORCPT and NOTIFY are kept, so that reports name the address that the sender wrote (RFC 3461 sections 5.2.7.1, 5.2.7.2).
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+
+from smtp_edge.applications.aliases.file import (
+    TARGETS_MAX,
+    AliasEntry,
+    AliasError,
+    canonical,
+    parse_entries,
+    split_address,
+)
+from smtp_edge.config.text_files import decode_text
+from smtp_edge.sinks.api import Expansion, Message, Sink
+from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
+
+log = structlog.get_logger()
+
+EVERYBODY = "*"
+FILE_BYTES_MAX = 16 * 1024 * 1024
+_ORCPT_PLAIN = re.compile(r"[!-*,-<>-~]")
+
+
+class AliasTable:
+    """Looks up addresses in the entries of a file. Pure. AliasError for a mistake in the file."""
+
+    def __init__(self, text: str, domains: Iterable[str] = (), plus: str = "") -> None:
+        self._domains, self._plus = frozenset(map(str.lower, domains)), plus
+        self._entries: dict[str, AliasEntry] = {}
+        self.repeated: list[AliasEntry] = []
+        """Entries that do not count, because an earlier one has the same name."""
+        for entry in parse_entries(text):
+            if entry.name == EVERYBODY and not all(split_address(target)[1] for target in entry.targets):
+                raise AliasError(f"line {entry.line}: the targets of * need a domain")
+            if "@" not in entry.name and entry.name != EVERYBODY and not self._domains:
+                raise AliasError(f"line {entry.line}: {entry.name} has no domain, and `domains` is empty")
+            if entry.name in self._entries:
+                self.repeated.append(entry)
+            self._entries.setdefault(entry.name, entry)
+        self._check_loops()
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def lookup(self, address: str) -> tuple[str, ...] | None:
+        """The targets of its entry; None if it is not an alias."""
+        found = self._find(address)
+        if found is None:
+            return None
+        domain = address.rpartition("@")[2]
+        return tuple(target if split_address(target)[1] else f"{target}@{domain}" for target in found.targets)
+
+    def resolve(self, address: str) -> tuple[str, ...] | None:
+        """The addresses that get its mail after all steps; None if it is not an alias. AliasError for too many."""
+        if self.lookup(address) is None:
+            return None
+        ends, seen, waiting = dict[str, str](), set[str](), [address]
+        while waiting:
+            asked = waiting.pop()
+            if canonical(asked) in seen:
+                continue
+            seen.add(canonical(asked))
+            targets = self.lookup(asked)
+            if targets is None or canonical(asked) in map(canonical, targets):
+                ends.setdefault(canonical(asked), asked)
+                if len(ends) > TARGETS_MAX:
+                    raise AliasError(f"{address} leads to more than {TARGETS_MAX} addresses")
+            if targets is not None:
+                waiting += reversed(targets)
+        return tuple(ends.values())
+
+    def _find(self, address: str) -> AliasEntry | None:
+        local, separator, domain = canonical(address).rpartition("@")
+        if not separator:
+            return None
+        names = [local]
+        if self._plus and self._plus in local[1:]:
+            names.append(local[: local.index(self._plus, 1)])
+        keys = [f"{name}@{domain}" for name in names]
+        keys += names if domain in self._domains else []
+        found = next((self._entries[key] for key in (*keys, f"@{domain}") if key in self._entries), None)
+        if found is not None or EVERYBODY not in self._entries:
+            return found
+        everybody = self._entries[EVERYBODY]
+        return None if canonical(address) in map(canonical, everybody.targets) else everybody
+
+    def _check_loops(self) -> None:
+        """Depth first, from every target: each loop has one."""
+        done = set[str]()
+        for start in self._all_targets():
+            way: dict[str, Iterator[str]] = {}
+            self._step_into(start, way, done)
+            while way:
+                last = next(reversed(way))
+                target = next(way[last], None)
+                if target is None:
+                    done.add(last)
+                    del way[last]
+                elif target in way and target != last:
+                    found = self._find(target)
+                    line = found.line if found else 0
+                    raise AliasError(f"line {line}: {target} leads back to itself, by way of {', '.join(way)}")
+                elif target not in way:
+                    self._step_into(target, way, done)
+
+    def _step_into(self, address: str, way: dict[str, Iterator[str]], done: set[str]) -> None:
+        if address not in done:
+            way[address] = iter([canonical(target) for target in self.lookup(address) or ()])
+
+    def _all_targets(self) -> Iterator[str]:
+        for name, entry in self._entries.items():
+            domain = name.rpartition("@")[2]
+            for target in map(canonical, entry.targets):
+                if split_address(target)[1]:
+                    yield target
+                else:
+                    yield from (f"{target}@{one}" for one in ([domain] if "@" in name else self._domains))
+
+
+class Aliases(Sink):
+    """ValueError for invalid settings or a mistake in the file, OSError."""
+
+    def __init__(self, path: str, domains: Sequence[str] = (), plus: str = "") -> None:
+        """`domains`: those of names without one. `plus`: separates a name from its detail; empty = no details."""
+        if isinstance(domains, str) or not all(isinstance(item, str) and _is_mailbox(f"x@{item}") for item in domains):
+            raise ValueError('domains is a list of domains, as ["example.org"]')
+        if plus and (len(plus) != 1 or plus.isalnum() or not _is_mailbox(f"{plus}@domain")):
+            raise ValueError(f'plus is one character, as "+", not {plus!r}')
+        self._path, self._domains, self._plus = Path(path), tuple(domains), plus
+        self._version = _version(self._path)
+        self._table = self._read()
+
+    def _read(self) -> AliasTable:
+        try:
+            with self._path.open("rb") as file:
+                text = file.read(FILE_BYTES_MAX + 1)
+            if len(text) > FILE_BYTES_MAX:
+                raise AliasError(f"it is larger than {FILE_BYTES_MAX} bytes")
+            table = AliasTable(decode_text(text), self._domains, self._plus)
+        except ValueError as error:
+            raise AliasError(f"{self._path}: {error}") from None
+        for entry in table.repeated:
+            log.warning("aliases.repeated_name", path=str(self._path), line=entry.line, name=entry.name)
+        return table
+
+    async def expand(self, message: Message) -> Expansion | None:
+        """Replace the recipient if it is an alias. AliasError for too many targets."""
+        await self._refresh()
+        (recipient,) = message.envelope.recipients
+        ends = self._table.resolve(recipient.address)
+        if ends is None or [canonical(address) for address in ends] == [canonical(recipient.address)]:
+            return None
+        orcpt = recipient.orcpt or _orcpt(recipient.address)
+        return Expansion(tuple(replace(recipient, address=address, orcpt=orcpt) for address in ends))
+
+    async def _refresh(self) -> None:
+        """Read the file again if it has changed. A mistake is logged once for each change."""
+        try:
+            version = await asyncio.to_thread(_version, self._path)
+            if version == self._version:
+                return
+            self._version = version
+            self._table = await asyncio.to_thread(self._read)
+            log.info("aliases.read", path=str(self._path), entries=len(self._table))
+        except (OSError, AliasError) as error:
+            log.error("aliases.not_read", path=str(self._path), reason=str(error))
+
+
+def _version(path: Path) -> tuple[int, int, int]:
+    status = path.stat()
+    return status.st_mtime_ns, status.st_size, status.st_ino
+
+
+def _is_mailbox(text: str) -> bool:
+    try:
+        parse_mailbox(text)
+    except SyntaxFault:
+        return False
+    return True
+
+
+def _orcpt(address: str) -> str:
+    """The ORCPT parameter in xtext (RFC 3461 section 4); empty for addresses beyond ASCII."""
+    if not address.isascii():
+        return ""
+    return "rfc822;" + "".join(
+        character if _ORCPT_PLAIN.fullmatch(character) else f"+{ord(character):02X}" for character in address
+    )

@@ -1,0 +1,1 @@
+"""The `replicate` and `applier` sinks, which replicate database tables by mail."""

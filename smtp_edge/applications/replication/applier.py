@@ -1,0 +1,113 @@
+"""The `applier` sink: applies changes of database tables that arrive by mail, each exactly once.
+
+`table_changes` defines the messages, `replicate` sends them. The message's key is stored in the transaction of its
+changes: a message that comes again, after a crash or a lost reply, changes nothing and is answered with 250.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+import structlog
+
+from smtp_edge.applications.replication.databases import Conflict, NotYet, Unavailable
+from smtp_edge.applications.replication.open_database import open_database
+from smtp_edge.applications.replication.table_changes import (
+    Poisoned,
+    RowChange,
+    parse_changes,
+    parse_tables,
+    read_document,
+)
+from smtp_edge.applications.secret import load_secret
+from smtp_edge.sinks.api import Delivery, Quarantine, Reply, Sink
+
+log = structlog.get_logger()
+
+SIZE_BYTES_MAX = 4 * 1024 * 1024
+"""A message is read whole; larger ones are held for the operator."""
+FORGET_EVERY_S = 3600.0
+CONFLICTS_MAX = 10
+"""Attempts after which a unique value that another row has is the message's fault."""
+APPLIED = Reply(250, "applied", "2.0.0")
+REPEATED = Reply(250, "applied before", "2.0.0")
+LATER = Reply(451, "the database cannot be written now", "4.3.0")
+NOT_YET = Reply(451, "it needs a change that has not arrived yet", "4.2.0")
+"""The database works: other mail goes on."""
+
+
+class Applier(Sink):
+    """ValueError for invalid settings, OSError for files that cannot be read."""
+
+    def __init__(
+        self,
+        database: str,
+        tables: Mapping[str, object],
+        password_file: str = "",
+        secret_file: str = "",
+        statement_timeout_s: float = 10,
+        remember_days: int = 30,
+    ) -> None:
+        if remember_days < 1:
+            raise ValueError("remember_days is 1 at least, and longer than mail lives in a queue")
+        self._tables = parse_tables(tables)
+        self._secret = load_secret(secret_file) if secret_file else b""
+        self._database = open_database(database, password_file, self._tables, statement_timeout_s)
+        self._remember_days = remember_days
+        self._forget_at = 0.0
+
+    async def stop(self) -> None:
+        """Close the database."""
+        await self._database.close()
+
+    async def deliver(self, delivery: Delivery) -> Sequence[Reply | Quarantine]:
+        """Apply it, once for each recipient. MailDataLost."""
+        try:
+            changes = await self._read(delivery)
+        except Poisoned as error:
+            log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+            return [Quarantine(str(error))] * len(delivery.envelope.recipients)
+        keys = [delivery.key_of(recipient) for recipient in delivery.envelope.recipients]
+        answers = [await self._apply(delivery, key, changes) for key in keys]
+        await self._forget()
+        return answers
+
+    async def _read(self, delivery: Delivery) -> list[RowChange]:
+        if delivery.size_bytes > SIZE_BYTES_MAX:
+            raise Poisoned(f"it has {delivery.size_bytes} bytes; {SIZE_BYTES_MAX} are taken")
+        return parse_changes(read_document(await delivery.read(), self._secret), self._tables)
+
+    async def _apply(self, delivery: Delivery, key: str, changes: Sequence[RowChange]) -> Reply | Quarantine:
+        try:
+            applied = await self._database.apply(key, changes)
+        except Poisoned as error:
+            log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+            return Quarantine(str(error))
+        except (NotYet, Unavailable) as error:
+            if isinstance(error, Conflict) and delivery.attempts >= CONFLICTS_MAX:
+                log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+                return Quarantine(str(error))
+            log.warning("applier.later", queue_id=delivery.queue_id, reason=str(error))
+            return NOT_YET if isinstance(error, NotYet) else LATER
+        log.debug(
+            "applier.applied",
+            queue_id=delivery.queue_id,
+            repeated=applied.repeated,
+            changes=applied.changes,
+            stale=applied.stale,
+        )
+        return REPEATED if applied.repeated else APPLIED
+
+    async def _forget(self) -> None:
+        """Remove old keys from time to time."""
+        now = asyncio.get_running_loop().time()
+        if now < self._forget_at:
+            return
+        self._forget_at = now + FORGET_EVERY_S
+        try:
+            await self._database.forget(self._remember_days)
+        except (Unavailable, Poisoned) as error:
+            log.warning("applier.forget", reason=str(error))

@@ -1,0 +1,34 @@
+"""Opens the `Database` of an address in the configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from smtp_edge.applications.replication.databases import Database
+from smtp_edge.applications.replication.postgresql import PostgreSQL
+from smtp_edge.applications.replication.sqlite import SQLite
+from smtp_edge.applications.replication.table_changes import ReplicatedTable
+from smtp_edge.applications.secret import load_password
+
+
+def open_database(
+    address: str, password_file: str, tables: Mapping[str, ReplicatedTable], timeout_s: float
+) -> Database:
+    """Nothing is connected yet. ValueError, OSError."""
+    kind, separator, rest = address.partition(":")
+    if timeout_s <= 0:
+        raise ValueError("statement_timeout_s is a number of seconds above 0")
+    if kind == "sqlite" and separator and Path(rest).is_absolute():
+        return SQLite(Path(rest), tables, timeout_s)
+    if kind in ("postgresql", "postgres") and rest.startswith("//"):
+        if urlsplit(address).password:
+            raise ValueError("database holds a password: write it into a file and name that as password_file")
+        return PostgreSQL(address, load_password(password_file), tables, timeout_s)
+    raise ValueError(f"database = {_hide(address)!r} is neither postgresql://user@host/name nor sqlite:/path/of/file")
+
+
+def _hide(address: str) -> str:
+    """Without what may be a password."""
+    return address if "@" not in address else address.partition(":")[0] + "://...@" + address.rpartition("@")[2]

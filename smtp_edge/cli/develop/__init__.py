@@ -1,0 +1,1 @@
+"""Commands for trying sinks and simulating failures."""

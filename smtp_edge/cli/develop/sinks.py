@@ -1,0 +1,146 @@
+"""`sinks`: which sinks a configuration asks about a message, and what they answer."""
+
+from __future__ import annotations
+
+import asyncio
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import click
+
+from smtp_edge.cli.shared.common import (
+    CONFIG,
+    EXIT_BAD_CONFIGURATION,
+    EXIT_NOT_DONE,
+    fail,
+    load_for_reading,
+    warnings_only,
+)
+
+
+@click.group("sinks")
+def sinks_group() -> None:
+    """Test the sinks (filters and destinations) of a configuration."""
+
+
+@sinks_group.command("explain")
+@click.argument("message", default="")
+@CONFIG
+def explain_sinks(message: str, config: Path) -> None:
+    """List the sinks that are asked about a message, in their order.
+
+    MESSAGE describes it: "listener=inbound; client=192.0.2.7; mail from=sue@example.net; rcpt to=ann@example.org".
+    Without it, the sinks without a rule are listed.
+    """
+    from smtp_edge.cli.shared.tables import table
+    from smtp_edge.sinks.engine.explain import explain, parse_facts
+    from smtp_edge.sinks.engine.rules import RuleError
+
+    try:
+        facts = parse_facts(message)
+    except RuleError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    rows = [
+        [
+            step.event,
+            step.binding.name,
+            str(step.binding.priority),
+            f"{step.binding.limit_s(step.event):g} s",
+            step.binding.on_failure if step.event != "route" else "wait",
+            ", ".join(step.recipients),
+        ]
+        for step in explain(_load_chain(config), facts)
+    ]
+    rows.append(["route", "mesh", "last", "", "wait", ", ".join(item.address for item in facts.recipients)])
+    click.echo(table(["EVENT", "SINK", "PRIORITY", "TIMEOUT", "ON FAILURE", "RECIPIENTS"], rows))
+
+
+@sinks_group.command("try")
+@click.argument("name")
+@click.option(
+    "--eml", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=True, help="File with the message."
+)
+@click.option("--from", "sender", default="sender@example.net", show_default=True, help="Envelope sender.")
+@click.option(
+    "--to", "recipients", multiple=True, default=["recipient@example.org"], show_default=True, help="Recipient."
+)
+@click.option("--client", default="192.0.2.1", show_default=True, help="The client's IP address.")
+@click.option("--with", "given", multiple=True, metavar="KEY=VALUE", help="Setting of the sink; VALUE as in TOML.")
+@CONFIG
+@warnings_only()
+def try_sink(
+    name: str, eml: Path, sender: str, recipients: tuple[str, ...], client: str, given: tuple[str, ...], config: Path
+) -> None:
+    """Let one sink process a message, and show the result.
+
+    NAME is the `name` or `use` of a [[sink]] of the configuration, which is used with its rule, time limit and
+    settings. With --with, or if there is no such [[sink]], NAME is an entry point or module:Class.
+    """
+    from dataclasses import replace
+
+    from smtp_edge.sinks.api import BEFORE_250, EVENTS
+    from smtp_edge.sinks.engine.chain import SinkError, SinkFailure
+    from smtp_edge.sinks.testing import CLIENT, ask
+
+    text = eml.read_bytes().replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+    try:
+        bindings = _find_bindings(name, given, config)
+        who = replace(CLIENT, address=client)
+        about_messages = {*BEFORE_250, "expand"} - {"command"}
+        if not any(binding.handles(event) for binding in bindings for event in about_messages):
+            events = ", ".join(event for event in EVENTS if bindings[0].handles(event))
+            click.echo(f"not asked about messages before they are queued; {name} handles: {events}")
+            return
+        asked = ask(bindings, text, sender=sender, recipients=recipients, client=who, with_expansion=True)
+        outcome = asyncio.run(asked)
+    except (SinkError, SinkFailure) as error:
+        fail(str(error), EXIT_NOT_DONE)
+    if outcome.reply:
+        click.echo(outcome.reply)
+        return
+    for recipient, reason in outcome.held:
+        click.echo(f"held      {recipient}: {reason}")
+    expanded = dict(outcome.expanded)
+    for recipient in outcome.recipients:
+        if recipient in expanded:
+            click.echo(f"expanded  {recipient}: {', '.join(expanded[recipient].recipients) or 'nobody'}")
+            for mail in expanded[recipient].also:
+                click.echo(f"sends     mail to {', '.join(item.address for item in mail.recipients)}")
+        elif recipient not in dict(outcome.held):
+            click.echo(f"accepted  {recipient}")
+    if outcome.content == text:
+        click.echo("unchanged")
+        return
+    header = outcome.content.partition(b"\r\n\r\n")[0].replace(b"\r\n", b"\n").decode("utf-8", "replace")
+    click.echo(f"changed; its header is now:\n{header}")
+
+
+def _find_bindings(name: str, given: tuple[str, ...], config: Path) -> Any:
+    from smtp_edge.config.settings import SinkSettings
+    from smtp_edge.sinks.engine.bindings import load_bindings
+
+    sections = [] if given or not config.exists() else load_for_reading(config).sink
+    chosen = [section for section in sections if name in (section.name, section.use)]
+    if chosen:
+        return load_bindings(chosen)
+    settings: dict[str, Any] = {}
+    for item in given:
+        key, separator, value = item.partition("=")
+        if not separator:
+            fail(f"--with {item!r} is not of the form KEY=VALUE", EXIT_NOT_DONE)
+        try:
+            settings[key] = tomllib.loads(f"value = {value}")["value"]
+        except tomllib.TOMLDecodeError:
+            settings[key] = value
+    return load_bindings([SinkSettings(use=name, with_=settings)])
+
+
+def _load_chain(config: Path) -> Any:
+    from smtp_edge.sinks.engine.bindings import load_bindings
+    from smtp_edge.sinks.engine.chain import SinkChain, SinkError
+
+    try:
+        return SinkChain(load_bindings(load_for_reading(config).sink))
+    except SinkError as error:
+        fail(str(error), EXIT_BAD_CONFIGURATION)

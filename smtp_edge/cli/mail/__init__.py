@@ -1,0 +1,1 @@
+"""Commands that send mail and work on the queue."""

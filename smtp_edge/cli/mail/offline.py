@@ -1,0 +1,69 @@
+"""`queue export` and `queue import`: on the queue of a node that is stopped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TypeVar
+
+import click
+from msgspec.structs import replace
+
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail, load_for_reading, warnings_only
+from smtp_edge.cli.shared.tables import count_of
+from smtp_edge.config.workers import Worker
+from smtp_edge.copies.record import load_record
+from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
+from smtp_edge.lifecycle.file_owner import for_owner_of
+from smtp_edge.queue.backends import create_store
+from smtp_edge.queue.errors import StoreError
+from smtp_edge.queue.sql.export import export_mail, import_mail
+from smtp_edge.queue.sql.store import DatabaseStore
+
+T = TypeVar("T")
+
+
+def export_queue(config: Path, worker: int, file: Path) -> None:
+    """Ends with 1 if nothing was moved because of an error."""
+    settings = load_for_reading(config)
+    record = load_record(Worker(worker, settings.node.workers).data_dir(settings) / "queue")
+    if record is not None and record.keepers:
+        fail(
+            "another relay has copies of this mail, and delivers it while this node is stopped: start the node with"
+            " queue.copies = 1, stop it, and export then",
+            EXIT_NOT_DONE,
+        )
+    count = _run(config, worker, lambda store: export_mail(store, file.absolute(), datetime.now(UTC)))
+    click.echo(f"{count_of(count, 'message')} moved to {file}: keep it until you have imported it")
+
+
+def import_queue(config: Path, worker: int, file: Path) -> None:
+    """Ends with 1 if not all was added because of an error."""
+    added, known = _run(config, worker, lambda store: import_mail(store, file.absolute(), datetime.now(UTC)))
+    click.echo(f"{count_of(added, 'message')} imported{f'; {known} were here already' if known else ''}")
+
+
+def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]]) -> T:
+    """Do it with the open queue. The routes of this node are applied to its mail at the next start."""
+    given = load_for_reading(config)
+    worker = Worker(number, given.node.workers)
+    settings = worker.derive(given)
+    queue = replace(settings.queue, entries_max=0)  # it takes over no mail of dead relays
+    store = create_store(settings.node.data_dir / "queue", queue, name=worker.queue_name(settings.node.name))
+
+    async def run() -> T:
+        try:
+            await store.open()
+            return await work(store)
+        finally:
+            await store.close()
+
+    try:
+        with for_owner_of(given.node.data_dir), warnings_only():
+            result = asyncio.run(run())
+        (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)
+    except (StoreError, OSError) as error:
+        fail(str(error), EXIT_NOT_DONE)
+    return result

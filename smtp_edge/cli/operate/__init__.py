@@ -1,0 +1,1 @@
+"""Commands that run, reload and drain a node."""

@@ -1,0 +1,48 @@
+"""`pin` and `unpin`: an operator decides where the mail of a class goes, for a while."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from smtp_edge.cli.shared.all_workers import show_all
+from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, Duration
+
+
+@click.command()
+@click.argument("class_id", metavar="CLASS")
+@click.argument("hop")
+@click.option("--for", "for_s", type=Duration(), default="1h", show_default=True, help="How long, at most 7 days.")
+@CONFIG
+@ADMIN
+@JSON
+def pin(class_id: str, hop: str, for_s: float, config: Path, admin: str | None, as_json: bool) -> None:
+    """Send all mail of CLASS through HOP for a while.
+
+    CLASS is one that `smtpmesh routes` lists, or mx:DOMAIN. HOP is the name of a smart host or node; while it is down,
+    the mail waits.
+    """
+    request = {"class_id": class_id, "hop": hop, "for_s": for_s}
+    show_all(config, admin, as_json, "Pin", request, _show_pin, headings=False)
+
+
+def _show_pin(answer: Any) -> str:
+    found = answer.pin
+    return f"{answer.node_name}: all mail of {found.class_id} goes to {found.hop} until {found.until}"
+
+
+@click.command()
+@click.argument("class_id", metavar="CLASS")
+@CONFIG
+@ADMIN
+@JSON
+def unpin(class_id: str, config: Path, admin: str | None, as_json: bool) -> None:
+    """End the pin of CLASS: routing decides again."""
+    request = {"class_id": class_id}
+    show_all(config, admin, as_json, "Unpin", request, lambda answer: _show_unpin(class_id, answer), headings=False)
+
+
+def _show_unpin(class_id: str, answer: Any) -> str:
+    return f"{answer.node_name}: {class_id} {'is no longer' if answer.changed else 'was not'} pinned"

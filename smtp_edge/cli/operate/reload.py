@@ -1,0 +1,65 @@
+"""`reload`: a running node reads its configuration again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from smtp_edge.cli.shared.all_workers import ask_all, exit_on_failure, show_answers
+from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_BAD_CONFIGURATION, JSON, fail
+
+RELOAD_MAX_S = 120.0
+"""Sinks and authenticators of third parties may take long to start."""
+
+
+@click.command()
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@CONFIG
+@ADMIN
+@JSON
+def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
+    """Make the running node read its configuration again.
+
+    Certificates, users and passwords are read again, too. Everything is applied or, if there is a mistake, nothing;
+    what needs a restart is listed. SIGHUP does the same.
+    """
+    from smtp_edge.config.load import ConfigurationError, load_configuration
+
+    if admin is None:  # the file may be wrong that says where the node is
+        try:
+            load_configuration(config, files=False)
+        except ConfigurationError as error:
+            fail(f"{error}\nthe node keeps its current configuration", EXIT_BAD_CONFIGURATION)
+    request = {"dry_run": dry_run}
+    answers = ask_all(config, admin, lambda client: client.call("Reload", request, timeout_s=RELOAD_MAX_S))
+    done = [answer.value for answer in answers if answer.value is not None]
+    if as_json:
+        show_answers([answer for answer in answers if answer.value is not None], True, str)
+    else:
+        for warning in dict.fromkeys(warning for item in done for warning in item.warnings):
+            click.echo(f"smtpmesh: warning: {warning}", err=True)
+        for item in done:
+            if not item.mistakes:
+                click.echo(_show_reload(item))
+    exit_on_failure(answers)
+    refused = [item for item in done if item.mistakes]
+    if refused:
+        names = ", ".join(item.node_name for item in refused)
+        mistakes = [] if as_json else list(dict.fromkeys(text for item in refused for text in item.mistakes))
+        head = f"{names} {'keep their' if len(refused) > 1 else 'keeps its'} current configuration"
+        fail("\n".join([head, *mistakes]), EXIT_BAD_CONFIGURATION)
+
+
+def _show_reload(answer: Any) -> str:
+    """`mx1: applied 3, needs restart: metrics.listen`, and the names of what was applied."""
+    would = "would apply" if answer.dry_run else "applied"
+    head = f"{answer.node_name}: {would} {len(answer.applied) or 'nothing'}"
+    if answer.needs_restart:
+        head += f", needs restart: {', '.join(answer.needs_restart)}"
+    lines = [head, *(f"  {name}" for name in answer.applied)]
+    if answer.sessions_before:
+        sessions = f"{answer.sessions_before} session{'s' * (answer.sessions_before > 1)}"
+        lines.append(f"{sessions} of clients still use the previous settings")
+    return "\n".join(lines)

@@ -1,0 +1,114 @@
+"""`run` (a node in one process, the supervisor of several workers, or one of them) and `demo`."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail, load_settings
+
+
+@click.command()
+@CONFIG
+@click.option("--worker", "number", type=click.IntRange(1), hidden=True, help="Run only this worker of the node.")
+@click.option("--of", "count", type=click.IntRange(1), hidden=True, help="Number of workers. [default: node.workers]")
+@click.option("--supervisor", type=click.IntRange(1), hidden=True, help="Process id of the supervisor.")
+@click.option("--hold", is_flag=True, help="Hold the mail that is in the queue: for a restored backup.")
+def run(config: Path, number: int | None, count: int | None, supervisor: int | None, hold: bool) -> None:
+    """Run a node until SIGTERM or Ctrl-C.
+
+    SIGHUP reloads the configuration. With `workers` in node.toml the node runs in that many processes, and one that
+    ends unexpectedly is started again.
+    """
+    _import_structlog()
+    sys.exit(run_node(config, hold=hold) if number is None else run_worker(config, number, count, supervisor))
+
+
+def run_node(config: Path, *, hold: bool = False) -> int:
+    """A node in as many processes as its configuration says; the exit code."""
+    settings = load_settings(config)
+    if hold:
+        _order_hold(settings)
+    from smtp_edge.supervisor import needs_supervisor, supervise
+
+    if needs_supervisor(settings):
+        return supervise(settings, config)
+    return _run_process(settings, config)
+
+
+def _import_structlog() -> None:
+    """Without two large packages that it imports where it finds them.
+
+    rich is for tracebacks that take a second each: a node shows plain ones. greenlet is for contexts that no node has.
+    """
+    hidden = {"rich", "greenlet"} - sys.modules.keys()
+    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None: as if it were not installed
+    import structlog  # noqa: F401
+
+    for name in hidden:
+        del sys.modules[name]
+
+
+def _run_process(settings: Any, config: Path, *worker: Any) -> int:
+    """Run a node, or one worker of it; the exit code.
+
+    Until `process.run_node` begins, no garbage is collected: almost everything that is imported stays, and to look
+    through it again and again takes a tenth of a node's start.
+    """
+    gc.disable()
+    from smtp_edge.node import process
+
+    return process.run_node(settings, config, *worker)
+
+
+def _order_hold(settings: Any) -> None:
+    from smtp_edge.config.workers import list_workers
+    from smtp_edge.control.restored_queue import order_hold
+    from smtp_edge.lifecycle.retired_workers import find_stranded
+
+    workers = [*list_workers(settings.node.workers), *(item.worker for item in find_stranded(settings))]
+    try:
+        for worker in workers:
+            order_hold(worker.data_dir(settings))
+    except OSError as error:
+        fail(f"node.data_dir: {error.filename}: {error.strerror}", EXIT_NOT_DONE)
+
+
+def run_worker(config: Path, number: int, count: int | None, supervisor: int | None) -> int:
+    """One worker; the exit code."""
+    from smtp_edge.supervisor import end_with
+
+    if supervisor is not None and not end_with(supervisor):
+        return EXIT_NOT_DONE
+    settings = load_settings(config, warn=supervisor is None)  # the supervisor has shown the warnings
+    from msgspec.structs import replace
+
+    from smtp_edge.config.workers import Worker
+
+    worker = Worker(number, count or settings.node.workers)
+    whole = replace(settings.node, workers=worker.count)
+    return _run_process(worker.derive(replace(settings, node=whole)), config, worker)
+
+
+@click.command()
+@click.option("--json", "as_json", is_flag=True, help="Print the account of all messages as one JSON object.")
+@click.option("--keep", is_flag=True, help="Keep the cluster running until Ctrl-C, so that you can send mail to it.")
+@click.option(
+    "--directory", type=click.Path(path_type=Path, file_okay=False), help="Where to put it. [default: temporary]"
+)
+@click.option(
+    "--scene",
+    type=click.Choice(["mail", "replication"]),
+    default="mail",
+    show_default=True,
+    help="mail: smart hosts fail; replication: a database table is copied by mail from one relay to another.",
+)
+def demo(as_json: bool, keep: bool, directory: Path | None, scene: str) -> None:
+    """Run a small cluster here, let parts of it fail, and account for every message."""
+    from smtp_edge.demo import run_demo
+
+    sys.exit(run_demo(json_output=as_json, keep=keep, directory=directory, scene=scene))

@@ -1,0 +1,1 @@
+"""Commands that set up a node, its configuration and its certificates."""

@@ -1,0 +1,91 @@
+"""`check-config` and `hash-password`: what one does to a configuration before a node uses it."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from smtp_edge.cli.shared.common import CONFIG, EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, JSON, fail, load_settings
+
+
+@click.command("check-config")
+@CONFIG
+@JSON
+def check_config(config: Path, as_json: bool) -> None:
+    """Check a configuration and the files that it names.
+
+    All mistakes are reported at once, each with what to write instead. Exit code 78 if there is one.
+    """
+    if as_json:
+        from smtp_edge.cli.shared.json_text import to_json_object
+
+        found = _examine(config)
+        click.echo(to_json_object(found))
+        raise SystemExit(EXIT_BAD_CONFIGURATION if found["problems"] else 0)
+    settings = load_settings(config)
+    from datetime import UTC, datetime
+
+    from smtp_edge.config.load import ConfigurationError
+    from smtp_edge.lifecycle.preflight import find_problems, find_warnings, load_identities
+    from smtp_edge.runtime.python_build import NOT_OPTIMISED, has_slow_python
+
+    mistakes = find_problems(settings)
+    if mistakes:
+        fail(str(ConfigurationError(config, mistakes)), EXIT_BAD_CONFIGURATION)
+    for warning in find_warnings(settings, datetime.now(UTC)):
+        click.echo(f"smtpmesh: {config}: warning: {warning}", err=True)
+    if has_slow_python():
+        click.echo(f"smtpmesh: warning: {NOT_OPTIMISED}", err=True)
+    found = load_identities(settings)
+    names = ", ".join(f"{name} ({identity.node_id})" for name, identity in found.items())
+    cluster = next(iter(found.values())).cluster
+    click.echo(f"{config}: no mistakes. Node{'s' * (len(found) > 1)} {names} of the cluster {cluster}")
+
+
+def _examine(config: Path) -> dict[str, Any]:
+    from datetime import UTC, datetime
+
+    from smtp_edge.config.load import ConfigurationError, load_configuration
+    from smtp_edge.lifecycle.preflight import find_problems, find_warnings, load_identities
+    from smtp_edge.runtime.python_build import NOT_OPTIMISED, has_slow_python
+
+    problems, warnings, nodes, cluster = [], list[str](), list[dict[str, str]](), ""
+    try:
+        settings, warnings = load_configuration(config)
+        problems = find_problems(settings)
+        if not problems:
+            warnings = [*warnings, *find_warnings(settings, datetime.now(UTC))]
+            warnings += [NOT_OPTIMISED] if has_slow_python() else []
+            for name, identity in load_identities(settings).items():
+                nodes.append({"name": name, "node_id": identity.node_id})
+                cluster = identity.cluster
+    except ConfigurationError as error:
+        problems = error.problems
+    return {
+        "config": str(config),
+        "problems": [{"key": problem.key, "text": problem.text} for problem in problems],
+        "warnings": [str(warning) for warning in warnings],
+        "cluster": cluster,
+        "nodes": nodes,
+    }
+
+
+@click.command("hash-password")
+def hash_password() -> None:
+    """Hash a password for a listener's auth_users file.
+
+    Each line of that file is `user:hash`. Without a terminal the password is read from the first line of standard
+    input.
+    """
+    from smtp_edge.auth.users import hash_password as hashed
+
+    if sys.stdin.isatty():
+        password = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
+    else:
+        password = sys.stdin.readline().rstrip("\r\n")
+    if not password:
+        fail("an empty password would let everybody in", EXIT_NOT_DONE)
+    click.echo(hashed(password))

@@ -1,0 +1,54 @@
+"""`smtpmesh docs`: the manual, the example configuration, the scenarios and the gRPC definitions of this version."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+from pathlib import Path
+
+import click
+
+PACKAGE = Path(__file__).resolve().parents[2]
+PATTERNS = ("README.md", "docs/*.md", "CHANGELOG.md", "deploy/*.toml", "deploy/scenarios/*.toml", "proto/**/*.proto")
+"""In the order in which they are listed, relative to the folder of the manual."""
+
+
+def find_manual(package: Path = PACKAGE) -> Path:
+    """The folder that holds the pages: a wheel has them in the package, a checkout around it."""
+    installed = package / "manual"
+    return installed if installed.is_dir() else package.parent
+
+
+def list_pages(manual: Path) -> dict[str, Path]:
+    """Pages by the names that the command takes: `install` for docs/install.md; other files keep their suffix."""
+    files = [file for pattern in PATTERNS for file in sorted(manual.glob(pattern))]
+    return {file.stem if file.suffix == ".md" else file.name: file for file in files}
+
+
+def read_title(file: Path) -> str:
+    """The heading of a page, or the first sentence of a commented file."""
+    lines = file.read_text("utf-8").splitlines()
+    return next((re.split(r"[.:] ", text)[0].rstrip(".") for line in lines if (text := line.strip("#/ "))), "")
+
+
+@click.command("docs")
+@click.argument("page", default="")
+def docs(page: str) -> None:
+    """List the pages of the manual, or read PAGE.
+
+    Among them are the example configuration, the scenarios for `smtpmesh simulate` and the gRPC definitions.
+    """
+    manual = find_manual()
+    pages = list_pages(manual)
+    if not page:
+        width = max(map(len, pages), default=0)
+        click.echo(f"Pages in {manual}; read one with `smtpmesh docs PAGE`:")
+        for name, file in pages.items():
+            click.echo(f"  {name:{width}}  {read_title(file)}")
+        return
+    found = pages.get(page) or pages.get(page.removesuffix(".md").rpartition("/")[2])
+    if found is None:
+        near = get_close_matches(page, pages, n=1)
+        advice = f"did you mean {near[0]!r}?" if near else "`smtpmesh docs` lists them"
+        raise click.BadParameter(f"there is no page {page!r}; {advice}", param_hint="PAGE")
+    click.echo_via_pager(found.read_text("utf-8").rstrip("\n"))

@@ -1,0 +1,245 @@
+"""How machines become members: `invite` and `authority` where ca.key is, `join` on the new machine."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+import socket
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from smtp_edge.cli.operate.drain import drain_node, node_group
+from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, SYSTEM_CONFIG, Duration, fail
+
+if TYPE_CHECKING:
+    from smtp_edge.enrollment.authority_service import IssuedCertificate
+    from smtp_edge.enrollment.invitation import Invitation, Token
+
+PORT = 7900
+AUTHORITY_FOLDER = click.option(
+    "--from",
+    "parent",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    help="Folder with ca.crt and ca.key. [default: the configuration's]",
+)
+LISTEN = click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help=f"Where new nodes and members reach this command. [default: the gossip address of the node, port {PORT}]",
+)
+DAYS = click.option(
+    "--days", default=825, show_default=True, type=click.IntRange(1, 3650), help="How long certificates are valid."
+)
+
+
+@click.command()
+@click.argument("name", default="*")
+@AUTHORITY_FOLDER
+@LISTEN
+@click.option("--valid", type=Duration(), default="15m", show_default=True, help="How long the invitation holds.")
+@click.option("--many", default=1, show_default=True, type=click.IntRange(1), help="Let in so many nodes.")
+@DAYS
+@CONFIG
+def invite(
+    name: str, parent: Path | None, listen: str | None, valid: float, many: int, days: int, config: Path
+) -> None:
+    """Let a new machine become a member: print the command to type there, and wait for it.
+
+    NAME is the new node's name, or a pattern as 'mx-*'; left out, a node is called as its machine. ca.key stays here,
+    and the node's key there. The new node takes over smart hosts, routes and client networks of this configuration.
+    """
+    if many > 1 and "*" not in name:
+        raise click.UsageError(f"{many} nodes cannot all be called {name}; write a pattern, as '{name}-*'")
+    from smtp_edge.enrollment.invitation import SECRET_BYTES, Invitation
+
+    ends_at = datetime.now(UTC) + timedelta(seconds=valid)
+    _serve(Invitation(secrets.token_bytes(SECRET_BYTES), name, many, ends_at), parent, listen, days, config)
+
+
+@click.command()
+@AUTHORITY_FOLDER
+@LISTEN
+@DAYS
+@CONFIG
+def authority(parent: Path | None, listen: str | None, days: int, config: Path) -> None:
+    """Renew the certificates of members that ask, until stopped. New nodes cannot join here.
+
+    Members ask `cluster.authority` when a third of their certificate's time is left, and then every hour: it is enough
+    to run this for some hours a year, where ca.key is.
+    """
+    _serve(None, parent, listen, days, config)
+
+
+def _serve(invitation: Invitation | None, parent: Path | None, listen: str | None, days: int, config: Path) -> None:
+    import asyncio
+
+    from smtp_edge.enrollment.authority_service import AuthorityError, AuthorityService, authority_id
+    from smtp_edge.enrollment.cluster_part import read_cluster_part
+    from smtp_edge.enrollment.invitation import Token
+    from smtp_edge.lifecycle.certificates import load_authority
+    from smtp_edge.lifecycle.node_plan import ProvisionError
+
+    folder = parent or config.parent
+    at = datetime.now(UTC)
+    try:
+        signer = load_authority(folder)
+        needs_node = invitation is not None or not listen  # the machine with ca.key may have no node
+        part, endpoint = read_cluster_part(config if needs_node else None, listen, port=PORT)
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+
+    def show_signed(signed: IssuedCertificate) -> None:
+        if signed.renewed:
+            click.echo(f"{signed.name} at {signed.client}: renewed until {signed.not_after:%Y-%m-%d}")
+            return
+        click.echo(f"{signed.name} has joined from {signed.client}. If that was not you: ", nl=False)
+        click.echo(f"smtpmesh revoke {signed.node_id} --from {folder}")
+
+    async def serve() -> bool:
+        service = AuthorityService(
+            signer,
+            invitation,
+            part,
+            revocations=folder / "revocations",
+            days=days,
+            on_signed=show_signed,
+            on_refused=lambda client, reason: click.echo(f"{client} was refused: {reason}", err=True),
+        )
+        address = await service.start(endpoint)
+        if invitation is None:
+            click.echo(f"Members renew their certificates at {address}. Ctrl-C ends it.")
+        else:
+            token = Token(authority_id(signer), invitation.ends_at, invitation.secret, str(address))
+            _show_invitation(token, invitation, at)
+        return await service.run()
+
+    try:
+        done = asyncio.run(serve())
+    except AuthorityError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    except KeyboardInterrupt:
+        done = invitation is None
+    if not done and invitation is not None:
+        fail(f"the invitation has ended; {invitation.nodes_joined} of {invitation.nodes_max} joined", EXIT_TRY_AGAIN)
+
+
+def _show_invitation(token: Token, invitation: Invitation, at: datetime) -> None:
+    from smtp_edge.config.endpoints import Endpoint
+
+    minutes = round((invitation.ends_at - at).total_seconds() / 60)
+    until = f"within {minutes} minutes" if minutes < 120 else f"until {invitation.ends_at:%Y-%m-%d %H:%M} UTC"
+    where = "the new machine" if invitation.nodes_max == 1 else f"up to {invitation.nodes_max} new machines"
+    click.echo(f"On {where}, {until}:\n\n  smtpmesh join {token}\n")
+    if Endpoint.parse(token.address).is_local:
+        click.echo("This address is reached from this machine only; --listen names another one.", err=True)
+
+
+@click.command()
+@click.argument("token", envvar="SMTPMESH_INVITATION")
+@click.argument("folder", required=False, type=click.Path(path_type=Path, file_okay=False))
+@click.option("--name", default="", help="The node's name. [default: as the invitation says, or as the machine]")
+@click.option("--address", default="", help="IP address on which it listens. [default: the one that reaches TOKEN's]")
+@click.option(
+    "--workers", default=1, show_default=True, type=click.IntRange(1, 64), help="Processes, for as many cores."
+)
+@click.option("--start/--no-start", default=True, help="Start the machine's service. [default: start it]")
+@click.option("--unless-member", is_flag=True, help="Do nothing if the node is there already: for scripts.")
+def join(
+    token: str, folder: Path | None, name: str, address: str, workers: int, start: bool, unless_member: bool
+) -> None:
+    """Make this machine a member of a cluster, with the TOKEN that `smtpmesh invite` printed.
+
+    Writes key, certificate and a node.toml that works into FOLDER; without one, those of the machine's service
+    (/etc/smtpmesh, /var/lib/smtpmesh). Overwrites nothing.
+    """
+    from smtp_edge.enrollment.invitation import InvitationError, Token
+    from smtp_edge.enrollment.join import is_member, join_cluster
+    from smtp_edge.lifecycle.node_plan import NodePlan, ProvisionError
+    from smtp_edge.lifecycle.system_service import (
+        CONFIGURATION,
+        START_COMMAND,
+        STATE,
+        find_owner,
+        give_files,
+    )
+
+    hostname = socket.gethostname().partition(".")[0]
+    try:
+        owner = find_owner() if folder is None else None
+        plan = NodePlan(
+            folder or CONFIGURATION, name or hostname, "", address, workers=workers, state=None if folder else STATE
+        )
+        if unless_member and is_member(plan):
+            click.echo(f"{plan.folder} is a member already")
+            return
+        node = join_cluster(Token.parse(token), plan, wanted_name=name, address=address, at=datetime.now(UTC))
+        if owner is not None:
+            give_files(node.plan, owner)
+    except ProvisionError as error:
+        text = (
+            str(error) if folder is not None else f"{error}\nor name a folder for the node: smtpmesh join TOKEN FOLDER"
+        )
+        fail(text, EXIT_NOT_DONE)
+    except InvitationError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    click.echo(f"{node.plan.name} is a member of {node.plan.cluster} (node {node.node_id}).")
+    if owner is not None and start and not node.files:
+        start_service()
+        return
+    click.echo("Next:")
+    for file in node.files:
+        click.echo(f"  bring {file} from another node into {node.plan.folder}")
+    for host in node.local_hosts:
+        click.echo(
+            f"  check smart_host {host} in {node.plan.folder}/node.toml: its address is the inviter's own machine"
+        )
+    click.echo(f"  {START_COMMAND if owner is not None else _run_command(node.plan.folder)}")
+
+
+@node_group.command("leave")
+@click.option("--timeout", type=Duration(), default="10m", show_default=True, help="The longest wait for the queue.")
+@CONFIG
+@click.pass_context
+def leave(context: click.Context, timeout: float, config: Path) -> None:
+    """Take this node out of the cluster for good: hand over its mail, then stop it.
+
+    The other nodes are notified at once, and no longer expect it to return.
+    """
+    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.lifecycle.system_service import STOP_COMMAND, stop_service
+
+    context.invoke(
+        drain_node, wait=True, timeout=timeout, until_restart=False, config=config, admin=None, as_json=False
+    )
+    try:
+        stopped = config == SYSTEM_CONFIG and stop_service()
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    if stopped:
+        click.echo(f"The node is empty, and its service is stopped and disabled (`{STOP_COMMAND}`).")
+    else:
+        click.echo("The node is empty. Stop it now (Ctrl-C or SIGTERM): the others hear at once that it has left.")
+
+
+def start_service() -> None:
+    """Start the service of a node that was just created on this machine."""
+    from smtp_edge.lifecycle import system_service
+    from smtp_edge.lifecycle.node_plan import ProvisionError
+
+    try:
+        started = system_service.start_service()
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    if started:
+        click.echo("The service runs, and will after a restart of the machine; `smtpmesh status` shows it.")
+    else:
+        click.echo(
+            f"systemd does not run here. Next, as the user smtpmesh:\n  {_run_command(system_service.CONFIGURATION)}"
+        )
+
+
+def _run_command(folder: Path) -> str:
+    return f"smtpmesh run --config {shlex.quote(str(folder / 'node.toml'))}"

@@ -1,0 +1,193 @@
+"""The commands that need the cluster's authority (ca.key): `init`, `workers`, `renew`, `revoke`."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+import click
+
+from smtp_edge.cli.setup.enrollment import start_service
+from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
+
+
+@click.command()
+@click.argument("folder", required=False, type=click.Path(path_type=Path, file_okay=False))
+@click.option(
+    "--system",
+    is_flag=True,
+    help="Instead of FOLDER: a service of this machine, in /etc/smtpmesh and /var/lib/smtpmesh.",
+)
+@click.option("--name", help="The node's name. [default: the folder's name; with --system, the machine's]")
+@click.option("--cluster", help="Name of the new cluster. [default: mesh]")
+@click.option(
+    "--address", default="127.0.0.1", show_default=True, help="IP address of this machine on which the node listens."
+)
+@click.option(
+    "--from",
+    "parent",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    help="Join the cluster of the node in this folder, which must hold ca.key, instead of creating a new cluster. Its "
+    "smart hosts and routes are taken over.",
+)
+@click.option(
+    "--workers",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 64),
+    help="Number of processes; each can use one processor core.",
+)
+@click.option(
+    "--smart-host",
+    "smart_hosts",
+    multiple=True,
+    metavar="HOST[:PORT]",
+    help="Send all mail there; repeat to share it among several. With --system, start the node too.",
+)
+def init(
+    folder: Path | None,
+    system: bool,
+    name: str | None,
+    cluster: str | None,
+    address: str,
+    parent: Path | None,
+    workers: int,
+    smart_hosts: tuple[str, ...],
+) -> None:
+    """Create a node: its keys, certificates and node.toml.
+
+    They are written to FOLDER, and the commands to run next are shown. Existing files are never overwritten.
+    """
+    from datetime import UTC, datetime
+
+    from smtp_edge.enrollment.cluster_part import read_exits
+    from smtp_edge.lifecycle.new_configuration import build_exits
+    from smtp_edge.lifecycle.node_plan import NodePlan, ProvisionError
+    from smtp_edge.lifecycle.provision import create_node
+    from smtp_edge.lifecycle.system_service import CONFIGURATION, STATE, find_owner, give_files
+
+    if system == (folder is not None):
+        raise click.UsageError("name either FOLDER or --system")
+    if cluster is not None and parent is not None:
+        raise click.UsageError("a node made with --from joins that node's cluster; leave --cluster out")
+    usual = folder.absolute().name if folder is not None else socket.gethostname().partition(".")[0]
+    folder = folder or CONFIGURATION
+    try:
+        owner = find_owner() if system else None
+        exits = build_exits(smart_hosts)
+        files: list[str] = []
+        if parent is not None and not exits:
+            exits, files = read_exits(parent / "node.toml")
+        state = STATE if system else None
+        plan = NodePlan(folder, name or usual, cluster or "mesh", address, parent, workers, state, exits)
+        steps = create_node(plan, at=datetime.now(UTC))
+        if owner is not None:
+            give_files(plan, owner)
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    if owner is not None and smart_hosts:
+        click.echo(f"{plan.name} is ready.")
+        start_service()
+        click.echo("Let others join with `smtpmesh invite`.")
+        return
+    click.echo(f"{folder} is ready. Next:")
+    for step in [*(f"bring {file} from {parent} into {folder}" for file in files), *steps]:
+        click.echo(f"  {step}")
+    if parent is None:
+        click.echo(f"{folder / 'ca.key'} admits new nodes to the cluster: keep it safe. Running nodes do not need it.")
+
+
+AUTHORITY = click.option(
+    "--from",
+    "parent",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    required=True,
+    help="Folder that holds the cluster's ca.crt and ca.key.",
+)
+
+
+@click.command()
+@click.argument("folder", type=click.Path(path_type=Path, file_okay=False, exists=True))
+@AUTHORITY
+@click.option(
+    "--days",
+    default=825,
+    show_default=True,
+    type=click.IntRange(1, 3650),
+    help="How long the new certificate is valid.",
+)
+def renew(folder: Path, parent: Path, days: int) -> None:
+    """Renew the cluster certificate of the node in FOLDER.
+
+    The node keeps its key and therefore its id. The certificates of its workers (node-2.crt, ...) are renewed too.
+    """
+    from datetime import UTC, datetime
+
+    from smtp_edge.lifecycle.certificates import renew_node
+    from smtp_edge.lifecycle.node_plan import ProvisionError
+
+    try:
+        renewals = renew_node(folder, parent, at=datetime.now(UTC), days=days)
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    for renewal in renewals:
+        click.echo(f"{renewal.certificate}: node {renewal.node_id}, valid until {renewal.not_after:%Y-%m-%d}")
+    click.echo("`smtpmesh reload` makes the running node use it.")
+
+
+@click.command()
+@click.argument("count", metavar="N", type=click.IntRange(1, 64))
+@CONFIG
+@click.option(
+    "--from",
+    "parent",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    help="Folder that holds ca.key. [default: the folder of the configuration]",
+)
+def workers(count: int, config: Path, parent: Path | None) -> None:
+    """Let a node run in N processes, to use N processor cores.
+
+    Issues the certificates that are missing and writes `workers = N` into node.toml; the node uses it after a restart.
+    With fewer workers than before, the surplus ones deliver their mail after the restart, and end.
+    """
+    from datetime import UTC, datetime
+
+    from smtp_edge.lifecycle.certificates import set_workers
+    from smtp_edge.lifecycle.node_plan import ProvisionError
+
+    try:
+        made = set_workers(config, parent, count, at=datetime.now(UTC))
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    for path in made:
+        click.echo(f"created {path}")
+    click.echo(f"{config}: workers = {count}. Run `smtpmesh check-config`, then restart the node.")
+
+
+@click.command()
+@click.argument("node", metavar="NODE_ID|CERTIFICATE")
+@AUTHORITY
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="File to write. [default: NODE_ID.revoked]",
+)
+@click.option("--reason", default="", help="Why, for people: one line, at most 200 characters.")
+def revoke(node: str, parent: Path, output: Path | None, reason: str) -> None:
+    """Exclude a node from its cluster for good.
+
+    Writes a file that every other node needs. It cannot be undone: the machine has to be set up again as a new node.
+    """
+    from datetime import UTC, datetime
+
+    from smtp_edge.lifecycle.certificates import revoke_node
+    from smtp_edge.lifecycle.node_plan import ProvisionError
+
+    try:
+        revocation, file = revoke_node(node, parent, output, at=datetime.now(UTC), reason=reason)
+    except ProvisionError as error:
+        fail(str(error), EXIT_NOT_DONE)
+    click.echo(f"{file} revokes the node {revocation.node_id} of the cluster {revocation.cluster}.")
+    click.echo("Copy it into the folder `revocations` beside ca.crt (cluster.revocations) of one running node, and run")
+    click.echo("`smtpmesh reload` there: that node informs the others.")

@@ -1,0 +1,1 @@
+"""Code that several commands share: options, output and the connection to a node."""

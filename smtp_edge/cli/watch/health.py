@@ -1,0 +1,67 @@
+"""`health`: one line and an exit code for monitoring plugins: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+from smtp_edge.cli.shared.all_workers import ask_all
+from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, Duration
+from smtp_edge.cli.watch.health_findings import OK, SEVERITY, UNKNOWN, Bounds, Finding, judge_worker, measure_all
+
+WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
+UNITS = {"oldest": "s", "headroom": "%", "accepted": "c", "relayed": "c"}
+QUESTIONS: dict[str, dict[str, Any]] = {"GetStatus": {}, "GetQueue": {"limit": 1}, "GetRoutes": {}, "ListNodes": {}}
+"""Calls and their requests; of the queue only the totals are needed."""
+
+
+@click.command("health")
+@click.option("--warn-waiting", type=click.IntRange(0), metavar="COUNT", help="Warn when so many deliveries wait.")
+@click.option("--crit-waiting", type=click.IntRange(0), metavar="COUNT")
+@click.option("--warn-oldest", type=Duration(), help="Warn when the oldest delivery is as old: 30m, 4h.")
+@click.option("--crit-oldest", type=Duration())
+@CONFIG
+@ADMIN
+@JSON
+def health(
+    warn_waiting: int | None,
+    crit_waiting: int | None,
+    warn_oldest: float | None,
+    crit_oldest: float | None,
+    config: Path,
+    admin: str | None,
+    as_json: bool,
+) -> None:
+    """Is the node well? One line and performance data; ends with 0, 1, 2 or 3 as monitoring plugins do."""
+    try:
+        asked = ask_all(config, admin, _ask)
+    except SystemExit:  # the configuration was refused, and why has been said
+        sys.exit(UNKNOWN)
+    bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
+    found = [finding for answer in asked for finding in judge_worker(answer, bounds)]
+    findings = sorted(found, key=lambda finding: -SEVERITY.index(finding.level))
+    level = findings[0].level if findings else OK
+    good = [answer.value for answer in asked if answer.value is not None]
+    names = ", ".join(answers["GetStatus"].name for answers in good)
+    _end(level, findings, names, measure_all(good), as_json=as_json)
+
+
+def _ask(client: Any) -> dict[str, Any]:
+    return {name: client.call(name, request) for name, request in QUESTIONS.items()}
+
+
+def _end(level: int, findings: list[Finding], node: str, measured: dict[str, float], *, as_json: bool) -> NoReturn:
+    if as_json:
+        shown = [{"level": WORDS[finding.level], "text": finding.text} for finding in findings]
+        click.echo(
+            json.dumps({"status": WORDS[level], "node": node, "findings": shown, "measured": measured}, indent=2)
+        )
+        sys.exit(level)
+    text = "; ".join(finding.text for finding in findings) or f"{measured['waiting']:.0f} waiting, nothing is amiss"
+    data = " ".join(f"{name}={value:.15g}{UNITS.get(name, '')}" for name, value in measured.items())
+    click.echo(f"SMTPMESH {WORDS[level]} - {f'{node}: ' if node else ''}{text}{f' | {data}' if data else ''}")
+    sys.exit(level)

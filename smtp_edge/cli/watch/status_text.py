@@ -1,0 +1,94 @@
+"""A node's state and the progress of its drain, as text. Pure: messages in, text out."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from smtp_edge.cli.shared.tables import count_of, duration, size
+
+ONE_COPY = "no other relay has all mail that waits here"
+SENDS_NOTHING = "no stored mail is sent: other relays may have taken it over, and too few of them answer"
+
+
+def show_status(answer: Any) -> str:
+    """One line for each fact."""
+    rows = [
+        ("node", f"{answer.name}  {answer.node_id}"),
+        ("cluster", answer.cluster_id),
+        ("version", answer.version),
+        ("running", duration(answer.uptime_s)),
+        ("database", answer.database_root),
+        ("accepted", count_of(answer.accepted, "message")),
+        ("relayed", f"{answer.relayed} {'delivery' if answer.relayed == 1 else 'deliveries'}"),
+        (
+            "repeated",
+            f"{count_of(answer.duplicates_dropped, 'transfer')} of other nodes, recognised and not stored twice",
+        ),
+        *(("listening", listener) for listener in answer.listeners),
+        ("capacity", _capacity(answer.room)),
+        *_copies_rows(answer.copies),
+        *_configuration_rows(answer.configuration),
+        *(("warning", end.text) for end in answer.ending),
+        *_order_rows(answer.orders),
+    ]
+    return "\n".join(f"{name:<11}{value}" for name, value in rows)
+
+
+def _capacity(room: Any) -> str:
+    """How much more mail the node can take, and what limits it."""
+    words = "accepts no mail" if room.overloaded else f"headroom {room.headroom_permille / 10:.0f} %"
+    there = f"{size(room.free_bytes)} of disk free, {size(room.memory_bytes)} of memory in use"
+    return f"{words}{f': {room.reason}' if room.reason else ''} ({there})"
+
+
+def _copies_rows(copies: Any) -> list[tuple[str, str]]:
+    """Who has second copies of whose mail."""
+    rows = [("copies", f"at {copies.keeper}" if copies.keeper else f"none: {ONE_COPY}")] if copies.wanted else []
+    rows += [("", SENDS_NOTHING)] if copies.asks else []
+    return rows + ([("keeps", f"copies of {', '.join(copies.owners)}")] if copies.owners else [])
+
+
+def _configuration_rows(configuration: Any) -> list[tuple[str, str]]:
+    """Since when the settings are in use, and what the last reload could not apply."""
+    rows = [("config", f"in use since {configuration.since}")]
+    if configuration.needs_restart:
+        rows.append(("", f"needs restart: {', '.join(configuration.needs_restart)}"))
+    if configuration.mistakes:
+        rows.append(("", "the last reload was refused:"))
+        rows += [("", f"  {mistake}") for mistake in configuration.mistakes]
+    return rows
+
+
+def _order_rows(orders: Any) -> list[tuple[str, str]]:
+    """Drains and pins."""
+    rows = [("draining", f"since {orders.drain.at}, by {orders.drain.by}")] if orders.HasField("drain") else []
+    rows += [("drained", f"host {item.host} since {item.order.at}, by {item.order.by}") for item in orders.hosts]
+    rows += [
+        ("pinned", f"{item.class_id} to {item.hop} until {item.until}, by {item.order.by}") for item in orders.pins
+    ]
+    return rows
+
+
+def show_progress(answer: Any) -> str:
+    """The progress of a drain in one line."""
+    if answer.done:
+        return "drained: no mail is left"
+    words = [f"{answer.waiting} waiting ({answer.deferred} deferred)", f"{answer.in_flight} in flight"]
+    words += [f"{answer.in_doubt} in doubt"]
+    words += [f"{answer.held} held"] if answer.held else []
+    words += [f"{answer.corrupt} damaged"] if answer.corrupt else []
+    words += [f"{count_of(answer.sessions, 'client')} still submitting"] if answer.sessions else []
+    return ", ".join(words)
+
+
+def show_left(answer: Any) -> str:
+    """What a drain has not moved yet, and why."""
+    lines = [f"class {item.class_id}: {item.waiting} waiting: {item.reason}" for item in answer.classes]
+    lines += [f"{answer.held} held by an operator"] if answer.held else []
+    lines += [f"{answer.corrupt} damaged: `smtpmesh queue` shows them"] if answer.corrupt else []
+    lines += [f"{count_of(answer.sessions, 'client')} still submitting"] if answer.sessions else []
+    lines += [
+        f"  {item.queue_id} {item.state}, next attempt {item.next_attempt_at or 'now'}: {item.reason}"
+        for item in answer.deliveries
+    ]
+    return "\n".join(lines)

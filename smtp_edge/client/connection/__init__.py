@@ -1,0 +1,1 @@
+"""Outbound connections: opening, greeting, logging in and pooling."""

@@ -1,0 +1,271 @@
+"""Finds the addresses at which a target can be reached, best first.
+
+    hop                  hosts                      addresses                         TLS
+    peer                 its mesh address           system_resolver.py                the cluster's own
+    smart host           the configured one         system_resolver.py (1)            its `tls` word
+    exchangers (MX)      mx.py                      resolver.py, without hosts file   [[tls]], route, DANE, MTA-STS
+
+(1) resolver.py for `tls = "dane"`, because only that knows DNSSEC.
+
+Every address of a host is tried before the next host; addresses that failed recently come last. A host that a policy
+excludes is named with the reason, so that people see why mail waits.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import Protocol
+
+from router.decision import HopKind
+from smtp_edge.client.attempt import DeliveryTarget
+from smtp_edge.client.connection.connector import ServerAddress
+from smtp_edge.client.connection.failed_addresses import FailedAddresses
+from smtp_edge.client.dns.answer import LookupFailed, Tlsa
+from smtp_edge.client.dns.mx import NO_ADDRESS, NO_HOST, Exchangers, NoExchanger, find_exchangers
+from smtp_edge.client.dns.resolver import ResolvedAddresses, Resolver
+from smtp_edge.client.dns.system_resolver import SystemResolver
+from smtp_edge.client.tls.dane import NOT_APPLICABLE, DanePlan, TlsaLookup, judge
+from smtp_edge.client.tls.mta_sts import MtaStsPolicy
+from smtp_edge.client.tls.policy import CLEAR, LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls
+from smtp_edge.config.settings import MxSettings, TlsSettings
+
+LEVELS = {
+    "none": Level.NONE,
+    "mesh": Level.NONE,
+    "opportunistic": Level.OPPORTUNISTIC,
+    "encrypted": Level.ENCRYPTED,
+    "starttls": Level.VERIFIED,
+    "implicit": Level.VERIFIED,
+    "verified": Level.VERIFIED,
+    "dane": Level.DANE,
+}
+"""Words of the configuration."""
+REFUSED = "mail may not go to its addresses"
+
+
+class Policies(Protocol):
+    """MTA-STS policies (`smtp_edge.client.tls.mta_sts_cache.MtaStsCache`)."""
+
+    async def find(self, domain: str) -> MtaStsPolicy | None:
+        """The current policy of a domain; None if there is none."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Unresolved:
+    """A host that cannot be tried, or whose addresses cannot be found."""
+
+    host: str
+    reason: str
+    by_policy: bool = False
+    """TLS policies exclude it."""
+    for_good: bool = False
+    """DNS is sure that it has no address."""
+
+
+class AddressFinder:
+    """Finds the addresses of a target, each with the TLS that it needs."""
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        *,
+        settings: MxSettings | None = None,
+        tls: Sequence[TlsSettings] = (),
+        policies: Policies | None = None,
+        own_names: Sequence[str] = (),
+        route_floor: Callable[[str], Level] = lambda _domain: Level.NONE,
+        now: Callable[[], float],
+        rng: random.Random,
+    ) -> None:
+        """`route_floor`: the lowest TLS level that the route of a domain allows for its exchangers."""
+        self._resolver, self._settings = resolver, settings or MxSettings()
+        self._floors, self._route_floor = FloorTable(tls), route_floor
+        self._policies = policies
+        self._own_names = frozenset(name.lower().rstrip(".") for name in own_names if name)
+        self._now, self._rng = now, rng
+        self._system = SystemResolver(now)
+        self.shunned = FailedAddresses()
+
+    async def find(
+        self, target: DeliveryTarget, wish: RequestedTls
+    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+        """Addresses and excluded hosts, as they are found. NoExchanger where a domain has none.
+
+        After the last one, NoExchanger also if every host of a domain certainly has no address.
+        """
+        if target.hop.kind is HopKind.MX:
+            async for found in self._find_exchangers(target, wish):
+                yield found
+        else:
+            async for found in self._find_configured(target, wish):
+                yield found
+
+    # -- configured hosts ----------------------------------------------------------------------------------------------
+
+    async def _find_configured(
+        self, target: DeliveryTarget, wish: RequestedTls
+    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+        if target.socket is not None:
+            yield ServerAddress(str(target.socket), "", (CLEAR,))
+            return
+        found = await (self._resolve(target.host) if target.tls == "dane" else self._by_machine(target.host))
+        if isinstance(found, Unresolved):
+            yield found
+            return
+        demands = (CLEAR,) if target.tls == "mesh" else await self._plan_configured(target, found, wish)
+        if isinstance(demands, LeftOut):
+            yield Unresolved(target.host, demands.reason, by_policy=True)
+            return
+        for address in self.shunned.order(found.addresses, self._now()):
+            yield ServerAddress(target.host, address, demands)
+
+    async def _plan_configured(
+        self, target: DeliveryTarget, found: ResolvedAddresses, wish: RequestedTls
+    ) -> tuple[TlsDemand, ...] | LeftOut:
+        floor, dane = RequiredTls(LEVELS[target.tls], ca=target.tls_ca), NOT_APPLICABLE
+        if floor.level is Level.DANE:
+            dane = await self._judge(target.host, found, target.port, list_secure=True)
+        return plan_tls(floor, target.host, dane=dane, reference_names=(dane.base,), name_trusted=True, wish=wish)
+
+    async def _by_machine(self, host: str) -> ResolvedAddresses | Unresolved:
+        try:
+            addresses = [host] if _is_address(host) else await self._system.addresses(host)
+        except OSError as error:
+            return Unresolved(host, f"it has no address: {error.strerror}")
+        return ResolvedAddresses(host, host, tuple(addresses))
+
+    # -- exchangers ----------------------------------------------------------------------------------------------------
+
+    async def _find_exchangers(
+        self, target: DeliveryTarget, wish: RequestedTls
+    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+        domain, settings = target.host, self._settings
+        exchangers = await find_exchangers(
+            domain, self._resolver, self._rng, own_names=self._own_names, hosts_max=settings.hosts_max
+        )
+        floor = self._floors.find(domain).raised_to(self._route_floor(domain))
+        wants_policy = self._policies is not None and floor.level is not Level.NONE and not exchangers.literal
+        policy = await self._policies.find(domain) if wants_policy and self._policies is not None else None
+        left = settings.addresses_max
+        hopeless = True
+        for host in exchangers.hosts:
+            found = await self._resolve_exchanger(host, exchangers)
+            hopeless = hopeless and isinstance(found, Unresolved) and found.for_good
+            if isinstance(found, Unresolved):
+                yield found
+                continue
+            demands = await self._plan(target, exchangers, found, floor, policy, wish)
+            if isinstance(demands, LeftOut):
+                yield Unresolved(host, demands.reason, by_policy=True)
+                continue
+            for address in self.shunned.order(found.addresses, self._now())[:left]:
+                left -= 1
+                yield ServerAddress(host, address, demands)
+        if hopeless:
+            raise NoExchanger("no host has an address", NO_ADDRESS if exchangers.implicit else NO_HOST)
+
+    async def _resolve_exchanger(self, host: str, exchangers: Exchangers) -> ResolvedAddresses | Unresolved:
+        if not exchangers.literal and _is_address(host) and not self._resolver.permits(host):
+            return Unresolved(host, REFUSED, for_good=True)
+        if exchangers.literal:
+            return ResolvedAddresses(host, host, (host,))
+        return await self._resolve(host)
+
+    async def _resolve(self, host: str) -> ResolvedAddresses | Unresolved:
+        if _is_address(host):
+            return ResolvedAddresses(host, host, (host,))
+        try:
+            found = await self._resolver.addresses(host)
+        except LookupFailed as error:
+            return Unresolved(host, str(error))
+        if found.addresses:
+            return found
+        why = REFUSED if found.refused else "it has no address"
+        return Unresolved(host, why, for_good=found.certain)
+
+    async def _plan(
+        self,
+        target: DeliveryTarget,
+        exchangers: Exchangers,
+        found: ResolvedAddresses,
+        floor: RequiredTls,
+        policy: MtaStsPolicy | None,
+        wish: RequestedTls,
+    ) -> tuple[TlsDemand, ...] | LeftOut:
+        dane = NOT_APPLICABLE
+        if (self._settings.dane or floor.level is Level.DANE) and floor.level is not Level.NONE:
+            dane = await self._judge(found.host, found, target.port, list_secure=exchangers.secure)
+        names = (dane.base, *((target.host, exchangers.domain) if exchangers.secure else ()))
+        return plan_tls(
+            floor,
+            found.host,
+            dane=dane,
+            policy=policy,
+            reference_names=tuple(dict.fromkeys(names)),
+            name_trusted=exchangers.secure,
+            wish=wish,
+        )
+
+    # -- DANE ----------------------------------------------------------------------------------------------------------
+
+    async def _judge(self, host: str, found: ResolvedAddresses, port: int, *, list_secure: bool) -> DanePlan:
+        """Look up TLSA records where they would matter, and evaluate them."""
+        if not list_secure:
+            return NOT_APPLICABLE
+        bases = [found.canonical, host] if found.secure else []
+        if not found.secure and found.canonical != host and await self._is_alias_secure(host):
+            bases = [host]
+        lookup, base = TlsaLookup.NOT_ASKED, host
+        records: tuple[Tlsa, ...] = ()
+        for base in dict.fromkeys(bases):
+            lookup, records = await self._look_up_tlsa(base, port)
+            if lookup is TlsaLookup.FAILED or records:
+                break
+        return judge(list_secure=True, addresses_secure=bool(bases), lookup=lookup, records=records, base=base)
+
+    async def _is_alias_secure(self, host: str) -> bool:
+        try:
+            return (await self._resolver.lookup(host, "CNAME")).secure
+        except LookupFailed:
+            return False
+
+    async def _look_up_tlsa(self, base: str, port: int) -> tuple[TlsaLookup, tuple[Tlsa, ...]]:
+        try:
+            answer = await self._resolver.lookup(f"_{port}._tcp.{base}", "TLSA")
+        except LookupFailed:
+            return TlsaLookup.FAILED, ()
+        if not answer.secure:
+            return TlsaLookup.INSECURE, ()
+        return TlsaLookup.SECURE, tuple(record for record in answer.records if isinstance(record, Tlsa))
+
+
+class FloorTable:
+    """The lowest TLS levels of `[[tls]]`: the first table that names a domain applies."""
+
+    def __init__(self, tables: Sequence[TlsSettings]) -> None:
+        self._tables = [(table.domains, RequiredTls(LEVELS[table.level], table.names, table.ca)) for table in tables]
+
+    def find(self, domain: str) -> RequiredTls:
+        """The lowest TLS level for a lower-case domain."""
+        for domains, floor in self._tables:
+            if any(_names(pattern, domain) for pattern in domains):
+                return floor
+        return RequiredTls()
+
+
+def _names(pattern: str, domain: str) -> bool:
+    if pattern.startswith("*."):
+        return domain.endswith(pattern[1:])
+    return pattern in ("*", domain)
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True

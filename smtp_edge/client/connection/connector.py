@@ -1,0 +1,397 @@
+"""Opens connections that are ready for MAIL: connect, greeting, EHLO, TLS, AUTH.
+
+Each failure becomes a `ConnectFailed` that names the fault. The TLS demand of the address is enforced: mail never goes
+out in the clear where TLS was demanded, and a password never does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import encodings.idna  # noqa: F401  # or the first connection imports it, which needs a free descriptor
+import os
+import socket
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+
+import aiosmtplib
+
+from gossip.pki.identity import Identity
+from router.decision import HopKind, OutcomeKind
+from smtp_edge.client.attempt import DeliveryTarget
+from smtp_edge.client.connection.access_tokens import AccessTokens, TokenFault
+from smtp_edge.client.connection.connect_timeouts import ConnectTimeouts
+from smtp_edge.client.connection.handshake import HandshakeRefused, ask_for_tls, log_in, log_in_by_token, say_hello
+from smtp_edge.client.connection.limits_extension import NO_LIMITS, PeerLimits, read_limits
+from smtp_edge.client.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream, as_transport
+from smtp_edge.client.tls.contexts import TlsContexts, TlsRefused, describe_session, judge_session
+from smtp_edge.client.tls.policy import CLEAR, Level, TlsDemand
+from smtp_edge.client.tls.sessions import TlsEndpoint, TlsSessions, offering
+from smtp_edge.config.settings import OutboundSettings
+from smtp_edge.config.text_files import TextFileError, read_password
+from smtp_edge.reply import Reply, clean_text
+
+INSECURE_STATUS = "4.7.5"
+CONNECT, GREETING = "connect", "greeting"
+SIZE_DIGITS_MAX = 20
+"""RFC 1870 section 4."""
+PROBED_GREETING_MAX_S = 60.0
+"""Longest wait for the greeting of a smart host."""
+KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 127}
+"""A host that was restarted resets a connection only when it hears of it, and nothing is sent after a final dot.
+
+So many probes may go unanswered that the timeouts of the transaction come first."""
+
+
+class ConnectFailed(Exception):
+    """No usable session. `kind` says whose fault; `reply` is from the remote, or from this node if `own`."""
+
+    def __init__(self, kind: OutcomeKind, reason: str, reply: Reply | None = None, *, own: bool = False) -> None:
+        super().__init__(reason)
+        self.kind, self.reason, self.reply, self.own = kind, reason, reply, own
+
+
+@dataclass(frozen=True, slots=True)
+class ServerAddress:
+    """An address at which a session is tried."""
+
+    host: str
+    """Name for people and for TLS."""
+    address: str
+    """IP address; empty for a Unix socket."""
+    demands: tuple[TlsDemand, ...] = (CLEAR,)
+    """In order; the next only after TLS has failed, on a new connection."""
+
+
+@dataclass(slots=True, eq=False)
+class SmtpConnection:
+    """An open session."""
+
+    target: DeliveryTarget
+    stream: ReplyStream
+    extensions: dict[str, str]
+    """Keywords of the answer to EHLO in lower case, with their arguments."""
+    remote: str
+    tls: str
+    verified: bool = False
+    """The certificate was verified: by an authority, by DANE, or as a peer's."""
+    pooled: bool = True
+    """May be used for other messages."""
+    limits: PeerLimits = NO_LIMITS
+    domains: set[str] = field(default_factory=set)
+    """Domains of recipients named in the session; kept only where the remote limits them."""
+    idle_since: float = 0.0
+    used_count: int = 0
+    needs_reset: bool = False
+    size_max: int = field(init=False)
+    """The largest message that the remote accepts, as advertised; 0 = not advertised."""
+
+    def __post_init__(self) -> None:
+        size = self.extensions.get("size", "").strip()
+        self.size_max = int(size) if size.isascii() and size.isdigit() and len(size) <= SIZE_DIGITS_MAX else 0
+
+    def close(self) -> None:
+        """Say QUIT without waiting for the answer, and close."""
+        with contextlib.suppress(ConnectionLost):
+            self.stream.write(b"QUIT\r\n")
+        self.stream.close()
+
+
+class Connector:
+    """Opens connections for one node."""
+
+    def __init__(
+        self,
+        *,
+        hostname: str,
+        identity: Identity | None,
+        connect_timeout_s: float,
+        greeting_timeout_s: float = 0.0,
+        settings: OutboundSettings | None = None,
+        on_fallback: Callable[[ServerAddress, TlsDemand, str], None] | None = None,
+        tokens: AccessTokens | None = None,
+    ) -> None:
+        self._tokens = tokens or AccessTokens()
+        self._hostname, self._on_fallback = hostname, on_fallback
+        self._patience = ConnectTimeouts(connect_timeout_s, greeting_timeout_s)
+        self._contexts = TlsContexts(identity, settings)
+        self._sessions = TlsSessions()
+
+    async def open(self, target: DeliveryTarget, place: ServerAddress) -> SmtpConnection:
+        """Connect to an address. ConnectFailed if that fails for every demand that may be tried."""
+        for demand in place.demands[:-1]:
+            try:
+                return await self._open_resuming(target, place, demand)
+            except ConnectFailed as error:
+                if error.kind is not OutcomeKind.TLS_FAILED:
+                    raise
+                if self._on_fallback is not None:
+                    self._on_fallback(place, demand, error.reason)
+        return await self._open_resuming(target, place, place.demands[-1])
+
+    async def _open_resuming(self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand) -> SmtpConnection:
+        """A server that fails to resume a session gets a full handshake, before mail waits or goes in the clear."""
+        endpoint = TlsEndpoint(place.address or str(target.socket), target.port, demand)
+        session = self._sessions.find(endpoint, time.monotonic())
+        try:
+            with offering(session):
+                connection = await self._open_in_time(target, place, demand)
+        except ConnectFailed as error:
+            self._sessions.forget(endpoint)
+            if session is None or error.kind is not OutcomeKind.TLS_FAILED:
+                raise
+            return await self._open_resuming(target, place, demand)
+        self._sessions.keep(endpoint, connection.stream.info("ssl_object"), time.monotonic())
+        return connection
+
+    async def _open_in_time(self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand) -> SmtpConnection:
+        endpoint = (place.address or str(target.socket), target.port)
+        began, allowed_s = time.monotonic(), min(self._patience.allow(endpoint), self._most_s(target))
+        stage = [CONNECT]
+        try:
+            async with asyncio.timeout(allowed_s * 3):
+                connection = await self._open(target, place, demand, allowed_s, stage)
+        except TimeoutError:
+            self._patience.note_timeout(endpoint, accepted=True)
+            raise ConnectFailed(OutcomeKind.TIMEOUT, "timeout before the session was ready") from None
+        except ConnectFailed:
+            if time.monotonic() - began >= allowed_s:
+                self._patience.note_timeout(endpoint, accepted=stage[0] != CONNECT)
+            raise
+        self._patience.note_session(endpoint, time.monotonic() - began)
+        return connection
+
+    def _most_s(self, target: DeliveryTarget) -> float:
+        """Probes of smart hosts and relays find out when they are back: one that hangs must not delay the next."""
+        match target.hop.kind:
+            case HopKind.MX:
+                return self._patience.most_s
+            case HopKind.SMART_HOST:
+                return max(self._patience.first_s, PROBED_GREETING_MAX_S)
+            case HopKind.PEER:
+                return self._patience.first_s
+
+    async def _open(
+        self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
+    ) -> SmtpConnection:
+        """`stage` holds what is being done."""
+        stream = None
+        try:
+            stream = await self._greet(target, place, demand, allowed_s, stage)
+            return await self._prepare(stream, target, place, demand, stage)
+        except BaseException as error:
+            if stream is not None:
+                stream.abort()
+            ours = _translate(error, stage[0])
+            if ours is error:
+                raise
+            raise ours from error
+
+    async def _greet(
+        self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
+    ) -> ReplyStream:
+        """TCP (and TLS, where it is implicit) up to the greeting."""
+        context, connected = None, None
+        if target.tls == "mesh":
+            context = self._contexts.mesh()
+        elif target.tls == "implicit":
+            context = self._contexts.find(demand)
+        if not target.socket:
+            async with asyncio.timeout(min(allowed_s, self._patience.first_s)):
+                connected = await _call(place.address, target.port, target.source)
+            stage[0] = GREETING
+        client = aiosmtplib.SMTP(
+            hostname=place.host,
+            socket_path=target.socket,
+            sock=connected,
+            local_hostname=self._hostname,
+            timeout=allowed_s,
+            use_tls=context is not None,
+            start_tls=False,
+            tls_context=context,
+        )
+        async with asyncio.timeout(allowed_s):
+            greeting = await client.connect()
+        if target.hop.kind is HopKind.MX and greeting.message.partition(" ")[0].lower() == self._hostname.lower():
+            client.close()
+            raise ConnectFailed(OutcomeKind.CONNECT_FAILED, "connect: the host there has our own name, mail would loop")
+        return ReplyStream(as_transport(client.transport))
+
+    async def _prepare(
+        self, stream: ReplyStream, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, stage: list[str]
+    ) -> SmtpConnection:
+        """EHLO, STARTTLS, AUTH; `stage` holds what is being done."""
+        checked, lmtp = "", target.protocol == "lmtp"
+        if target.tls == "mesh":
+            self._contexts.check_peer(stream.info("ssl_object"), target.hop.name)
+        elif target.tls == "implicit":
+            checked = judge_session(stream.info("ssl_object"), demand)
+        stage[0] = "EHLO"
+        name = choose_name(target.helo or self._hostname, stream.info("sockname"), stream.info("peername"))
+        extensions = await say_hello(stream, name, lmtp=lmtp)
+        if target.tls not in ("mesh", "implicit") and demand.level > Level.NONE:
+            if "starttls" in extensions:
+                stage[0] = "STARTTLS"
+                await ask_for_tls(stream)
+                await stream.secure(self._contexts.find(demand), demand.host)
+                checked = judge_session(stream.info("ssl_object"), demand)
+                stage[0] = "EHLO"
+                extensions = await say_hello(stream, name, lmtp=lmtp)
+            elif demand.level > Level.OPPORTUNISTIC:
+                raise TlsRefused("STARTTLS is not offered, and TLS is demanded for this host")
+        if target.user:
+            stage[0] = "AUTH"
+            await self._log_in(stream, target, extensions)
+        if not stream.usable:  # an extra reply would be taken for the answer to MAIL
+            raise ConnectionLost(OUT_OF_TURN)
+        return _adopt(stream, target, place, extensions, checked)
+
+    async def _log_in(self, stream: ReplyStream, target: DeliveryTarget, extensions: dict[str, str]) -> None:
+        if stream.info("ssl_object") is None:
+            raise TlsRefused("the session is in the clear, where no password goes")
+        if target.oauth is None:
+            await _log_in_by_password(stream, target, extensions)
+            return
+        offered, endpoint, refused = extensions.get("auth", ""), (target.host, target.port), ""
+        while True:
+            try:
+                token = await self._tokens.get(target.oauth, refused=refused)
+            except TokenFault as error:
+                raise ConnectFailed(
+                    OutcomeKind.CONNECT_FAILED, f"AUTH: [[oauth]] {target.oauth.name}: {error}"
+                ) from error
+            try:
+                await log_in_by_token(stream, offered, target.user, token, endpoint)
+            except HandshakeRefused as error:
+                if refused or error.own or not error.reply.permanent:
+                    raise
+                refused = token  # it may have been revoked: once, a new one is tried
+            else:
+                return
+
+
+def choose_name(name: str, local: object, remote: object) -> str:
+    """The name in EHLO. For servers on the internet, a machine without a full name has its address instead.
+
+    `local` and `remote` are the socket's addresses.
+    """
+    if "." in name and not name.endswith((".localdomain", ".localhost")):
+        return name
+    if not (
+        isinstance(local, tuple) and isinstance(remote, tuple) and ip_address(remote[0].partition("%")[0]).is_global
+    ):
+        return name
+    return f"[IPv6:{local[0]}]" if ":" in local[0] else f"[{local[0]}]"
+
+
+async def _call(address: str, port: int, source: Sequence[str] = ()) -> socket.socket:
+    """A connected socket. `source` has local addresses. OSError."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    own = next((local for local in source if (":" in local) == (":" in address)), "")
+    if source and not own:
+        raise OSError(f"source has no address of the family of {address}")
+    made = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        made.setblocking(False)
+        _keep_alive(made)
+        if own:
+            made.bind((own, 0))
+        await asyncio.get_running_loop().sock_connect(made, (address, port))
+    except BaseException:
+        made.close()
+        raise
+    return made
+
+
+def _keep_alive(connection: socket.socket) -> None:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE.items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+async def _log_in_by_password(stream: ReplyStream, target: DeliveryTarget, extensions: dict[str, str]) -> None:
+    try:
+        password = read_password(target.password_file) if target.password_file else ""
+    except (OSError, TextFileError) as error:
+        raise ConnectFailed(OutcomeKind.CONNECT_FAILED, f"AUTH: {target.password_file}: {error}") from error
+    await log_in(stream, extensions.get("auth", ""), target.user, password)
+
+
+def _adopt(
+    stream: ReplyStream, target: DeliveryTarget, place: ServerAddress, extensions: dict[str, str], checked: str
+) -> SmtpConnection:
+    tls, peer = stream.info("ssl_object"), stream.info("peername")
+    words = [describe_session(tls), checked]
+    return SmtpConnection(
+        target,
+        stream,
+        extensions,
+        remote=f"{place.host}[{peer[0]}]:{peer[1]}" if isinstance(peer, tuple) else str(target.socket),
+        tls=" ".join(word for word in words if word),
+        verified=bool(checked) or target.tls == "mesh",
+        limits=read_limits(extensions, target.recipients_max),
+        idle_since=time.monotonic(),
+    )
+
+
+def _translate(error: BaseException, stage: str) -> BaseException:
+    """An error of the connection as `ConnectFailed`; errors that are not about the remote are returned unchanged."""
+    match error:
+        case ConnectFailed():
+            return error
+        case HandshakeRefused():
+            kind = OutcomeKind.TLS_FAILED if error.stage == "STARTTLS" else OutcomeKind.HOP_TEMPFAIL
+            if error.stage.startswith("AUTH") and not error.own and not error.reply.transient:
+                kind = OutcomeKind.LOGIN_REFUSED
+            return ConnectFailed(kind, str(error), error.reply, own=error.own)
+        case TlsRefused():
+            return _insecure(stage, str(error))
+        case ConnectionLost() if stage == "STARTTLS":
+            return _insecure(stage, str(error))
+        case aiosmtplib.SMTPResponseException():
+            return ConnectFailed(OutcomeKind.HOP_TEMPFAIL, f"{stage}: {_describe(error)}", _reply_of(error))
+        case TimeoutError():  # aiosmtplib's are TimeoutErrors, too
+            if stage in (CONNECT, GREETING):
+                return ConnectFailed(OutcomeKind.CONNECT_FAILED, f"{stage}: timeout")
+            return error
+        case _ if _is_tls(error):
+            return _insecure(stage, _describe(error))
+        case OSError() if stage == "STARTTLS":
+            return _insecure(stage, _describe(error))
+        case OSError() | ConnectionLost():
+            return ConnectFailed(OutcomeKind.CONNECT_FAILED, f"{stage}: {_describe(error)}")
+        case aiosmtplib.SMTPException():
+            return ConnectFailed(OutcomeKind.HOP_TEMPFAIL, f"{stage}: {_describe(error)}")
+        case _:
+            return error
+
+
+def _insecure(stage: str, reason: str) -> ConnectFailed:
+    text = f"{stage}: {reason}"
+    return ConnectFailed(OutcomeKind.TLS_FAILED, text, Reply(454, text, INSECURE_STATUS), own=True)
+
+
+def _describe(error: BaseException) -> str:
+    """The operating system's word where there is one (`Connection refused`), else the library's."""
+    for cause in (error, error.__cause__):
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return clean_text(f"certificate: {cause.verify_message or cause.reason}")
+        if isinstance(cause, OSError) and cause.errno is not None and not isinstance(cause, ssl.SSLError):
+            return os.strerror(cause.errno) if cause.errno > 0 else clean_text(str(cause))
+    return clean_text(str(error)) or type(error).__name__
+
+
+def _is_tls(error: BaseException | None) -> bool:
+    while error is not None:
+        if isinstance(error, ssl.SSLError):
+            return True
+        error = error.__cause__
+    return False
+
+
+def _reply_of(error: aiosmtplib.SMTPResponseException) -> Reply | None:
+    return Reply(error.code, clean_text(error.message)) if 200 <= error.code <= 599 else None

@@ -1,0 +1,1 @@
+"""DNS look-ups for outbound mail."""

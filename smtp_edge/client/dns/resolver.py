@@ -1,0 +1,107 @@
+"""The outbound client's view of DNS: records, and the addresses of a host in the order to try them.
+
+dnspython is large, and a node that only has smart hosts never asks it anything: `dns_client` is imported on demand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import TYPE_CHECKING, Literal
+
+from smtp_edge.client.dns.answer import DnsAnswer, LookupFailed
+from smtp_edge.config.settings import DnsSettings
+from smtp_edge.runtime.late_import import import_late
+
+if TYPE_CHECKING:
+    from smtp_edge.client.dns.client import DnsClient
+
+DNS_CLIENT = "smtp_edge.client.dns.client"
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedAddresses:
+    """Addresses of a host, in the order to try them."""
+
+    host: str
+    canonical: str
+    addresses: tuple[str, ...] = ()
+    secure: bool = False
+    """All of them are."""
+    refused: int = 0
+    """Addresses left out because of `refuse_networks`."""
+    certain: bool = True
+    """If there are none: DNS is sure of it."""
+
+
+class Resolver:
+    """Asks DNS and caches the answers."""
+
+    def __init__(
+        self,
+        settings: DnsSettings | None = None,
+        *,
+        family: Literal["any", "ipv4", "ipv6"] = "any",
+        refuse_networks: Sequence[IPv4Network | IPv6Network] = (),
+        rng: random.Random | None = None,
+    ) -> None:
+        self._settings = settings or DnsSettings()
+        self._types = {"any": ("AAAA", "A"), "ipv4": ("A",), "ipv6": ("AAAA",)}[family]
+        self._refuse = tuple(refuse_networks)
+        self._rng = rng or random.Random()
+        self._client: DnsClient | None = None
+
+    async def lookup(self, name: str, kind: str) -> DnsAnswer:
+        """Ask for the records of a type. LookupFailed if there is no answer."""
+        client = self._client or await self._open()
+        return await client.lookup(name, kind)
+
+    async def addresses(self, host: str) -> ResolvedAddresses:
+        """Addresses of a host, families in turn, shuffled inside a family. LookupFailed if no family gave an answer."""
+        answers = await asyncio.gather(*(self.lookup(host, kind) for kind in self._types), return_exceptions=True)
+        found = [answer for answer in answers if isinstance(answer, DnsAnswer)]
+        fault = next((answer for answer in answers if isinstance(answer, BaseException)), None)
+        if not found or (fault is not None and not any(answer.records for answer in found)):
+            assert fault is not None
+            raise fault
+        every = [[str(record) for record in answer.records] for answer in found]
+        families = [[address for address in family if not self._is_refused(address)] for family in every]
+        for family in families:
+            self._rng.shuffle(family)
+        allowed = tuple(interleave(families))
+        return ResolvedAddresses(
+            host,
+            found[0].canonical,
+            allowed,
+            secure=all(answer.secure for answer in found),
+            refused=sum(map(len, every)) - len(allowed),
+            certain=all(answer.exists or answer.certain for answer in found),
+        )
+
+    def permits(self, address: str) -> bool:
+        """True if mail may go to an address that was not looked up (an address literal)."""
+        return not self._is_refused(address)
+
+    def _is_refused(self, address: str) -> bool:
+        parsed = ip_address(address)
+        mapped = getattr(parsed, "ipv4_mapped", None)
+        return any((mapped or parsed) in network for network in self._refuse)
+
+    async def _open(self) -> DnsClient:
+        try:
+            await import_late(DNS_CLIENT)
+        except OSError as error:  # no descriptor is free
+            raise LookupFailed(f"DNS: {error.strerror}") from error
+        from smtp_edge.client.dns.client import DnsClient
+
+        self._client = self._client or DnsClient(self._settings)  # another question may have come meanwhile
+        return self._client
+
+
+def interleave(families: Sequence[Sequence[str]]) -> list[str]:
+    """One of each in turn: a broken IPv6 does not use up every try."""
+    longest = max((len(family) for family in families), default=0)
+    return [family[turn] for turn in range(longest) for family in families if turn < len(family)]

@@ -1,0 +1,1 @@
+"""Outbound TLS: policies, DANE, MTA-STS and session resumption."""

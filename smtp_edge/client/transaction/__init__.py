@@ -1,0 +1,1 @@
+"""One outbound SMTP transaction, and the meaning of its replies."""

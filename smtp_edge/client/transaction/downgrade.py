@@ -1,0 +1,82 @@
+"""A message in another form, for a next hop that does not take it as it is.
+
+    the next hop                                 the message is sent again
+    offers no 8BITMIME, SMTPUTF8 or BINARYMIME   in the form of `smtp.conversion`, once no other hop takes it as it is
+    refuses its long lines or 8-bit text         at once: the refusal would be final
+
+Signed mail may be converted too; the log and the message's history say which signature that breaks.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import structlog
+
+from router.decision import HopKind, OutcomeKind
+from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.client.transaction.parameters import NO_BINARY, NO_EIGHT_BIT, NO_UTF8
+from smtp_edge.envelope import BodyType, Envelope, MailData
+from smtp_edge.queue.spool import read_whole
+from smtp_edge.reply import Reply
+from smtp_edge.smtp.conversion import SEVEN_BIT, CannotConvert, Capabilities, convert_address, convert_message
+from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
+
+log = structlog.get_logger()
+
+CONVERTED_BYTES_MAX = 64 * 1024 * 1024
+"""Larger messages are not converted: that needs several times their size in memory."""
+FORMS_MAX = 2
+"""A next hop that lacks SMTPUTF8 may turn out to lack 8BITMIME, too."""
+_FORM_REFUSED = re.compile(
+    r"\blines?\b.*\b(long|length|limit)|\b(long|length|limit).*\blines?\b|8.?bit|non-?ascii", re.I
+)
+
+
+def needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+    """True if the message has to be sent again in another form."""
+    reply = result.reply
+    if target.hop.kind is HopKind.PEER or result.kind is not OutcomeKind.MESSAGE_REFUSED or reply is None:
+        return False
+    if result.unable:
+        return job.last_resort and reply in (NO_EIGHT_BIT, NO_UTF8, NO_BINARY)
+    return (
+        reply.permanent and bool(_FORM_REFUSED.search(reply.text)) and not any(r and r.positive for r in result.replies)
+    )
+
+
+def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
+    """The delivery in a form that the next hop takes; None if that is the form which it refused. Blocks.
+
+    CannotConvert.
+    """
+    stuffed = read_whole(job.data, CONVERTED_BYTES_MAX)
+    if stuffed is None:
+        raise CannotConvert("the message is too large to be converted")
+    unstuff = Unstuff()
+    content = unstuff.feed(stuffed) + unstuff.finish()
+    conversion = convert_message(
+        content, Capabilities(eight_bit=True, line_bytes_max=0) if refusal == NO_UTF8 else SEVEN_BIT
+    )
+    envelope = _convert_envelope(job.envelope, ascii_only=conversion.content.isascii())
+    if conversion.content == content and envelope == job.envelope:
+        return None
+    log.warning("message.converted", queue_id=job.queue_id, reason=str(refusal), breaks=list(conversion.breaks))
+    data = DotStuffing().feed(conversion.content)
+    header = data[: data.find(b"\r\n\r\n") + 4]
+    return replace(
+        job,
+        envelope=envelope,
+        data=MailData(len(data), inline=data, header=header),
+        prefix=job.prefix.decode("utf-8", "replace").encode("ascii", "replace"),
+        converted=" ".join(["converted", *(f"(breaks its {name} signature)" for name in conversion.breaks)]),
+    )
+
+
+def _convert_envelope(envelope: Envelope, *, ascii_only: bool) -> Envelope:
+    recipients = tuple(replace(item, address=convert_address(item.address)) for item in envelope.recipients)
+    body_type = BodyType.SEVEN_BIT if ascii_only else BodyType.EIGHT_BIT_MIME
+    return replace(
+        envelope, sender=convert_address(envelope.sender), recipients=recipients, body_type=body_type, smtputf8=False
+    )

@@ -1,0 +1,246 @@
+"""Builds the result of a transaction from its replies: one for each recipient, and whose fault a failure was. Pure."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from router.decision import OutcomeKind
+from smtp_edge.client.attempt import AttemptResult, DeliveryJob
+from smtp_edge.client.connection.connector import SmtpConnection
+from smtp_edge.client.transaction.fault import find_fault
+from smtp_edge.client.transaction.mail_data import Withheld
+from smtp_edge.envelope import Recipient
+from smtp_edge.reply import Reply
+from smtp_edge.smtp.peer_extension import parse_backlogs
+
+TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
+"""Replies to recipients that need another transaction. 552 is from RFC 821, and counts as temporary (RFC 5321 section
+4.5.3.1.10). Without a status it may mean a full mailbox, which refuses again in a transaction of its own."""
+
+
+@dataclass(slots=True)
+class TransactionProgress:
+    """How far a transaction came."""
+
+    stage: str = "MAIL"
+    began: float = field(default_factory=time.monotonic)
+    chosen: list[int] | None = None
+    """Recipients (by index) that are named; None = all."""
+    refusal: Reply | None = None
+    """To MAIL."""
+    replies: list[Reply] = field(default_factory=list)
+    """To the RCPTs, in order."""
+    all_taken: bool = True
+    """MAIL and each RCPT so far were accepted."""
+    data_asked: bool = False
+    """DATA, or BDAT LAST with all mail data, was sent together with the recipients."""
+    finals: list[Reply] = field(default_factory=list)
+    """LMTP: after the dot, for each recipient that was accepted."""
+    answered: bool = False
+    dot_sent: bool = False
+    dot_at: float = 0.0
+    broken_off: bool = False
+    final: bool = False
+    """The remote has replied to the whole message."""
+    took_s: float = 0.0
+
+    def asked(self, job: DeliveryJob) -> Sequence[Recipient]:
+        """The recipients that are named."""
+        recipients = job.envelope.recipients
+        return recipients if self.chosen is None else [recipients[index] for index in self.chosen]
+
+    def note_mail(self, reply: Reply) -> None:
+        """The reply to MAIL."""
+        self.answered = True
+        if reply.positive:
+            self.stage = "RCPT"
+        else:
+            self.refusal, self.all_taken = reply, False
+
+    def note_rcpt(self, reply: Reply) -> None:
+        """The reply to the next RCPT."""
+        self.replies.append(reply)
+        if not reply.positive:
+            self.all_taken = False
+
+    def enter_doubt(self) -> None:
+        """The final dot is written."""
+        self.stage, self.dot_sent, self.dot_at = "final dot", True, time.monotonic()
+
+
+def unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -> AttemptResult:
+    """Nothing was sent: the remote does not offer what the message needs."""
+    return AttemptResult(
+        OutcomeKind.MESSAGE_REFUSED,
+        (refusal,) * len(job.envelope.recipients),
+        refusal,
+        str(refusal),
+        remote=connection.remote,
+        tls=connection.tls,
+        own_reply=True,
+        unable=True,
+    )
+
+
+def ended(connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, reply: Reply) -> AttemptResult:
+    """The result of a transaction that ended with a reply."""
+    connection.used_count += 1
+    if reply.code == 421:
+        connection.stream.close()
+    lmtp, accepted = connection.target.protocol == "lmtp", progress.final and reply.positive
+    replies: tuple[Reply | None, ...] = (reply,) * len(job.envelope.recipients)
+    left_out: tuple[int, ...] = ()
+    if not (accepted and progress.all_taken) or progress.chosen is not None or lmtp:
+        replies, left_out = _spread(job, progress, _answers(job, progress, reply))
+    fault = None if accepted else find_fault(connection.target.hop.kind, reply, replies, progress.stage)
+    return AttemptResult(
+        kind=OutcomeKind.ACCEPTED if fault is None else fault.kind,
+        replies=replies,
+        reply=reply,
+        reason="" if accepted else f"{progress.stage}: {reply}",
+        latency_s=progress.took_s,
+        remote=connection.remote,
+        tls=connection.tls,
+        new_connection=connection.used_count == 1,
+        peer_backlogs=parse_backlogs(reply.text) if progress.final and job.transfer is not None else {},
+        left_out=left_out,
+        recipients_max=find_recipients_max(progress.replies) if left_out else 0,
+        takes_reports="dsn" in connection.extensions and not lmtp,
+        delivered=lmtp,
+        unclear=fault is not None and fault.unclear,
+        after_dot=progress.final,
+        own_trouble=fault is not None and fault.own_trouble,
+    )
+
+
+def broken(
+    connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, error: BaseException
+) -> AttemptResult:
+    """The result of a transaction whose connection was lost."""
+    timed_out = isinstance(error, TimeoutError)
+    kind = OutcomeKind.TIMEOUT if timed_out else OutcomeKind.DISCONNECTED
+    if progress.dot_sent:
+        kind = OutcomeKind.IN_DOUBT
+    elif isinstance(error, Withheld):
+        kind = OutcomeKind.CANCELLED
+    replies: tuple[Reply | None, ...] = ()
+    if progress.finals:
+        replies, _ = _spread(job, progress, _final_answers(progress))
+    return AttemptResult(
+        kind,
+        replies,
+        reason=f"{progress.stage}: {'timeout' if timed_out else error}",
+        remote=connection.remote,
+        tls=connection.tls,
+        new_connection=not connection.used_count,
+        delivered=connection.target.protocol == "lmtp",
+    )
+
+
+def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -> AttemptResult:
+    """Two transactions for one message: the second was for the recipients that the first had left out."""
+    replies = list(first.replies)
+    second_replies = second.replies or (None,) * len(indexes)
+    for index, reply in zip(indexes, second_replies, strict=True):
+        replies[index] = reply
+    accepted = OutcomeKind.ACCEPTED in (first.kind, second.kind) and second.kind is not OutcomeKind.IN_DOUBT
+    return replace(
+        second,
+        kind=OutcomeKind.ACCEPTED if accepted else second.kind,
+        replies=tuple(replies),
+        reply=second.reply if second.reply is not None or not accepted else first.reply,
+        latency_s=first.latency_s or second.latency_s,
+        new_connection=first.new_connection or second.new_connection,
+        peer_backlogs=second.peer_backlogs or first.peer_backlogs,
+        left_out=tuple(indexes[index] for index in second.left_out),
+        recipients_max=first.recipients_max,
+        takes_reports=first.takes_reports and second.takes_reports,
+        unable=False,
+        unclear=second.unclear and not accepted,
+    )
+
+
+def decided(job: DeliveryJob, progress: TransactionProgress) -> Reply | None:
+    """The reply by which a transaction was over before its connection was: MAIL, or every RCPT, was refused."""
+    if progress.refusal is not None:
+        return progress.refusal
+    if len(progress.replies) < len(progress.asked(job)) or any(reply.positive for reply in progress.replies):
+        return None
+    return worst(progress.replies)
+
+
+def closing(replies: Sequence[Reply]) -> Reply | None:
+    """The 421 among the replies, if any: the remote closes the session, even after positive replies."""
+    return next((reply for reply in replies if reply.code == 421), None)
+
+
+def worst(replies: Sequence[Reply]) -> Reply:
+    """The reply that represents a group without an accepted recipient: a transient one, if any."""
+    return closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
+
+
+def best(replies: Sequence[Reply]) -> Reply:
+    """The reply that represents a group in which a recipient may have been accepted."""
+    return next((reply for reply in replies if reply.positive), None) or worst(replies)
+
+
+def _answers(job: DeliveryJob, progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
+    """One for each recipient that was named."""
+    if progress.final and progress.finals:
+        return _final_answers(progress)
+    named = len(progress.asked(job))
+    rcpts: list[Reply | None] = [
+        *progress.replies,
+        *([reply if reply.code == 421 else None] * (named - len(progress.replies))),
+    ]
+    if progress.final or progress.stage in ("DATA", "mail data", "BDAT"):
+        return [reply if rcpt is not None and rcpt.positive else rcpt for rcpt in rcpts]
+    if progress.stage == "RCPT" and progress.replies:  # no recipient was accepted: there was no mail data
+        return [None if rcpt is not None and rcpt.positive else rcpt for rcpt in rcpts]
+    return [reply] * named
+
+
+def _final_answers(progress: TransactionProgress) -> list[Reply | None]:
+    finals = iter(progress.finals)
+    return [next(finals, None) if rcpt.positive else rcpt for rcpt in progress.replies]
+
+
+def _spread(
+    job: DeliveryJob, progress: TransactionProgress, answers: Sequence[Reply | None]
+) -> tuple[tuple[Reply | None, ...], tuple[int, ...]]:
+    """The replies in the order of all recipients, and the recipients that are left for another transaction.
+
+    These are the ones beyond the remote's limits, and those refused as "too many" (RFC 5321 section 4.5.3.1.10) if it
+    accepted others: otherwise a second try would change nothing.
+    """
+    count = len(job.envelope.recipients)
+    if progress.chosen is None and len(answers) == count:
+        if all(answer is not None and answer.positive for answer in answers):
+            return tuple(answers), ()
+        chosen: Sequence[int] = range(count)
+    else:
+        chosen = progress.chosen if progress.chosen is not None else range(count)
+    spread: list[Reply | None] = [None] * count
+    for index, answer in zip(chosen, answers, strict=False):
+        spread[index] = answer
+    left = set(range(count)).difference(chosen)
+    if any(answer is not None and answer.positive for answer in answers):
+        left |= {
+            index for index, answer in zip(chosen, answers, strict=False) if answer is not None and _is_too_many(answer)
+        }
+    return tuple(spread), tuple(sorted(left))
+
+
+def find_recipients_max(replies: Sequence[Reply]) -> int:
+    """Recipients that were accepted before all others were too many; 0 if the replies do not show a limit."""
+    refused = [index for index, reply in enumerate(replies) if _is_too_many(reply)]
+    if not refused or len(refused) < len(replies) - refused[0]:
+        return 0
+    alone = len(refused) == 1 and not replies[-1].status  # it may as well be a full mailbox
+    return 0 if alone else refused[0]
+
+
+def _is_too_many(reply: Reply) -> bool:
+    return (reply.code, reply.status) in TOO_MANY_RECIPIENTS

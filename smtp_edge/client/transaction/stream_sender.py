@@ -1,0 +1,233 @@
+"""The sending end of streams between relays (`smtp_edge.smtp.peer_stream`).
+
+A connection to a peer becomes its stream when it has carried two messages in quick succession. Frames of the same turn
+of the event loop share a write. A message is in doubt from that write on, so that only a peer which has just
+accepted one gets frames; a silent one, which may be dead, has to answer an envelope first.
+
+    the end of a frame                          is
+    a positive reply                            the result: accepted
+    another reply, or the stream's last one     no result: the message has to be sent in a transaction
+    a lost connection, or `timeout_s`           the result: in doubt
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from router.decision import ACCEPTED, Hop, OutcomeKind
+from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.client.connection.connector import SmtpConnection
+from smtp_edge.client.connection.reply_stream import OUT_OF_TURN
+from smtp_edge.client.transaction.quick_transaction import JUST_ANSWERED_S
+from smtp_edge.reply import Reply
+from smtp_edge.smtp.peer_extension import parse_backlogs
+from smtp_edge.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
+
+LIFETIME_S = 30.0
+"""A stream then gets no more frames. No connection lasts for ever: certificates are checked when one begins."""
+LOOK_S = 1.0
+"""Between two looks at the age of a stream and of its frames."""
+
+LaterResult = asyncio.Future[AttemptResult | None]
+"""For a task to await; None = the peer has not taken the message."""
+OnEnd = Callable[[AttemptResult | LaterResult], None]
+
+
+class StreamedJob(msgspec.Struct, eq=False):
+    """A message without a reply."""
+
+    job: DeliveryJob
+    on_end: OnEnd
+    began: float
+    later: LaterResult | None = None
+
+    def hand_over(self) -> LaterResult:
+        """Let a task wait for the end."""
+        if self.later is None:
+            self.later = asyncio.get_running_loop().create_future()
+            self.on_end(self.later)
+        return self.later
+
+    def end(self, result: AttemptResult | None) -> None:
+        """Only an acceptance needs no task."""
+        if self.later is None and result is not None and result.kind is ACCEPTED:
+            self.on_end(result)
+        elif not (later := self.hand_over()).cancelled():
+            later.set_result(result)
+
+
+class StreamSender:
+    """The stream on one connection. `on_closed` is called when it has ended, with all its messages."""
+
+    def __init__(self, connection: SmtpConnection, timeout_s: float, on_closed: Callable[[StreamSender], None]) -> None:
+        connection.stream.write(COMMAND)
+        connection.stream.follower, connection.stream.writes_first = self._follow, True
+        self.connection, self._timeout_s, self._on_closed = connection, timeout_s, on_closed
+        self._loop = asyncio.get_running_loop()
+        self._began = self.accepted_at = time.monotonic()
+        """When the peer last accepted a message, here or in a transaction."""
+        self._bytes_max = parse_offer(connection.extensions["xsmtpmesh"])
+        self._ready = self.retired = self._closed = False
+        self.open: dict[int, StreamedJob] = {}
+        """Messages without a reply, by the numbers of their frames."""
+        self._count = 0
+        self._timer = self._loop.call_later(LOOK_S, self._look)
+
+    def send(self, job: DeliveryJob, on_end: OnEnd) -> bool:
+        """False if the message has to go another way."""
+        now, data = time.monotonic(), job.data
+        if not self._ready or now - self.accepted_at >= JUST_ANSWERED_S or self.connection.stream.full:
+            return False
+        if data.inline is None or len(job.prefix) + data.size_bytes > self._bytes_max or not fits(job.envelope):
+            return False
+        if job.transfer is None or not job.is_own() or not self.connection.stream.is_open:
+            return False
+        self.connection.stream.write_soon(build_frame(job.envelope, job.transfer, job.prefix + data.inline), job.is_own)
+        self.open[self._count] = StreamedJob(job, on_end, now)
+        self._count += 1
+        return True
+
+    def hand_over(self) -> None:
+        """Let tasks wait for the ends of all messages."""
+        for streamed in list(self.open.values()):
+            streamed.hand_over()
+
+    def retire(self) -> None:
+        """Take no more messages, and close when all have their replies."""
+        self._ready, self.retired = False, True
+        if not self.open:
+            self._close(None)
+
+    def break_off(self, reason: str) -> None:
+        """End it now: what was sent is in doubt."""
+        remote, tls = self.connection.remote, self.connection.tls
+        self._close(AttemptResult(OutcomeKind.IN_DOUBT, reason=f"stream: {reason}", remote=remote, tls=tls))
+
+    def _follow(self) -> None:
+        """Replies have arrived, or the connection is lost."""
+        stream = self.connection.stream
+        while stream.replies and not self._closed:
+            reply = stream.replies.popleft()
+            number = parse_number(reply)
+            if number is None:
+                self._hear_unnumbered(reply)
+            elif (streamed := self.open.pop(number, None)) is None:
+                self.break_off(OUT_OF_TURN)
+            else:
+                streamed.end(self._accepted(streamed, reply) if reply.positive else None)
+        if stream.lost is not None:
+            self.break_off(stream.lost)
+        elif self.retired:
+            self.retire()
+
+    def _hear_unnumbered(self, reply: Reply) -> None:
+        if reply.code == GO_AHEAD.code and not (self._ready or self._count):
+            self._ready = not self.retired
+        elif reply.code == 421 or not self._count:
+            self._close(None)
+        else:
+            self.break_off(OUT_OF_TURN)
+
+    def _accepted(self, streamed: StreamedJob, reply: Reply) -> AttemptResult:
+        self.accepted_at = now = time.monotonic()
+        return AttemptResult(
+            ACCEPTED,
+            (reply,) * len(streamed.job.envelope.recipients),
+            reply,
+            latency_s=now - streamed.began,
+            remote=self.connection.remote,
+            tls=self.connection.tls,
+            peer_backlogs=parse_backlogs(reply.text),
+            takes_reports=True,
+            after_dot=True,
+        )
+
+    def _look(self) -> None:
+        self._timer, now = self._loop.call_later(LOOK_S, self._look), time.monotonic()
+        oldest = next(iter(self.open.values()), None)
+        if oldest is not None and now - oldest.began >= self._timeout_s:
+            self.break_off("timeout")
+        elif now - self._began >= LIFETIME_S or self.retired:
+            self.retire()
+
+    def _close(self, result: AttemptResult | None) -> None:
+        """`result` is that of the frames without a reply."""
+        if self._closed:
+            return
+        self._ready, self.retired, self._closed = False, True, True
+        self._timer.cancel()
+        stream = self.connection.stream
+        stream.follower = None
+        if self.open:
+            stream.abort()
+        else:
+            stream.close()
+        self._on_closed(self)
+        ended, self.open = self.open, {}
+        for streamed in ended.values():
+            streamed.end(result)
+
+
+class PeerStreams:
+    """The streams to all peers."""
+
+    def __init__(self) -> None:
+        self._current: dict[str, StreamSender] = {}
+        """By hop id."""
+        self._all: set[StreamSender] = set()
+        """Also the retired ones, while they wait for replies."""
+        self._closed = False
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_end: OnEnd) -> bool:
+        """Send a message in the peer's stream; False if it has to go another way."""
+        sender = self._current.get(target.hop.id)
+        if sender is None:
+            return False
+        if sender.connection.target is not target and sender.connection.target != target:
+            sender.retire()
+        return sender.send(job, on_end)
+
+    def adopt(self, connection: SmtpConnection, *, busy: bool, timeout_s: float) -> bool:
+        """A peer has accepted a message on a connection. True if that becomes its stream."""
+        hop_id = connection.target.hop.id
+        sender = self._current.get(hop_id)
+        if sender is not None and not sender.retired:
+            sender.accepted_at = time.monotonic()
+            return False
+        offered = parse_offer(connection.extensions.get("xsmtpmesh", ""))
+        if self._closed or not (busy and offered and connection.stream.usable):
+            return False
+        self._current[hop_id] = sender = StreamSender(connection, timeout_s, self._forget)
+        self._all.add(sender)
+        return True
+
+    @property
+    def awaits_replies(self) -> bool:
+        """True while a peer has a frame and has not replied to it."""
+        return any(sender.open for sender in self._all)
+
+    def hand_over(self) -> None:
+        """Let tasks wait for the ends of all messages."""
+        for sender in list(self._all):
+            sender.hand_over()
+
+    def break_off(self, reason: str, hop: Hop | None = None) -> None:
+        """End the streams to a peer, or all."""
+        for sender in [item for item in self._all if hop in (None, item.connection.target.hop)]:
+            sender.break_off(reason)
+
+    def close(self) -> None:
+        """Begin no more streams; those with messages end after their replies."""
+        self._closed = True
+        for sender in list(self._all):
+            sender.retire()
+
+    def _forget(self, sender: StreamSender) -> None:
+        self._all.discard(sender)
+        hop_id = sender.connection.target.hop.id
+        if self._current.get(hop_id) is sender:
+            del self._current[hop_id]

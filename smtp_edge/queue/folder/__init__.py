@@ -1,0 +1,1 @@
+"""The layout and the lock of the folder that holds a queue."""

@@ -1,0 +1,1 @@
+"""The queue in PostgreSQL, with leases and the takeover of mail from dead relays."""

@@ -1,0 +1,143 @@
+"""The statements with which PostgreSQL makes changes as a set (sql_sets.py), and stores spool files.
+
+Rows travel as one JSON array, so that the statements never change and are planned once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from psycopg.types.json import Jsonb
+
+from smtp_edge.queue.sql import sql_history
+from smtp_edge.queue.sql.changes import RecordHistory
+from smtp_edge.queue.sql.connection import Result
+from smtp_edge.queue.sql.group_commit import Job, JobResult
+from smtp_edge.queue.sql.insert import (
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    NOTE_COLUMNS,
+)
+from smtp_edge.queue.sql.postgres_connection import PostgresConnection
+from smtp_edge.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
+from smtp_edge.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+CHUNK_BYTES = 256 * 1024
+"""Large mail data is stored in rows of this size, so that neither side needs memory for all of it."""
+NUMBERS = ("at", "attempts", "copy", "token", "size_bytes")
+"""Columns that are integers, besides the times that end in `_at`."""
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+def _select(columns: str, rows: str) -> str:
+    """The query for the rows of a JSON parameter."""
+
+    def type_of(name: str) -> str:
+        return "bool" if name == "delay_notified" else "int8" if name in NUMBERS or name.endswith("_at") else "text"
+
+    fields = (f"(r->>{index})::{type_of(name)} AS {name}" for index, name in enumerate(columns.split(", ")))
+    return f"SELECT {', '.join(fields)} FROM jsonb_array_elements(%({rows})s) r"
+
+
+_ENTRIES = f"INSERT INTO entry ({ENTRY_COLUMNS}) {_select(ENTRY_COLUMNS, 'entries')}"
+_DELIVERIES = f"INSERT INTO delivery ({DELIVERY_COLUMNS}) {_select(DELIVERY_COLUMNS, 'deliveries')}"
+_NOTES = f"INSERT INTO note ({NOTE_COLUMNS}) {_select(NOTE_COLUMNS, 'notes')}"
+_FIND_KNOWN = "SELECT accept_key, queue_id FROM entry WHERE accept_key = ANY(%s)"
+_RECORD = f"""WITH e AS (
+  INSERT INTO entry ({sql_history.ENTRY_COLUMNS}) {_select(sql_history.ENTRY_COLUMNS, "entries")}
+ ), d AS (
+  INSERT INTO delivery ({sql_history.FIXED_COLUMNS}, {sql_history.DELIVERY_COLUMNS})
+  SELECT {sql_history.FIXED_VALUES}, * FROM ({_select(sql_history.DELIVERY_COLUMNS, "deliveries")}) s
+ ) {_NOTES}"""
+_PUT = f"""WITH e AS ({_ENTRIES}), d AS ({_DELIVERIES}) INSERT INTO body
+ SELECT r->>0, (r->>1)::int8, substr(%(contents)b, (r->>2)::int, (r->>3)::int)
+ FROM jsonb_array_elements(%(bodies)s) r"""
+_SETTLE = f"""UPDATE delivery d SET state = s.state, claimed_by = '', due_at = s.due_at, in_doubt_hop = s.in_doubt_hop,
+  delay_notified = s.delay_notified, last_reply = s.last_reply, attempts = d.attempts + s.attempts,
+  last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)
+ FROM ({_select(END_COLUMNS, "ends")}) s
+ WHERE d.ctid = (SELECT ctid FROM delivery WHERE queue_id = s.queue_id AND copy = s.copy)
+  AND (d.token = s.token AND d.claimed_by = %(by)s AND d.state = '{CLAIMED}') IS TRUE
+ RETURNING d.queue_id, d.copy, d.class_id, d.received_at"""
+"""Here and below only the primary key can serve: `IS TRUE` hides a condition from the partial indexes, which look empty
+to the planner whenever the queue was."""
+_FINISH = f"""WITH n AS ({_NOTES}),
+ finished AS (UPDATE entry e SET finished_at = %(at)s, spool = NULL
+  WHERE queue_id = ANY(ARRAY(SELECT jsonb_array_elements_text(%(ids)s))) AND (finished_at IS NULL
+   AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.queue_id = e.queue_id AND state NOT IN ({_FINAL}) OFFSET 0)) IS TRUE
+  RETURNING queue_id, size_bytes),
+ b AS (DELETE FROM body WHERE queue_id = ANY(ARRAY(SELECT queue_id FROM finished)))
+ SELECT queue_id, size_bytes, (SELECT spool FROM entry WHERE queue_id = f.queue_id) FROM finished f"""
+"""Adds notes, and does `sql_settle.finish_if_done`. Its last line sees the entries as they were before."""
+
+
+class PostgresSets:
+    """Stateless but for the folder of spool files."""
+
+    def __init__(self, spool: Path) -> None:
+        self._spool = spool
+
+    def apply(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> Done:
+        """Make the changes that can be made together; the others are left."""
+        puts, ends = find_puts(batch), EndSet(batch)
+        done = _put(connection, puts) if puts else {}
+        for job in batch:
+            if isinstance(job.change, RecordHistory):
+                done[job] = JobResult(job, None, _record(connection, job.change))
+        if ends.rows:
+            done |= _settle(connection, ends)
+        return done
+
+    def store_files(self, connection: PostgresConnection, totals: Iterable[TotalsChanges]) -> None:
+        """Store the spool files that new entries name, and delete those that are no longer needed."""
+        totals = list(totals)
+        if added := [name for item in totals for name in item.spooled]:
+            _copy_chunks(connection, (row for name in added for row in self._read_chunks(name)))
+        if removed := [name for item in totals for name in item.unlinked]:
+            psycopg.Cursor(connection.raw).execute("DELETE FROM chunk WHERE spool = ANY(%s)", [removed])
+
+    def _read_chunks(self, name: str) -> Iterator[Row]:
+        with (self._spool / name).open("rb") as file:
+            number = 0
+            while chunk := file.read(CHUNK_BYTES):
+                yield name, number, chunk
+                number += 1
+
+
+def _copy_chunks(connection: PostgresConnection, rows: Iterable[Row]) -> None:
+    with psycopg.Cursor(connection.raw) as cursor, cursor.copy("COPY chunk FROM STDIN (FORMAT BINARY)") as copy:
+        copy.set_types(("text", "int8", "bytea"))
+        for row in rows:
+            copy.write_row(row)
+
+
+def _execute(connection: PostgresConnection, statement: str, **values: object) -> Result:
+    """Lists become JSON."""
+    sent = {name: Jsonb(value, to_json) if isinstance(value, list) else value for name, value in values.items()}
+    return psycopg.Cursor(connection.raw).execute(statement, sent, prepare=True)
+
+
+def _record(connection: PostgresConnection, change: RecordHistory) -> TotalsChanges:
+    totals = TotalsChanges()
+    entries, deliveries, notes = sql_history.build_history_rows(totals, change.relayed)
+    _execute(connection, _RECORD, entries=entries, deliveries=deliveries, notes=notes)
+    return totals
+
+
+def _put(connection: PostgresConnection, puts: Puts) -> Done:
+    rows = PutSet(puts, lambda keys: psycopg.Cursor(connection.raw).execute(_FIND_KNOWN, [keys]).fetchall())
+    bodies, contents = [], bytearray()
+    for queue_id, header_bytes, content in rows.bodies:
+        bodies.append((queue_id, header_bytes, len(contents) + 1, len(content)))
+        contents += content
+    _execute(connection, _PUT, entries=rows.entries, deliveries=rows.deliveries, bodies=bodies, contents=contents)
+    return rows.done
+
+
+def _settle(connection: PostgresConnection, ends: EndSet) -> Done:
+    notes, final = ends.note_current(_execute(connection, _SETTLE, ends=ends.rows, by=ends.incarnation).fetchall())
+    return ends.conclude(_execute(connection, _FINISH, notes=notes, ids=final, at=ends.at_us).fetchall())

@@ -1,0 +1,405 @@
+"""The queue in a PostgreSQL database: a `MessageStore` that survives the loss of this machine.
+
+Every node has a schema of its own, so that several can use one database:
+
+    entry, delivery, note    the tables of sql_rows.py
+    writer                   one row: the process that owns the queue (postgres_writer.py)
+    queue_version            the version of these tables
+
+The relays watch each other there, and share the mail of one that has died (postgres_lease.py, postgres_takeover.py).
+The process holds an advisory lock for as long as it is connected, so that a second one with the same name is refused.
+The spool folder in `node.data_dir` is a cache: a file that is missing is restored from the database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from pathlib import Path
+from typing import TypeVar
+
+import psycopg
+import structlog
+from psycopg import sql
+
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.errors import StoreError, StoreFaultKind, StoreInUse
+from smtp_edge.queue.folder.directory_lock import DirectoryLock
+from smtp_edge.queue.folder.layout import DATABASE
+from smtp_edge.queue.folder.pending_count import count_local_mail
+from smtp_edge.queue.folder.remote import RemoteQueue
+from smtp_edge.queue.postgres.lease import PostgresLease, create_shared_tables, register
+from smtp_edge.queue.postgres.sets import PostgresSets
+from smtp_edge.queue.postgres.takeover import Remainder, TakeOver, find_owner, find_received, regain
+from smtp_edge.queue.postgres.writer import BY_INDEX, PostgresWriter
+from smtp_edge.queue.spool import INCOMING, create_directories, remove_orphans, translate_os_error
+from smtp_edge.queue.sql import claim as sql_claim
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.peer_offers import FILE as OFFERS
+from smtp_edge.queue.sql.peer_offers import PeerOffers
+from smtp_edge.queue.sql.postgres_connection import (
+    Connector,
+    PostgresConnection,
+    build_schema,
+    connect,
+    find_lock_key,
+    is_away,
+    translate,
+)
+from smtp_edge.queue.sql.rows import SCHEMA_VERSION, CorruptRow
+from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+LOCK_WAIT_S, LOCK_LOOK_S = 15.0, 0.5
+"""How long a start waits for the lock of the queue; a server notices a lost machine after 11 seconds."""
+STOP_WAIT_S = 5.0
+"""How long the end of the process waits for the server."""
+SESSION_LOOKS = 5
+NAME_BYTES_MAX = 63
+"""PostgreSQL cuts longer names of schemas."""
+EXTRA_TABLES = """
+CREATE INDEX entry_open ON entry (queue_id) WHERE finished_at IS NULL;
+CREATE TABLE writer (incarnation TEXT PRIMARY KEY, batch BIGINT NOT NULL, process TEXT NOT NULL,
+    ended_by TEXT NOT NULL DEFAULT '')
+"""
+UNSAFE = {
+    "fsync": "a power cut would destroy the queue",
+    "synchronous_commit": "messages would be accepted before they are on disk",
+    "full_page_writes": "a power cut could destroy the queue",
+}
+"""Server settings that must not be off."""
+
+
+class PostgresStore(DatabaseStore):
+    """The queue of the node `name`. `directory` has the spool folder. Not reusable after `close`."""
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: QueueSettings,
+        *,
+        name: str,
+        incarnation: str,
+        clock: Callable[[], datetime],
+    ) -> None:
+        offers = PeerOffers(directory.absolute() / OFFERS)
+        super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
+        self._name = name
+        self._lock = DirectoryLock(self._directory)
+        self._connect = Connector(lambda: connect(self._settings.store, self._settings.store_password_file, name))
+        self._lease = PostgresLease(
+            self._connect, name=name, incarnation=incarnation, on_dead=self._on_dead, has_failed=self._has_failed
+        )
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._takeovers: dict[str, asyncio.Task[None]] = {}
+        """By the name of the dead relay."""
+        self._reader: PostgresConnection | None = None
+        self._reading = ThreadPoolExecutor(1, "queue-reader")
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """See MessageStore. StoreError also if the server could lose mail that it has confirmed."""
+        if self._writer is not None:
+            raise StoreError(f"the queue of {self._name} is open already")
+        if len(self._name.encode()) > NAME_BYTES_MAX:
+            raise StoreError(f"{self._name} is too long for the name of a schema: {NAME_BYTES_MAX} bytes are allowed")
+        connection, snapshot = await self._read(self._open)
+        writer = PostgresWriter(
+            connection,
+            self._connect_writer,
+            PostgresSets(self._spool),
+            lambda connection: regain(connection, self._incarnation, self._name),
+            incarnation=self._incarnation,
+            remove_file=self._remove_file,
+            on_committed=self._totals.apply,
+            on_abandoned=self._give_back,
+            on_regained=self._on_regained,
+        )
+
+        def count() -> TotalsChanges:
+            try:
+                with contextlib.closing(snapshot):
+                    return sql_read.count_everything(snapshot)
+            except psycopg.Error as error:
+                log.error("queue.not_counted", reason=str(error))
+                return TotalsChanges()
+
+        await self._start(writer, count)
+        self._loop = asyncio.get_running_loop()
+        self._lease.start()
+
+    async def close(self) -> None:
+        """See MessageStore; harmless when repeated. Waits for the server `STOP_WAIT_S` at most."""
+        giving_up = asyncio.get_running_loop().call_later(STOP_WAIT_S, self._connect.give_up)
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            for task in self._takeovers.values():
+                task.cancel()
+            await asyncio.gather(*self._takeovers.values(), return_exceptions=True)
+        await self._stop()
+        if loop is not None:
+            await asyncio.to_thread(self._lease.stop)
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            await asyncio.get_running_loop().run_in_executor(self._reading, reader.close)
+        giving_up.cancel()
+        self._offers.close()
+        self._lock.release()
+        self._reading.shutdown(wait=False)
+
+    def _open(self) -> tuple[PostgresConnection, PostgresConnection]:
+        """The connection for the writer, and one that sees the queue as it is now."""
+        with contextlib.ExitStack() as undo:
+            try:
+                create_directories(self._directory)
+                self._lock.acquire(self._incarnation)
+                undo.callback(self._lock.release)
+                self._demand_no_local_mail()
+                connection = self._wait_for_lock()
+                undo.callback(connection.close)
+                snapshot = self._connect()
+                undo.callback(snapshot.close)
+                _demand_sessions(connection, snapshot)
+                _check_server(connection)
+                self._recover(connection)
+            except OSError as error:
+                raise translate_os_error(error, self._directory) from error
+            snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+            snapshot.execute("SELECT 1 FROM entry LIMIT 1")  # the first query takes the snapshot
+            undo.pop_all()
+            return connection, snapshot
+
+    def _demand_no_local_mail(self) -> None:
+        count = count_local_mail(self._directory)
+        if count:
+            where = f"{count} message{'s wait' if count > 1 else ' waits'} in {self._directory / DATABASE}"
+            raise StoreError(f'{where}: deliver them with queue.store = "" first, or move the file away')
+
+    def _wait_for_lock(self) -> PostgresConnection:
+        """Like `_connect_writer`, but waits until the server has noticed that an earlier process is dead."""
+        deadline = time.monotonic() + LOCK_WAIT_S
+        while True:
+            try:
+                return self._register(self._connect_writer())
+            except StoreInUse:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(LOCK_LOOK_S)
+
+    def _register(self, connection: PostgresConnection) -> PostgresConnection:
+        """Show the others that this relay is alive. They may just be ending the sessions of its dead predecessor."""
+        try:
+            create_shared_tables(connection)
+            register(connection, self._name)
+        except psycopg.OperationalError as error:
+            connection.close()
+            raise StoreInUse(f"others take over the queue of {self._name}: {error}") from error
+        return connection
+
+    def _connect_writer(self) -> PostgresConnection:
+        """A connection that holds the queue's lock. StoreError if another process does."""
+        connection = self._connect()
+        try:
+            if not connection.execute("SELECT 1 FROM pg_namespace WHERE nspname = ?", (self._name,)).fetchone():
+                connection.raw.execute(sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(self._name)))
+            if not connection.execute("SELECT pg_try_advisory_lock(?)", (find_lock_key(self._name),)).fetchone()[0]:
+                raise StoreInUse(f"the queue of {self._name} is in use by {_find_holder(connection)}")
+            connection.execute(BY_INDEX)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _recover(self, connection: PostgresConnection) -> None:
+        """Create the tables, take over the queue and give back claims, in one transaction.
+
+        The spool folder is emptied: its files are not synced, so after a power cut they may be incomplete.
+        """
+        connection.execute("BEGIN")
+        _create_tables(connection, self._name)
+        connection.execute("DELETE FROM writer")  # waits for relays that are just taking over mail
+        process = f"process {os.getpid()} on {socket.gethostname()}"
+        connection.execute(
+            "INSERT INTO writer (incarnation, batch, process) VALUES (?, 0, ?)", (self._incarnation, process)
+        )
+        voided = sql_claim.void_claims(connection, self._clock(), self._offers.read())
+        connection.execute("COMMIT")
+        self._offers.restart()
+        remove_orphans(self._directory, set())
+        password_file = self._settings.store_password_file
+        where = str(password_file.absolute()) if password_file is not None else ""
+        RemoteQueue(self._settings.store, where, self._name).save(self._directory)
+        log.info("queue.open", claims_voided=voided)
+
+    # -- whose mail it is ----------------------------------------------------------------------------------------------
+
+    def owns(self, queue_id: str) -> bool:
+        writer = self._writer
+        if isinstance(writer, PostgresWriter) and self._lease.is_sure() and not writer.stale:
+            return True
+        return self._is_passing(queue_id)
+
+    def may_attempt(self, queue_id: str) -> bool:
+        writer = self._writer
+        if isinstance(writer, PostgresWriter) and self._lease.is_sure() and writer.is_ready():
+            return True
+        return self._is_passing(queue_id)
+
+    def suspect(self, relay: str) -> None:
+        self._lease.suspect(relay)
+
+    def heirs(self) -> Mapping[str, Mapping[str, int]]:
+        return self._lease.heirs
+
+    async def find_elsewhere(self, name: str) -> str:
+        return await self._ask(lambda connection: find_owner(connection, name))
+
+    async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
+        """See DatabaseStore. By any relay with this database."""
+        return await self._ask(lambda connection: find_received(connection, transfers))
+
+    def _has_failed(self) -> bool:
+        """The writer has ended: this process can deliver no stored mail any more."""
+        writer = self._writer
+        fault = writer.fault if writer is not None else None
+        return fault is not None and fault.kind is StoreFaultKind.STOPPED
+
+    def _on_dead(self, relay: str) -> None:
+        """On the thread of the lease."""
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._begin_takeover, relay)
+
+    def _begin_takeover(self, relay: str) -> None:
+        if self._loop is not None and relay not in self._takeovers:
+            task = self._takeovers[relay] = self._loop.create_task(self._take_over(relay))
+            task.add_done_callback(lambda _: self._takeovers.pop(relay))
+
+    async def _take_over(self, relay: str) -> None:
+        """Take mail of a dead relay until there is none: a last look from the start finds what others have left."""
+        count, after = 0, ""
+        try:
+            while self._totals.entries < self._settings.entries_max and self.on_ownership.wants_mail():
+                step = await self._commit(TakeOver(relay, self._name, after, self._clock()))
+                if step.count:
+                    self.on_ownership.taken_over(relay, step.count, done=False)
+                elif not after:
+                    break
+                count, after = count + step.count, step.last
+        except StoreError as error:
+            log.error("queue.takeover_failed", relay=relay, reason=str(error))
+        if count:
+            log.warning("queue.taken_over", relay=relay, messages=count)
+            self.on_ownership.taken_over(relay, count, done=True)
+        self.on_ownership.shared(relay)
+
+    def _on_regained(self, left: Remainder) -> None:
+        cut, writer = self._cut, self._writer
+        assert isinstance(writer, PostgresWriter)
+        self._totals.restart(cut.count_classes() if cut is not None else {})
+        self._totals.begin(left.totals)
+
+        def is_lost(claim: Claim) -> bool:
+            key = claim.delivery.queue_id, claim.delivery.copy
+            return key not in left.claimed and (cut is None or key[0] not in cut)
+
+        log.warning("queue.regained", messages=left.totals.entries)
+        self.on_ownership.regained(left.totals.entries, is_lost)
+        writer.stale = False
+
+    # -- files and threads ---------------------------------------------------------------------------------------------
+
+    def _find_file(self, name: str) -> Path:
+        """The spool file; restored from the database if this machine does not have it."""
+        path = self._spool / name
+        if path.exists():
+            return path
+        part = self._spool / INCOMING / uuid.uuid4().hex
+        with contextlib.closing(self._connect()) as connection, part.open("xb") as file:
+            number = 0
+            while row := connection.execute(
+                "SELECT content FROM chunk WHERE spool = ? AND number = ?", (name, number)
+            ).fetchone():
+                file.write(row[0])
+                number += 1
+        part.rename(path)
+        return path
+
+    async def _ask(self, query: Callable[[Connection], T]) -> T:
+        if self._writer is None:
+            raise StoreError("the queue is not open")
+        return await self._read(lambda: self._ask_again(query))
+
+    def _ask_again(self, query: Callable[[Connection], T]) -> T:
+        """Run a query, once more on a new connection if the server has closed the old one."""
+        reader = self._reader
+        if reader is not None:
+            try:
+                return query(reader)
+            except psycopg.Error as error:
+                if not is_away(error):
+                    raise
+                reader.close()
+        self._reader = reader = self._connect()
+        return query(reader)
+
+    async def _read(self, function: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._reading, function)
+        except (psycopg.Error, StoreError, CorruptRow, OSError) as error:
+            raise translate(error) from error
+
+
+def _demand_sessions(*connections: PostgresConnection) -> None:
+    """StoreError if PgBouncer gives one session of the server to several clients in turn: they would share locks."""
+    for _ in range(SESSION_LOOKS):
+        if len({connection.raw.execute("SELECT pg_backend_pid()").fetchone() for connection in connections}) == 1:
+            raise StoreError("the queue's database needs sessions of its own: set pool_mode = session in PgBouncer")
+
+
+def _check_server(connection: PostgresConnection) -> None:
+    """StoreError for a server that could lose confirmed mail; a warning if only one machine has the mail."""
+    for name, danger in UNSAFE.items():
+        if connection.execute(f"SHOW {name}").fetchone()[0] == "off":
+            raise StoreError(f"the queue's database runs with {name} = off: {danger}; set it to on")
+    encoding = connection.execute("SHOW server_encoding").fetchone()[0]
+    if encoding != "UTF8":
+        raise StoreError(f"the queue's database has the encoding {encoding}: create one with UTF8")
+    if not connection.execute("SHOW synchronous_standby_names").fetchone()[0]:
+        text = "the database has no synchronous standby: if its machine is lost, so is the mail in the queue"
+        log.warning("queue.no_standby", reason=text)
+
+
+def _create_tables(connection: PostgresConnection, name: str) -> None:
+    """Create them in an empty schema. StoreError if a newer release did."""
+    if connection.execute("SELECT to_regclass('queue_version')").fetchone()[0] is not None:
+        found = connection.execute("SELECT version FROM queue_version").fetchone()[0]
+        if found > SCHEMA_VERSION:
+            known = f"schema {found}, this one knows {SCHEMA_VERSION}"
+            raise StoreError(f"the queue of {name} was written by a newer release ({known}): run that release")
+        return
+    for statement in f"{build_schema()}{EXTRA_TABLES}".split(";"):
+        if statement.strip():
+            connection.execute(statement)
+    connection.execute("CREATE TABLE queue_version (version BIGINT NOT NULL)")
+    connection.execute("INSERT INTO queue_version VALUES (?)", (SCHEMA_VERSION,))
+
+
+def _find_holder(connection: PostgresConnection) -> str:
+    try:
+        row = connection.execute("SELECT process FROM writer").fetchone()
+    except psycopg.Error:  # it is just being created
+        row = None
+    return str(row[0]) if row is not None else "another process"

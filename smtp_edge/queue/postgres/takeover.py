@@ -1,0 +1,245 @@
+"""SQL that moves the mail of a dead relay into the queue of this one, and that lets a relay come back.
+
+The relays that are left share the mail: each takes the oldest messages that no other one is taking, some at a time. A
+message moves whole, with its deliveries and history, in one transaction of the relay that takes it. Its mail data stays
+where it is, in tables that all relays share, so that large messages take no longer.
+
+A delivery that the dead relay had claimed may have been sent. If it went to a relay with a queue in this database, that
+one has the token of the transfer, and the delivery ends here. Otherwise it is sent again, and its history says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, TypeAlias
+
+import psycopg
+
+from smtp_edge.queue.entry import DeliveryState, HistoryNote, Key, to_us
+from smtp_edge.queue.postgres.lease import register
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql.changes import Change
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.insert import (
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    NOTE_COLUMNS,
+    accept_key,
+    add_note,
+)
+from smtp_edge.queue.sql.postgres_connection import PostgresConnection, quote
+from smtp_edge.queue.sql.rows import CLAIMED, DEFERRED, QUEUED, SCHEMA_VERSION, CorruptRow, decode_recipients
+from smtp_edge.queue.sql.settle import finish_if_done
+from smtp_edge.queue.sql.totals import TotalsChanges
+from smtp_edge.queue.sql.transfer import count_relays
+
+STEP_COUNT = 1000
+"""Messages moved in one transaction; fresh mail is committed in between."""
+QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
+ WHERE to_regclass(quote_ident(name) || '.entry') IS NOT NULL ORDER BY name)"""
+"""The relays that have a queue in this database."""
+DOUBTFUL = f"(state = '{CLAIMED}' OR in_doubt_hop != '')"
+"""Of deliveries that their relay may have sent."""
+Cursor: TypeAlias = "psycopg.Cursor[tuple[Any, ...]]"
+
+
+class QueueTaken(Exception):
+    """Another process has this relay's queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class TakenOver:
+    """The result of one step."""
+
+    count: int = 0
+    """Messages moved."""
+    last: str = ""
+    """The next step begins after this one."""
+
+
+@dataclass(frozen=True, slots=True)
+class TakeOver(Change[TakenOver]):
+    """Move some messages of the dead relay `owner` into the queue of `heir`. None, if `owner` has come back."""
+
+    owner: str
+    heir: str
+    after: str
+    at: datetime
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> TakenOver:
+        assert isinstance(connection, PostgresConnection)
+        source, cursor = quote(self.owner), psycopg.Cursor(connection.raw)
+        dead = cursor.execute(
+            f"SELECT ({QUEUES}) FROM {source}.writer, {source}.queue_version v"
+            " WHERE ended_by != '' AND v.version = %s FOR SHARE OF writer",
+            (SCHEMA_VERSION,),
+        ).fetchone()
+        sizes = _pick(cursor, source, self.after) if dead is not None else {}
+        if dead is None or not sizes:
+            return TakenOver()
+        doubts = _find_doubts(cursor, source, list(sizes))
+        self._move(cursor, source, list(sizes))
+        for class_id, received_us, state in cursor:
+            totals.add(class_id, received_us, "", state)
+        totals.entries += len(sizes)
+        totals.bytes_stored += sum(sizes.values())
+        for key, relay in _find_transferred(cursor, doubts, dead[0]).items():
+            _end(connection, totals, key, relay, self.at)
+        return TakenOver(len(sizes), max(sizes))
+
+    def _move(self, cursor: Cursor, source: str, queue_ids: list[str]) -> None:
+        """Move the rows with one statement, which returns class, time and state of each delivery.
+
+        Claims end as at the start of a relay. A transfer that its sender has repeated here keeps its key only once.
+        """
+        known = "EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key)"
+        entry = {"accept_key": f"CASE WHEN NOT {known} THEN accept_key END"}
+        later = f"CASE WHEN due_at > %(at)s THEN '{DEFERRED}' ELSE '{QUEUED}' END"
+        delivery = {
+            "state": f"CASE WHEN state = '{CLAIMED}' THEN {later} ELSE state END",
+            "due_at": f"CASE WHEN state = '{CLAIMED}' AND due_at <= %(at)s THEN NULL ELSE due_at END",
+            "token": "token + 1",
+            "claimed_by": "''",
+        }
+        cursor.execute(
+            f"""WITH entries AS (DELETE FROM {source}.entry WHERE queue_id = ANY(%(ids)s) RETURNING *),
+            notes AS (DELETE FROM {source}.note WHERE queue_id = ANY(%(ids)s) RETURNING *),
+            deliveries AS (DELETE FROM {source}.delivery WHERE queue_id = ANY(%(ids)s) RETURNING *),
+            a AS ({_insert("entry", ENTRY_COLUMNS, "entries m", **entry)}),
+            b AS ({_insert("note", NOTE_COLUMNS, "notes ORDER BY rowid")}),
+            c AS (INSERT INTO note ({NOTE_COLUMNS}) SELECT queue_id, %(at)s, 'adopted', '', '',
+                %(from)s || CASE WHEN queue_id IN (SELECT queue_id FROM deliveries WHERE {DOUBTFUL})
+                    THEN ', which may have sent it' ELSE '' END
+                FROM entries),
+            d AS (INSERT INTO _smtpmesh.takeover AS t SELECT %(owner)s, %(heir)s, count(*) FROM entries
+                ON CONFLICT (name, heir) DO UPDATE SET messages = t.messages + excluded.messages)
+            {_insert("delivery", DELIVERY_COLUMNS, "deliveries", **delivery)} RETURNING class_id, received_at, state""",
+            {
+                "ids": queue_ids,
+                "at": to_us(self.at),
+                "from": f"from {self.owner}",
+                "owner": self.owner,
+                "heir": self.heir,
+            },
+        )
+
+
+def _insert(table: str, columns: str, source: str, **changed: str) -> str:
+    """The statement that inserts these rows. `changed`: new values of columns."""
+    chosen = ", ".join(changed.get(name, name) for name in columns.split(", "))
+    return f"INSERT INTO {table} ({columns}) SELECT {chosen} FROM {source}"
+
+
+def _pick(cursor: Cursor, source: str, after: str) -> dict[str, int]:
+    """The oldest undelivered messages that no other relay is taking, with their sizes."""
+    rows = cursor.execute(
+        f"SELECT queue_id, size_bytes FROM {source}.entry WHERE finished_at IS NULL AND queue_id > %s"
+        " ORDER BY queue_id LIMIT %s FOR UPDATE SKIP LOCKED",
+        (after, STEP_COUNT),
+    )
+    return dict(rows.fetchall())
+
+
+def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str, Key]:
+    """The deliveries that may have been sent, by the key under which another relay would have stored them."""
+    rows = cursor.execute(
+        f"SELECT queue_id, copy, transfer_token, recipients FROM {source}.delivery"
+        f" WHERE queue_id = ANY(%s) AND {DOUBTFUL}",
+        (queue_ids,),
+    )
+    found: dict[str, Key] = {}
+    for queue_id, copy, token, recipients in rows:
+        try:
+            found[accept_key(token, decode_recipients(recipients))] = queue_id, copy
+        except CorruptRow:  # counted and logged when it is claimed
+            continue
+    return found
+
+
+def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequence[str]) -> dict[Key, str]:
+    """Which of these deliveries another relay has received, and how it calls them.
+
+    A message keeps its token from relay to relay. Only one with a longer trace has come from here: of two relays that
+    are taken over at once, never each points to the other.
+    """
+    found: dict[Key, str] = {}
+    for name, queue_id, key, document in _find_accepted(cursor, relays, list(doubts)):
+        own = cursor.execute("SELECT document FROM entry WHERE queue_id = %s", (doubts[key][0],)).fetchone()
+        if own is not None and count_relays(document) > count_relays(own[0]):
+            found[doubts[key]] = f"{name} has it as {queue_id}"
+    return found
+
+
+def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
+    """Which transfers a relay with a queue in this database has received: see `sql_transfer.find_received`.
+
+    One statement, so that no message is missed that moves just now.
+    """
+    assert isinstance(connection, PostgresConnection)
+    rows = _find_accepted(psycopg.Cursor(connection.raw), connection.execute(QUEUES).fetchone()[0], list(transfers))
+    return {
+        key: f"{queue_id} by {name}"
+        for name, queue_id, key, document in rows
+        if count_relays(document) > transfers[key]
+    }
+
+
+def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> list[tuple[Any, ...]]:
+    """Relay, queue id, key and document of the messages that were received by these transfers."""
+    selects = [
+        f"SELECT '{name}', queue_id, accept_key, document FROM {quote(name)}.entry WHERE accept_key = ANY(%(keys)s)"
+        for name in relays
+    ]
+    return cursor.execute(" UNION ALL ".join(selects), {"keys": keys}).fetchall() if keys and relays else []
+
+
+def find_owner(connection: Connection, queue_id: str) -> str:
+    """The relay that has a message now, by queue id or origin; empty if none has."""
+    for name in connection.execute(QUEUES).fetchone()[0]:
+        where = f"FROM {quote(name)}.entry WHERE queue_id = ? OR origin = ?"
+        if connection.execute(f"SELECT 1 {where}", (queue_id, queue_id)).fetchone():
+            return str(name)
+    return ""
+
+
+def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, at: datetime) -> None:
+    """A delivery that another relay has received is over."""
+    condition = "queue_id = ? AND copy = ?"
+    class_id, received_us, state = connection.execute(
+        f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", key
+    ).fetchone()
+    after = DeliveryState.RELAYED.value
+    connection.execute(
+        f"UPDATE delivery SET state = ?, due_at = NULL, in_doubt_hop = '' WHERE {condition}", (after, *key)
+    )
+    totals.add(class_id, received_us, state, after)
+    add_note(connection, key[0], HistoryNote(at, after, detail=reason))
+    finish_if_done(connection, totals, key[0], at)
+
+
+# -- the relay that comes back -----------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Remainder:
+    """What is left of a queue after others had declared its relay dead."""
+
+    claimed: frozenset[Key]
+    """Deliveries that this process had claimed, and still has."""
+    totals: TotalsChanges
+
+
+def regain(connection: PostgresConnection, incarnation: str, name: str) -> Remainder:
+    """Own the queue again, in one transaction. QueueTaken if another process has it now."""
+    connection.execute("BEGIN")
+    if not connection.execute("UPDATE writer SET ended_by = '' WHERE incarnation = ?", (incarnation,)).rowcount:
+        raise QueueTaken("another process has taken over this queue")
+    claimed = connection.execute(
+        f"SELECT queue_id, copy FROM delivery WHERE state = '{CLAIMED}' AND claimed_by = ?", (incarnation,)
+    ).fetchall()
+    totals = sql_read.count_everything(connection)
+    register(connection, name)
+    connection.execute("COMMIT")
+    return Remainder(frozenset(claimed), totals)

@@ -1,0 +1,229 @@
+"""Changes to the store, as values: what a writer commits, one by one or, where equal ones wait, as a set.
+
+Each change runs within a transaction. It may run again after a rollback, so it changes nothing but the database.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import ClassVar, Generic, TypeVar
+
+from smtp_edge.queue.cut_through import CutThroughResult
+from smtp_edge.queue.entry import (
+    Claim,
+    EarlyMark,
+    HistoryNote,
+    Key,
+    NewEntry,
+    OperatorDecision,
+    Reclassification,
+    Settlement,
+    Stored,
+)
+from smtp_edge.queue.fair_share import FairShare
+from smtp_edge.queue.sql import claim as sql_claim
+from smtp_edge.queue.sql import insert as sql_insert
+from smtp_edge.queue.sql import maintain as sql_operator
+from smtp_edge.queue.sql import settle as sql_settle
+from smtp_edge.queue.sql import sql_history, sql_prune, sql_reclassify
+from smtp_edge.queue.sql.claim import Claimant
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.sql_pick import PickedRow, SearchMarks, pick
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+T = TypeVar("T")
+
+
+class Change(ABC, Generic[T]):
+    """One change; `T` is its result."""
+
+    __slots__ = ()
+    adds_mail: ClassVar[bool] = False
+    """New mail is refused while space is short; the ends of attempts are not."""
+    client_waits: ClassVar[bool] = False
+    """An SMTP client waits for the commit."""
+
+    @abstractmethod
+    def apply(self, connection: Connection, totals: TotalsChanges) -> T:
+        """Execute it in the open transaction, and record how the totals change."""
+
+    def claims_in(self, result: T) -> Sequence[Claim]:
+        """The claims in its result, which are given back if the caller no longer waits for them."""
+        return ()
+
+    @property
+    def file(self) -> str:
+        """Name of the spool file that it adds; empty if there is none."""
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Put(Change[Stored]):
+    """Store an entry, claimed by `incarnation` if that is given."""
+
+    new: NewEntry
+    accept_token: str
+    incarnation: str
+    at: datetime
+    adds_mail: ClassVar[bool] = True
+    client_waits: ClassVar[bool] = True
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> Stored:
+        return sql_insert.put(
+            connection, totals, self.new, accept_token=self.accept_token, incarnation=self.incarnation, at=self.at
+        )
+
+    def claims_in(self, result: Stored) -> Sequence[Claim]:
+        return result.claims
+
+    @property
+    def file(self) -> str:
+        path = self.new.entry.data.path
+        return path.name if path is not None else ""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordHistory(Change[None]):
+    """Store the history of messages that were relayed without being stored."""
+
+    relayed: Sequence[CutThroughResult]
+    adds_mail: ClassVar[bool] = True
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        sql_history.record(connection, totals, self.relayed)
+
+
+class _Claiming(Change[list[Claim]]):
+    __slots__ = ()
+
+    def claims_in(self, result: list[Claim]) -> Sequence[Claim]:
+        return result
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimNext(_Claiming):
+    """Claim the deliveries that have waited longest. `marks` remembers where the search of the classes ended."""
+
+    limit: int
+    at: datetime
+    shares: FairShare | None
+    by: Claimant
+    marks: SearchMarks
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> list[Claim]:
+        picked = pick(connection, self.limit, self.at, self.shares, self.marks)
+        return sql_claim.claim(connection, totals, picked, self.at, self.by)
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimThese(_Claiming):
+    """Claim certain deliveries."""
+
+    keys: Sequence[Key]
+    at: datetime
+    by: Claimant
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> list[Claim]:
+        return sql_claim.claim(connection, totals, [PickedRow(0, *key) for key in self.keys], self.at, self.by)
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimEarly(_Claiming):
+    """Claim deferred deliveries of a class before their time."""
+
+    class_id: str
+    limit: int
+    at: datetime
+    after: EarlyMark | None
+    by: Claimant
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> list[Claim]:
+        return sql_claim.claim_early(connection, totals, self.class_id, self.limit, self.at, self.after, self.by)
+
+
+@dataclass(frozen=True, slots=True)
+class Settle(Change[None]):
+    """End claims of `incarnation`: all of them, or none."""
+
+    settlements: Sequence[Settlement]
+    incarnation: str
+    at: datetime
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        for settlement in self.settlements:
+            sql_settle.settle(connection, totals, settlement, self.incarnation, self.at)
+
+
+@dataclass(frozen=True, slots=True)
+class Reclassify(Change[int]):
+    """Give deliveries other classes; the result is how many were changed."""
+
+    items: Sequence[Reclassification]
+    incarnation: str
+    at: datetime
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
+        return sum(sql_reclassify.regroup(connection, totals, item, self.incarnation, self.at) for item in self.items)
+
+
+@dataclass(frozen=True, slots=True)
+class Wake(Change[int]):
+    """Make up to `limit` deferred deliveries of a class due; the result is how many were changed."""
+
+    class_id: str
+    at: datetime
+    limit: int
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
+        return sql_claim.wake(connection, self.class_id, self.at, self.limit)
+
+
+@dataclass(frozen=True, slots=True)
+class Decide(Change[list[bool]]):
+    """Carry out an operator's orders; the result says for each whether it was applied."""
+
+    decisions: Sequence[OperatorDecision]
+    incarnation: str
+    at: datetime
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> list[bool]:
+        return [
+            sql_operator.apply(connection, totals, decision, self.incarnation, self.at) for decision in self.decisions
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class RetryCorrupt(Change[int]):
+    """Queue the corrupt deliveries of these messages again; the result is how many."""
+
+    queue_ids: Sequence[str]
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
+        return sql_operator.retry_corrupt(connection, totals, self.queue_ids, self.note)
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardCorrupt(Change[int]):
+    """Give up the corrupt deliveries of these messages; the result is how many."""
+
+    queue_ids: Sequence[str]
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
+        return sql_operator.discard_corrupt(connection, totals, self.queue_ids, self.note)
+
+
+@dataclass(frozen=True, slots=True)
+class PruneHistory(Change[tuple[int, int]]):
+    """Forget finished entries; the result is the number of entries, and of rows in all tables."""
+
+    before: datetime
+    excess: int
+    limit: int
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> tuple[int, int]:
+        return sql_prune.prune(connection, totals, self.before, self.excess, self.limit)

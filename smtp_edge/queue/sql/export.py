@@ -1,0 +1,93 @@
+"""A file with the undelivered mail of a queue, to move it to another node or to another kind of store.
+
+One JSON object a line: what the file is, each message (sql_transfer.py), and their number, by which a file that was cut
+off is noticed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import random
+from collections.abc import AsyncIterator, Iterator
+from datetime import datetime
+from itertools import islice
+from pathlib import Path
+from typing import IO, Any
+
+from smtp_edge.queue.entry import HistoryNote
+from smtp_edge.queue.errors import StoreError
+from smtp_edge.queue.queue_ids import RUN_BITS
+from smtp_edge.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
+from smtp_edge.queue.sql.transfer import EXPORTED
+
+HEAD = {"format": "smtpmesh queue", "version": 1}
+PAGE_COUNT = 50
+"""Messages in memory at once."""
+
+
+async def export_mail(store: DatabaseStore, path: Path, at: datetime) -> int:
+    """Move all undelivered messages to a new file; how many. After an error all of them are still in the queue."""
+    with _create(path) as file:
+        queue_ids = [queue_id async for queue_id in _write(store, file)]
+        file.flush()
+        await asyncio.to_thread(os.fsync, file.fileno())
+    note = HistoryNote(at, "removed", detail=f"{EXPORTED}{path}")
+    for start in range(0, len(queue_ids), STEP_COUNT_MAX):
+        await store.give_up(queue_ids[start : start + STEP_COUNT_MAX], note)
+    return len(queue_ids)
+
+
+@contextlib.contextmanager
+def _create(path: Path) -> Iterator[IO[str]]:
+    """A new file for this user only, which is removed after an error."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
+        try:
+            yield file
+        except BaseException:
+            path.unlink()
+            raise
+
+
+async def _write(store: DatabaseStore, file: IO[str]) -> AsyncIterator[str]:
+    count, after = 0, ""
+    print(json.dumps(HEAD), file=file)
+    while messages := await store.read_messages(after, PAGE_COUNT):
+        for message in messages:
+            print(json.dumps(message), file=file)
+            after = message["entry"]["queue_id"]
+            count += 1
+            yield after
+    print(json.dumps({"messages": count}), file=file)
+
+
+async def import_mail(store: DatabaseStore, path: Path, at: datetime) -> tuple[int, int]:
+    """Add the messages of a file; how many were new, and how many the queue has already. StoreError for other files.
+
+    It may be repeated after an error.
+    """
+    count = sum(1 for _ in _read(path))
+    if store.runs is not None:
+        await store.runs.begin(random.getrandbits(RUN_BITS))  # from now on the queue has mail that no memo knows
+    note, added, messages = HistoryNote(at, "moved", detail=f"imported from {path}"), 0, _read(path)
+    while page := list(islice(messages, PAGE_COUNT)):
+        added += sum(await asyncio.gather(*(store.add_message(message, note) for message in page)))
+    return added, count - added
+
+
+def _read(path: Path) -> Iterator[dict[str, Any]]:
+    """The messages. StoreError if the file is not whole."""
+    try:
+        with path.open(encoding="utf-8") as file:
+            if json.loads(next(file, "{}")) != HEAD:
+                raise StoreError(f"{path} is no file of `smtpmesh queue export` that this release can read")
+            for count, line in enumerate(file):
+                message = json.loads(line)
+                if message == {"messages": count}:
+                    return
+                yield message
+    except ValueError:
+        pass
+    raise StoreError(f"{path} is not whole: the export did not end, or the file was cut off")

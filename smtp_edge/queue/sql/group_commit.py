@@ -1,0 +1,206 @@
+"""Group commit: one thread owns the writing connection and commits all waiting changes in one transaction.
+
+    submit ──> waiting ──> BEGIN, every waiting change, COMMIT (one sync) ──> all futures, in one call of the loop
+
+While a commit waits for the disk, the next batch collects: the slower the disk, the larger the batches. A future is
+done only after its COMMIT has returned. One failing change does not affect the others: the batch is rolled back and its
+changes run again one by one.
+
+If the caller of a change is cancelled, the commit still counts. Claims in its result are then given back, or they would
+wait until the next start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import structlog
+
+from router.value import value
+from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.errors import StoreError, StoreFault, StoreFaultKind
+from smtp_edge.queue.sql.changes import Change
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+BATCH_COUNT_MAX = 256
+"""Changes in one commit; more would save few syncs and delay the first one."""
+
+
+@dataclass(slots=True, eq=False)
+class Job(Generic[T]):
+    """A change that waits for its commit."""
+
+    change: Change[T]
+    future: asyncio.Future[T]
+
+    def apply(self, connection: Connection) -> JobResult:
+        """Make the change by itself, in the open transaction."""
+        totals = TotalsChanges()
+        return JobResult(self, self.change.apply(connection, totals), totals)
+
+
+@value
+class JobResult:
+    """The result of a committed change, or the error of one that was not made.
+
+    With both `totals` and `error` it was committed, but perhaps not on all disks that were to have it.
+    """
+
+    job: Job[Any]
+    result: Any = None
+    totals: TotalsChanges | None = None
+    error: StoreError | None = None
+
+
+class GroupCommitWriter(ABC):
+    """The writing thread. Create it on the event loop that submits.
+
+    `on_committed` gets the changed totals, and `on_abandoned` claims whose caller was cancelled; both on the loop.
+    `remove_file` removes a spool file that is no longer needed; it is called on the thread.
+    """
+
+    def __init__(
+        self,
+        remove_file: Callable[[str], None],
+        on_committed: Callable[[Sequence[TotalsChanges]], None],
+        on_abandoned: Callable[[Sequence[Claim]], None],
+    ) -> None:
+        self._remove_file, self._on_committed, self._on_abandoned = remove_file, on_committed, on_abandoned
+        self._loop = asyncio.get_running_loop()
+        self._waiting: queue.SimpleQueue[Job[Any] | None] = queue.SimpleQueue()
+        self._pending: set[Job[Any]] = set()
+        self._thread = threading.Thread(target=self._run, name="queue-writer", daemon=True)
+        self.fault: StoreFault | None = None
+        """Why the queue accepts nothing now. Written by the thread, read by all."""
+        self.commits = 0
+        """Committed transactions, for measurements."""
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    async def submit(self, change: Change[T]) -> T:
+        """Commit a change; returns its result once that is on stable storage.
+
+        StoreError: nothing was changed. StoreDoubt: it counts as not made, but may be on disk.
+        """
+        if self.fault is not None and self.fault.kind is StoreFaultKind.STOPPED:
+            raise self.fault.error
+        job: Job[T] = Job(change, self._loop.create_future())
+        self._pending.add(job)
+        self._waiting.put(job)
+        try:
+            return await job.future
+        finally:
+            self._pending.discard(job)
+
+    def stop(self) -> None:
+        """Commit what waits and end the thread; blocks."""
+        self._waiting.put(None)
+        self._thread.join()
+
+    # -- on the thread -------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        """Commit a batch; one result for each of its jobs."""
+
+    def recover(self) -> None:  # noqa: B027
+        """Called before each batch, and every `wait_s` without one."""
+
+    def clean_up(self, results: Sequence[JobResult]) -> None:
+        """Called when the callers of a batch have been answered."""
+        for item in results:
+            for name in item.totals.unlinked if item.totals is not None else ():
+                self._remove_file(name)
+
+    @property
+    def wait_s(self) -> float | None:
+        """How long to wait for changes before `recover` is called; None: until there is one."""
+        return None
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connection, at the end of the thread."""
+
+    def _run(self) -> None:
+        reason = "the queue is closed"
+        try:
+            try:
+                while self._step():
+                    pass
+            finally:
+                self.close()
+        except BaseException as error:  # whatever it was: no caller may wait for ever or hear of a success
+            log.error("queue.writer_failed", exc_info=error)
+            reason = f"the queue's writer has failed, restart the node: {error}"
+        self.fault = StoreFault(StoreFaultKind.STOPPED, reason)
+        self._call(self._fail_all)
+
+    def _step(self) -> bool:
+        """Commit one batch; False at the end."""
+        batch, go_on = self._collect()
+        self.recover()
+        if batch:
+            results = self.commit(batch)
+            self._call(lambda: self._deliver(results))
+            self.clean_up(results)
+        return go_on
+
+    def _collect(self) -> tuple[list[Job[Any]], bool]:
+        """The waiting jobs, and False if these are the last."""
+        batch: list[Job[Any]] = []
+        try:
+            job = self._waiting.get(timeout=self.wait_s)
+        except queue.Empty:
+            return batch, True
+        while job is not None:
+            if not job.future.cancelled():
+                batch.append(job)
+            if len(batch) >= BATCH_COUNT_MAX:
+                return batch, True
+            try:
+                job = self._waiting.get_nowait()
+            except queue.Empty:
+                return batch, True
+        return batch, False
+
+    def _call(self, function: Callable[[], None]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(function)
+        except RuntimeError:  # the loop is closed, and nobody waits
+            pass
+
+    # -- on the loop ---------------------------------------------------------------------------------------------------
+
+    def _deliver(self, results: Sequence[JobResult]) -> None:
+        self._on_committed([item.totals for item in results if item.totals is not None])
+        self._answer(results)
+
+    def _answer(self, results: Sequence[JobResult]) -> None:
+        for item in results:
+            future = item.job.future
+            if item.error is None and not future.done():
+                future.set_result(item.result)
+                continue
+            if item.error is not None and not future.done():
+                future.set_exception(item.error)
+            if item.totals is not None and (claims := item.job.change.claims_in(item.result)):
+                self._on_abandoned(claims)
+
+    def _fail_all(self) -> None:
+        assert self.fault is not None
+        for job in self._pending:
+            if not job.future.done():
+                job.future.set_exception(self.fault.error)
+        self._pending.clear()

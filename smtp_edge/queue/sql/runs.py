@@ -1,0 +1,136 @@
+"""The runs of a node on a queue directory, and the memos about its mail that they write (queue_memo.py).
+
+    run    one row for each start; `memos` counts up before a memo is read from the queue, so that a copy of the
+           database shows which memos are newer; `ended`, `waiting` and `held` say what a start did with restored mail
+
+Releases that do not know the table leave it alone."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from smtp_edge.envelope import Recipient
+from smtp_edge.queue.entry import RestoredMail
+from smtp_edge.queue.sql.changes import Change
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.queue_memo import RUNS_MAX, QueueMemo, Run, WaitingList, list_waiting
+from smtp_edge.queue.sql.rows import FINAL_STATES, CorruptRow, decode_recipients
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+T = TypeVar("T")
+TABLE = """CREATE TABLE IF NOT EXISTS run (
+    position INTEGER PRIMARY KEY, number INTEGER NOT NULL, memos INTEGER NOT NULL,
+    ended INTEGER NOT NULL, waiting INTEGER NOT NULL, held INTEGER NOT NULL
+)"""
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+class Asking(Protocol):
+    """Runs a query. StoreError."""
+
+    async def __call__(self, query: Callable[[Connection], T], /) -> T: ...
+
+
+class Committing(Protocol):
+    """Commits a change. StoreError."""
+
+    def __call__(self, change: Change[T], /) -> Awaitable[T]: ...
+
+
+class QueueRuns:
+    """The runs on one queue directory."""
+
+    def __init__(self, ask: Asking, commit: Committing) -> None:
+        self._ask, self._commit = ask, commit
+
+    async def has_mail(self) -> bool:
+        """True if any message waits."""
+        return await self._ask(_has_mail)
+
+    async def read(self) -> tuple[Run, ...]:
+        """The last runs, the oldest first; none if no release that knows them has used the queue."""
+        return await self._ask(_read_runs)
+
+    async def begin(self, number: int, restored: RestoredMail | None = None) -> None:
+        """A new run is responsible for the queue."""
+        await self._commit(BeginRun(number, restored or RestoredMail()))
+
+    async def find_restored(self) -> RestoredMail | None:
+        """What the last start that found a restored queue did; None if there was none."""
+        return await self._ask(_find_restored)
+
+    async def read_waiting(self) -> WaitingList:
+        """The mail that waits."""
+        return await self._ask(_read_waiting)
+
+    async def write_memo(self) -> QueueMemo:
+        """A memo of this run. Every earlier copy of the database has a lower count."""
+        await self._commit(CountMemo())
+        return QueueMemo(await self.read(), await self.read_waiting())
+
+
+@dataclass(frozen=True, slots=True)
+class BeginRun(Change[None]):
+    """Add a run."""
+
+    number: int
+    restored: RestoredMail
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        restored = self.restored
+        connection.execute(TABLE)
+        connection.execute(
+            "INSERT INTO run (number, memos, ended, waiting, held) VALUES (?, 0, ?, ?, ?)",
+            (self.number, restored.ended, restored.waiting, restored.held),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CountMemo(Change[None]):
+    """The current run is about to write a memo."""
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        connection.execute("UPDATE run SET memos = memos + 1 WHERE position = (SELECT max(position) FROM run)")
+
+
+def _has_mail(connection: Connection) -> bool:
+    return connection.execute("SELECT 1 FROM body LIMIT 1").fetchone() is not None
+
+
+def _has_table(connection: Connection) -> bool:
+    return connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'run'").fetchone() is not None
+
+
+def _read_runs(connection: Connection) -> tuple[Run, ...]:
+    if not _has_table(connection):
+        return ()
+    rows = connection.execute("SELECT number, memos FROM run ORDER BY position DESC LIMIT ?", (RUNS_MAX,)).fetchall()
+    return tuple(Run(number, memos) for number, memos in reversed(rows))
+
+
+def _find_restored(connection: Connection) -> RestoredMail | None:
+    if not _has_table(connection):
+        return None
+    row: Any = connection.execute(
+        "SELECT ended, waiting, held, position = (SELECT max(position) FROM run) FROM run"
+        " WHERE ended + waiting + held > 0 ORDER BY position DESC LIMIT 1"
+    ).fetchone()
+    return RestoredMail(row[0], row[1], row[2], just_now=bool(row[3])) if row is not None else None
+
+
+def _read_waiting(connection: Connection) -> WaitingList:
+    rows = connection.execute(  # `body` has a row for each message that is not finished, and nothing else
+        "SELECT d.queue_id, d.recipients FROM body b CROSS JOIN delivery d ON d.queue_id = b.queue_id"
+        f" WHERE d.state NOT IN ({_FINAL}) ORDER BY b.queue_id"
+    )
+    return list_waiting(_decode(iter(rows)))
+
+
+def _decode(rows: Iterator[Any]) -> Iterator[tuple[str, tuple[Recipient, ...] | None]]:
+    for queue_id, recipients in rows:
+        try:
+            yield queue_id, decode_recipients(recipients)
+        except CorruptRow:
+            yield queue_id, None

@@ -1,0 +1,134 @@
+"""The rows and results of changes that a writer makes as a set: fresh mail, and the ends of attempts.
+
+Each statement costs a turn at the interpreter's lock, and with a server a round trip. A set needs few, however many
+messages it has. The statements are in sqlite_sets.py and postgres_sets.py; their effect is that of `sql_insert.put` and
+`sql_settle.settle`. Changes of one batch were submitted side by side, so they may be made in any order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from smtp_edge.queue.entry import FRESH_TOKEN, DeliveryState, Key, Settlement, Stored, claim_fresh, to_us
+from smtp_edge.queue.sql.changes import Put, Settle
+from smtp_edge.queue.sql.group_commit import Job, JobResult
+from smtp_edge.queue.sql.insert import (
+    NOTE_CHARACTERS_MAX,
+    accept_key,
+    build_delivery_row,
+    build_entry_row,
+    build_note_row,
+)
+from smtp_edge.queue.sql.rows import CLAIMED, Row, clean_text, encode_body
+from smtp_edge.queue.sql.settle import log_stale
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+SMALL_BYTES = 256 * 1024
+"""Larger mail is stored by itself: the database copies the mail data of a set all at once."""
+END_COLUMNS = "queue_id, copy, token, state, in_doubt_hop, delay_notified, last_reply, last_hop, attempts, due_at"
+Done = dict[Job[Any], JobResult]
+Puts = dict[Job[Any], Put]
+
+
+def find_puts(batch: Sequence[Job[Any]]) -> Puts:
+    """The jobs that store a small message."""
+    puts = {job: job.change for job in batch if isinstance(job.change, Put)}
+    return {job: put for job, put in puts.items() if len(put.new.entry.data.inline or b"") <= SMALL_BYTES}
+
+
+class PutSet:
+    """The rows to insert, and what is `done` then. `find_known` returns key and queue id of stored transfers."""
+
+    def __init__(self, puts: Puts, find_known: Callable[[list[str]], Iterable[Row]]) -> None:
+        self.entries, self.bodies, self.deliveries = list[Row](), list[Row](), list[Row]()
+        self.done: Done = {}
+        transfers = {job: put for job, put in puts.items() if put.accept_token}
+        keys = {job: accept_key(put.accept_token, put.new.entry.envelope.recipients) for job, put in transfers.items()}
+        self._known = {row[0]: row[1] for row in find_known(list(keys.values()))} if keys else {}
+        for job, put in puts.items():
+            totals = TotalsChanges()
+            self.done[job] = JobResult(job, self._add(put, keys.get(job), totals), totals)
+
+    def _add(self, put: Put, key: str | None, totals: TotalsChanges) -> Stored:
+        entry = put.new.entry
+        if key in self._known:
+            return Stored(duplicate_of=self._known[key])
+        if key is not None:
+            self._known[key] = entry.queue_id
+        self.entries.append(build_entry_row(entry, key=key, stored_us=to_us(put.at)))
+        self.bodies.append((entry.queue_id, *encode_body(entry.data)))
+        token = FRESH_TOKEN if put.incarnation else 0
+        for delivery in put.new.deliveries:
+            state = CLAIMED if put.incarnation else delivery.state.value
+            self.deliveries.append(build_delivery_row(entry, delivery, state, token, put.incarnation))
+            totals.add(delivery.class_id, to_us(entry.received_at), "", state)
+        totals.add_entry(entry.data)
+        return Stored(claim_fresh(put.new)) if put.incarnation else Stored()
+
+
+class EndSet:
+    """The settlements of a batch that do nothing but end or defer a delivery, each another one."""
+
+    def __init__(self, batch: Sequence[Job[Any]]) -> None:
+        self.incarnation, self.at_us = "", 0
+        self.rows: list[Row] = []
+        """With `END_COLUMNS`."""
+        self._ends: dict[Key, tuple[Job[Any], Settlement]] = {}
+        self._totals: dict[Job[Any], TotalsChanges] = {}
+        self._final: dict[str, TotalsChanges] = {}
+        for job in batch:
+            if isinstance(job.change, Settle) and all(map(_is_plain, job.change.settlements)):
+                self._add(job, job.change)
+
+    def _add(self, job: Job[Any], change: Settle) -> None:
+        ends = {(end.queue_id, end.copy): (job, end) for end in change.settlements}
+        if len(ends) == len(change.settlements) and self._ends.keys().isdisjoint(ends):
+            self.incarnation, self.at_us = change.incarnation, to_us(change.at)
+            self.rows += [_build_end_row(end, self.at_us) for end in change.settlements]
+            self._ends |= ends
+            self._totals[job] = TotalsChanges()
+
+    def note_current(self, current: Iterable[Row]) -> tuple[list[Row], list[str]]:
+        """Take queue id, copy, class and time of receipt of the deliveries whose claims were current.
+
+        Returns their notes, and the queue ids of entries that may be finished now.
+        """
+        found, notes = {(queue_id, copy): rest for queue_id, copy, *rest in current}, list[Row]()
+        for key, (job, end) in self._ends.items():
+            if key not in found:
+                log_stale(end)
+                continue
+            class_id, received_us = found[key]
+            self._totals[job].add(class_id, received_us, CLAIMED, end.state.value)
+            notes += [build_note_row(end.queue_id, note) for note in end.notes]
+            if end.state.final:
+                self._final[end.queue_id] = self._totals[job]
+        return notes, list(self._final)
+
+    def conclude(self, finished: Iterable[Row]) -> Done:
+        """Take queue id, size and spool file of the entries that are finished."""
+        for queue_id, size_bytes, spool in finished:
+            self._final[queue_id].finish_entry(size_bytes, spool)
+        return {job: JobResult(job, None, totals) for job, totals in self._totals.items()}
+
+
+def _is_plain(end: Settlement) -> bool:
+    ends = end.state.final or end.state is DeliveryState.DEFERRED
+    return ends and not end.reports and not end.class_id and end.recipients is None
+
+
+def _build_end_row(end: Settlement, at_us: int) -> Row:
+    due_us = to_us(end.next_attempt_at) if end.next_attempt_at else at_us
+    return (
+        end.queue_id,
+        end.copy,
+        end.token,
+        end.state,
+        end.in_doubt_hop,
+        end.delay_notified,
+        clean_text(end.reply)[:NOTE_CHARACTERS_MAX],
+        end.hop,
+        int(end.attempted),
+        due_us if end.state is DeliveryState.DEFERRED else None,
+    )

@@ -1,0 +1,86 @@
+"""The rows of messages that were relayed without being stored (cut_through.py).
+
+They are those that a stored message leaves behind. Under load nearly all rows are such, so columns that are the same
+in all of them stand in the statements and are not sent for each row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from smtp_edge.queue.cut_through import HISTORY_COUNT_MAX, CutThroughResult
+from smtp_edge.queue.entry import to_us
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.insert import (
+    INSERT_NOTE,
+    NOTE_CHARACTERS_MAX,
+    accept_key,
+    build_note_row,
+    insert_all,
+    insert_into,
+)
+from smtp_edge.queue.sql.rows import RELAYED, Row, clean_text, encode_entry, encode_recipients
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+ENTRY_COLUMNS = "queue_id, origin, accept_key, stored_at, finished_at, received_at, expires_at, size_bytes, document"
+DELIVERY_COLUMNS = (
+    "queue_id, class_id, received_at, token, attempts, last_hop, last_reply, delay_notified, transfer_token, recipients"
+)
+FIXED_COLUMNS, FIXED_VALUES = "copy, state, claimed_by, in_doubt_hop", f"0, '{RELAYED}', '', ''"
+"""Of the delivery."""
+_INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
+_INSERT_DELIVERY = (
+    f"INSERT INTO delivery ({FIXED_COLUMNS}, {DELIVERY_COLUMNS})"
+    f" VALUES ({FIXED_VALUES}{', ?' * len(DELIVERY_COLUMNS.split(','))})"
+)
+
+
+def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]) -> None:
+    """Insert their history."""
+    entries, deliveries, notes = build_history_rows(totals, passed)
+    insert_all(connection, _INSERT_ENTRY, entries, HISTORY_COUNT_MAX)
+    insert_all(connection, _INSERT_DELIVERY, deliveries, HISTORY_COUNT_MAX)
+    insert_all(connection, INSERT_NOTE, notes, HISTORY_COUNT_MAX)
+
+
+def build_history_rows(
+    totals: TotalsChanges, passed: Sequence[CutThroughResult]
+) -> tuple[list[Row], list[Row], list[Row]]:
+    """Their entries, deliveries and notes, which are added to the totals."""
+    entries, deliveries, notes = list[Row](), list[Row](), list[Row]()
+    for item in passed:
+        entry, delivery, end = item.new.entry, item.new.deliveries[0], item.settlement
+        queue_id, data, at_us, received_us = entry.queue_id, entry.data, to_us(item.at), to_us(entry.received_at)
+        entries.append(
+            (
+                queue_id,
+                clean_text(entry.origin),
+                accept_key(item.accept_token, entry.envelope.recipients) if item.accept_token else None,
+                at_us,
+                at_us,
+                received_us,
+                to_us(entry.expires_at),
+                data.size_bytes,
+                encode_entry(entry),
+            )
+        )
+        deliveries.append(
+            (
+                queue_id,
+                end.class_id or delivery.class_id,
+                received_us,
+                end.token,
+                delivery.attempts + end.attempted,
+                end.hop,
+                clean_text(end.reply[:NOTE_CHARACTERS_MAX]),
+                1 if delivery.delay_notified else 0,
+                clean_text(delivery.transfer_token),
+                encode_recipients(delivery.recipients),
+            )
+        )
+        for note in end.notes:
+            notes.append(build_note_row(queue_id, note))
+        if data.path is not None:
+            totals.unlinked.append(data.path.name)
+    totals.add_relayed(len(passed))
+    return entries, deliveries, notes

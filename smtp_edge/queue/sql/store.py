@@ -1,0 +1,502 @@
+"""What every store on a database does: `MessageStore` without its opening, its threads and its files.
+
+Changes go through a writer with group commit (group_commit.py), queries through a second connection, and totals are
+answered from memory (totals.py). Mail data above `queue.inline_bytes_max` is in spool files (spool.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import structlog
+
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.envelope import MailData
+from smtp_edge.queue.age_histogram import AgeHistogram, ShapeBy
+from smtp_edge.queue.cut_through import CutThrough, CutThroughMessage, CutThroughResult
+from smtp_edge.queue.entry import (
+    Claim,
+    ClassBacklog,
+    DeliveryState,
+    EarlyMark,
+    HistoryNote,
+    Key,
+    MessageHistory,
+    NewEntry,
+    OperatorDecision,
+    QueueSummary,
+    Reclassification,
+    RestoredMail,
+    Settlement,
+    Stored,
+)
+from smtp_edge.queue.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind, StoreFull
+from smtp_edge.queue.fair_share import FairShare
+from smtp_edge.queue.ownership import OwnershipObserver
+from smtp_edge.queue.recent_transfers import RecentTransfers
+from smtp_edge.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, Selection
+from smtp_edge.queue.spool import SPOOL, write_whole
+from smtp_edge.queue.sql import changes
+from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql import search as sql_search
+from smtp_edge.queue.sql.claim import Claimant
+from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.group_commit import GroupCommitWriter
+from smtp_edge.queue.sql.peer_offers import PeerOffers
+from smtp_edge.queue.sql.runs import QueueRuns
+from smtp_edge.queue.sql.sql_pick import SearchMarks
+from smtp_edge.queue.sql.totals import Totals, TotalsChanges
+from smtp_edge.queue.sql.transfer import AddMessages, GiveUp, Message, decode_data, find_received, read_messages
+from smtp_edge.queue.store import MessageStore
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+STEP_COUNT_MAX = 200
+"""Entries pruned, or deliveries woken, in one transaction; fresh mail is committed in between."""
+PRUNE_STEPS_MAX = 5000
+"""Steps of one `prune`; the next one continues."""
+COUNT_WAIT_S = 0.2
+"""How long a start waits for the totals; small queues have been counted by then."""
+
+
+class DatabaseStore(MessageStore):
+    """Base class. `directory` has the spool files."""
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: QueueSettings,
+        *,
+        incarnation: str,
+        clock: Callable[[], datetime],
+        offers: PeerOffers,
+    ) -> None:
+        self._directory = directory.absolute()
+        self._spool = self._directory / SPOOL
+        self._settings, self._incarnation, self._clock, self._offers = settings, incarnation, clock, offers
+        self._search_marks = SearchMarks()
+        self._totals = Totals()
+        self._puts_pending = 0
+        self._writer: GroupCommitWriter | None = None
+        self._cut: CutThrough | None = None
+        self._recent: RecentTransfers | None = None
+        self._counting: asyncio.Task[None] | None = None
+        self._giving_back: set[asyncio.Task[None]] = set()
+        self.runs: QueueRuns | None = None
+        """Of a queue that is in a folder, and can be restored with it."""
+        self.on_ownership = OwnershipObserver()
+        """Hears what happens between the relays of a shared database; replace it before `open`."""
+        self.adopted: Mapping[str, Mapping[str, int]] = {}
+        """What `heirs` says without a shared database."""
+
+    def configure(self, settings: QueueSettings) -> None:
+        """Use these settings from now on."""
+        self._settings = settings
+
+    # -- for the implementations ---------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def _ask(self, query: Callable[[Connection], T]) -> T:
+        """Run a query. StoreError."""
+
+    async def _sync_file(self, path: Path) -> None:
+        """Make a spool file durable, before an entry that names it is committed. StoreError."""
+
+    def _find_file(self, name: str) -> Path:
+        """Where a spool file is. Called on the threads of changes and queries."""
+        return self._spool / name
+
+    def _remove_file(self, name: str) -> None:
+        """Remove a spool file. Thread-safe."""
+        with contextlib.suppress(OSError):  # if it stays, the next start removes it
+            (self._spool / name).unlink()
+
+    async def _start(self, writer: GroupCommitWriter, count: Callable[[], TotalsChanges]) -> None:
+        """Begin to work. `count` returns the totals from before the writer's first change; it runs in a thread.
+
+        With a long history counting takes longer than a start may. Until it ends `summary` waits, and the other totals
+        contain only what has changed since the start.
+        """
+        self._writer = writer
+        writer.start()
+        self._recent = RecentTransfers(asyncio.get_running_loop().time())
+        self._cut = CutThrough(
+            self._keep_passing, self._record, self._clock, self._totals.note_passing, self._offers.note
+        )
+        self._counting = asyncio.get_running_loop().create_task(self._count(count))
+        await asyncio.wait({self._counting}, timeout=COUNT_WAIT_S)
+
+    async def _count(self, count: Callable[[], TotalsChanges]) -> None:
+        self._totals.begin(await asyncio.to_thread(count))
+
+    async def _stop(self) -> None:
+        """Store what is passing and commit what waits; harmless when repeated."""
+        if self._counting is not None:
+            await self._counting
+        cut, self._cut = self._cut, None
+        if cut is not None:
+            await cut.close()
+        await asyncio.gather(*self._giving_back, return_exceptions=True)
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            await asyncio.to_thread(writer.stop)
+
+    def _open_writer(self) -> GroupCommitWriter:
+        if self._writer is None:
+            raise StoreError("the queue is not open")
+        return self._writer
+
+    async def _commit(self, change: changes.Change[T]) -> T:
+        return await self._open_writer().submit(change)
+
+    # -- new mail ------------------------------------------------------------------------------------------------------
+
+    async def put(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        """See MessageStore. StoreFull also when `entries_max` messages are undelivered."""
+        if self.trouble is not None and self.trouble.kind in (StoreFaultKind.DAMAGED, StoreFaultKind.FULL):
+            raise self.trouble.error
+        if self._totals.entries + self._puts_pending >= self._settings.entries_max:
+            raise StoreFull(f"queue.entries_max: {self._settings.entries_max} messages are undelivered")
+        if accept_token:
+            self._is_first(new, accept_token)
+            await self._write_down(accept_token)
+        return await self._keep(new, accept_token=accept_token, claim=claim)
+
+    def _is_first(self, new: NewEntry, accept_token: str) -> bool:
+        """Remember a transfer; True if it certainly has not come before."""
+        if self._recent is None:
+            return False
+        age_s = (self._clock() - new.entry.received_at).total_seconds()
+        first = self._recent.add(accept_token, age_s, asyncio.get_running_loop().time())
+        return first and not new.deliveries[0].attempts
+
+    async def _write_down(self, accept_token: str) -> None:
+        """If a transfer has come before, that will be on disk."""
+        if self._cut is not None and accept_token in self._cut.transfers:
+            await self._cut.write_down(accept_token)
+
+    async def _keep_passing(self, new: NewEntry, accept_token: str) -> Stored:
+        return await self._keep(new, accept_token=accept_token)
+
+    async def _keep(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        spooled = await self._spool_if_large(new)
+        if spooled is new:
+            return await self._keep_as_it_is(new, accept_token=accept_token, claim=claim)
+        try:
+            stored = await self._keep_as_it_is(spooled, accept_token=accept_token, claim=claim)
+        except StoreError as error:
+            if not isinstance(error, StoreDoubt):
+                await self._remove_soon(spooled.entry.data)
+            raise
+        if stored.duplicate_of:
+            await self._remove_soon(spooled.entry.data)
+        return stored
+
+    async def _spool_if_large(self, new: NewEntry) -> NewEntry:
+        """The entry with its mail data in a spool file, if that is too large for a row of the database."""
+        data = new.entry.data
+        if data.inline is None or data.size_bytes <= self._settings.inline_bytes_max:
+            return new
+        return replace(new, entry=replace(new.entry, data=await write_whole(self._directory, data)))
+
+    async def _spool_reports(self, settlement: Settlement) -> Settlement:
+        if not settlement.reports:
+            return settlement
+        return replace(settlement, reports=tuple([await self._spool_if_large(new) for new in settlement.reports]))
+
+    async def _remove_soon(self, data: MailData) -> None:
+        if data.path is not None:
+            await asyncio.to_thread(self._remove_file, data.path.name)
+
+    async def _keep_as_it_is(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        path, at = new.entry.data.path, self._clock()
+        if path is not None and path.parent != self._spool:
+            raise StoreError(f"{path} is not a spool file of {self._directory}")
+        self._puts_pending += 1
+        try:
+            if path is not None:
+                await self._sync_file(path)
+            return await self._commit(changes.Put(new, accept_token, self._incarnation if claim else "", at))
+        finally:
+            self._puts_pending -= 1
+
+    def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
+        cut, trouble = self._cut, self.trouble
+        if not self._settings.cut_through or cut is None or len(new.deliveries) != 1:
+            return None
+        if trouble is not None and trouble.kind is not StoreFaultKind.AWAY:
+            return None
+        if self._totals.entries + self._puts_pending + len(cut) >= self._settings.entries_max:
+            return None
+        path = new.entry.data.path
+        if path is not None and path.parent != self._spool:
+            return None
+        if accept_token and not self._is_first(new, accept_token):
+            return None
+        return cut.begin(new, accept_token)
+
+    async def _record(self, relayed: Sequence[CutThroughResult]) -> None:
+        try:
+            await self._commit(changes.RecordHistory(relayed))
+        except StoreError:
+            for item in relayed:
+                await self._remove_soon(item.new.entry.data)
+            raise
+
+    # -- claims --------------------------------------------------------------------------------------------------------
+
+    async def claim(self, limit: int, now_at: datetime, *, shares: FairShare | None = None) -> list[Claim]:
+        return await self._commit(changes.ClaimNext(limit, now_at, shares, self._claimant, self._search_marks))
+
+    async def claim_these(self, keys: Sequence[Key], now_at: datetime) -> list[Claim]:
+        return await self._commit(changes.ClaimThese(keys, now_at, self._claimant))
+
+    async def claim_early(
+        self, class_id: str, limit: int, now_at: datetime, *, after: EarlyMark | None = None
+    ) -> list[Claim]:
+        return await self._commit(changes.ClaimEarly(class_id, limit, now_at, after, self._claimant))
+
+    @property
+    def _claimant(self) -> Claimant:
+        return Claimant(self._incarnation, self._find_file)
+
+    async def settle(self, settlements: Sequence[Settlement]) -> None:
+        """See MessageStore. All of them are committed, or none."""
+        ended = [(settlement.queue_id, settlement.copy) for settlement in settlements]
+        if self._cut is not None and settlements:
+            settlements = await self._cut.settle(settlements)
+        if settlements:
+            await self._settle_stored(settlements)
+        self._offers.forget(ended)
+
+    def settle_relayed(self, settlement: Settlement) -> bool:
+        return self._cut is not None and self._cut.settle_relayed(settlement)
+
+    async def _settle_stored(self, settlements: Sequence[Settlement]) -> None:
+        at = self._clock()
+        settlements = [await self._spool_reports(settlement) for settlement in settlements]
+        for settlement in settlements:
+            for report in settlement.reports:
+                if report.entry.data.path is not None:
+                    await self._sync_file(report.entry.data.path)
+        await self._commit(changes.Settle(settlements, self._incarnation, at))
+
+    def _give_back(self, claims: Sequence[Claim]) -> None:
+        """Let others claim these: the task that had claimed them was cancelled."""
+        settlements = [
+            Settlement(claim.delivery.queue_id, claim.delivery.copy, claim.token, DeliveryState.QUEUED)
+            for claim in claims
+        ]
+        task = asyncio.get_running_loop().create_task(self._settle_quietly(settlements))
+        self._giving_back.add(task)
+        task.add_done_callback(self._giving_back.discard)
+
+    async def _settle_quietly(self, settlements: Sequence[Settlement]) -> None:
+        try:
+            await self.settle(settlements)
+        except StoreError as error:
+            log.error("queue.give_back_failed", claims=len(settlements), reason=str(error))
+
+    def note_offer(self, queue_id: str, copy: int, hop: str) -> None:
+        if self._cut is None or not self._cut.offer(queue_id, hop):
+            self._offers.note((queue_id, copy), hop)
+
+    def withdraw_offer(self, queue_id: str, copy: int) -> None:
+        if self._cut is None or not self._cut.offer(queue_id, ""):
+            self._offers.withdraw((queue_id, copy))
+
+    def owns(self, queue_id: str) -> bool:
+        """See MessageStore. Nobody else can have the mail, unless a subclass shares it."""
+        return True
+
+    def may_attempt(self, queue_id: str) -> bool:
+        return True
+
+    def _is_passing(self, queue_id: str) -> bool:
+        """What passes without being stored is nobody else's."""
+        return self._cut is not None and queue_id in self._cut
+
+    def suspect(self, relay: str) -> None:
+        """Gossip has lost a relay, whose mail may be in the same database."""
+
+    def heirs(self) -> Mapping[str, Mapping[str, int]]:
+        return self.adopted
+
+    async def find_elsewhere(self, name: str) -> str:
+        return ""
+
+    # -- other changes -------------------------------------------------------------------------------------------------
+
+    async def regroup(self, items: Sequence[Reclassification]) -> int:
+        if self._cut is not None:
+            await self._cut.store(item.queue_id for item in items)
+        return await self._commit(changes.Reclassify(items, self._incarnation, self._clock()))
+
+    async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
+        """See MessageStore. In steps of `STEP_COUNT_MAX`."""
+        woken = 0
+        for class_id in class_ids:
+            step = STEP_COUNT_MAX
+            while step == STEP_COUNT_MAX:
+                step = await self._commit(changes.Wake(class_id, now_at, STEP_COUNT_MAX))
+                woken += step
+        return woken
+
+    async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:
+        return await self._commit(changes.Decide(decided, self._incarnation, self._clock()))
+
+    async def retry_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
+        return await self._commit(changes.RetryCorrupt(queue_ids, note))
+
+    async def discard_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
+        return await self._commit(changes.DiscardCorrupt(queue_ids, note))
+
+    async def prune(self, now_at: datetime) -> int:
+        """See MessageStore. In steps of `STEP_COUNT_MAX`; a transfer token is forgotten with its entry."""
+        removed, before = 0, now_at - timedelta(seconds=self._settings.history_s)
+        for _ in range(PRUNE_STEPS_MAX):
+            excess = max(0, self._totals.finished - self._settings.history_max)
+            entries, rows = await self._commit(changes.PruneHistory(before, excess, STEP_COUNT_MAX))
+            removed += rows
+            if entries < STEP_COUNT_MAX:
+                break
+        return removed
+
+    # -- moving mail to another store ----------------------------------------------------------------------------------
+
+    async def read_messages(self, after: str, limit: int) -> list[Message]:
+        """Whole undelivered messages after a queue id, in the order of their ids."""
+        return await self._ask(lambda connection: read_messages(connection, after, limit, self._find_file))
+
+    async def add_message(self, message: Message, note: HistoryNote) -> bool:
+        """Add a message that another store has read; False if it is here already."""
+        return bool(await self.adopt([(message, decode_data(message))], note))
+
+    async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
+        """Which transfers of other relays this one has received (`list_transfers`), and under which queue ids."""
+        return await self._ask(lambda connection: find_received(connection, transfers))
+
+    async def adopt(
+        self,
+        messages: Sequence[tuple[Message, MailData]],
+        note: HistoryNote,
+        received: Mapping[str, str] | None = None,
+    ) -> int:
+        """Add messages with their mail data; how many were not here. `received`: what other relays have of them."""
+        stored = [(message, await self._spool_whole(data)) for message, data in messages]
+        added = await self._commit(AddMessages(stored, note, received or {}))
+        for message, data in stored:
+            if message["entry"]["queue_id"] not in added:
+                await self._remove_soon(data)
+        return len(added)
+
+    async def _spool_whole(self, data: MailData) -> MailData:
+        """The same mail data, in a durable file if it is large."""
+        if data.size_bytes > self._settings.inline_bytes_max:
+            data = await write_whole(self._directory, data)
+            assert data.path is not None
+            await self._sync_file(data.path)
+        return data
+
+    async def give_up(self, queue_ids: Sequence[str], note: HistoryNote) -> None:
+        """End messages that another store has now."""
+        await self._commit(GiveUp(queue_ids, note))
+
+    # -- queries -------------------------------------------------------------------------------------------------------
+
+    async def next_due_at(self) -> datetime | None:
+        return await self._ask(sql_read.next_due_at)
+
+    async def find_accepted(self, new: NewEntry, accept_token: str) -> str:
+        await self._write_down(accept_token)
+        return await self._ask(lambda connection: sql_read.find_accepted(connection, new, accept_token))
+
+    async def data(self, queue_id: str) -> MailData:
+        """See MessageStore. StoreError if it is unknown, finished or damaged."""
+        return await self._ask(lambda connection: sql_read.mail_data(connection, queue_id, self._find_file))
+
+    async def page(self, after: Key, limit: int) -> list[Claim]:
+        return await self._ask(lambda connection: sql_read.page(connection, after, limit, self._find_file))
+
+    async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
+        """See MessageStore. Without states: all that are not final. Mail data is empty, with its true size."""
+        return await self._ask(
+            lambda connection: sql_read.list_deliveries(connection, states, class_id, limit, self._find_file)
+        )
+
+    async def find(
+        self, selection: Selection, limit: int, *, after: SearchPosition = FIRST, with_data: bool = False
+    ) -> SearchPage:
+        return await self._ask(
+            lambda connection: sql_search.find(
+                connection, selection, limit, after, self._find_file, with_data=with_data
+            )
+        )
+
+    async def damaged(self, limit: int) -> tuple[Damaged, ...]:
+        return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))
+
+    async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
+        """See MessageStore. Page by page: other queries are answered in between."""
+        shape, after = AgeHistogram(), FIRST
+        while True:
+            page = partial(sql_search.add_page, shape=shape, by=by, states=states, at=at, after=after)
+            found = await self._ask(page)
+            if found is None:
+                return shape
+            after = found
+
+    async def history(self, queue_id: str) -> MessageHistory | None:
+        if self._cut is not None:
+            await self._cut.write_history()
+        return await self._ask(lambda connection: sql_read.history(connection, queue_id, self._find_file))
+
+    # -- from memory ---------------------------------------------------------------------------------------------------
+
+    async def summary(self) -> QueueSummary:
+        """See MessageStore. Waits until the totals have been counted."""
+        if self._counting is not None:
+            await asyncio.shield(self._counting)
+        return self._totals.summary()
+
+    async def find_restored(self) -> RestoredMail | None:
+        restored = await self.runs.find_restored() if self.runs is not None else None
+        if restored is None or restored.just_now or (restored.held and (await self.summary()).held):
+            return restored
+        return None
+
+    def backlog_counts(self) -> dict[str, int]:
+        return self._totals.backlogs()
+
+    def waiting(self) -> tuple[ClassBacklog, ...]:
+        """Undelivered deliveries by class with the oldest, held ones not counted; from memory."""
+        return self._totals.summary().classes
+
+    def moving(self) -> Mapping[str, int]:
+        return self._totals.moving
+
+    @property
+    def queued_count(self) -> int:
+        return self._totals.queued
+
+    @property
+    def entries_count(self) -> int:
+        return self._totals.entries
+
+    @property
+    def trouble(self) -> StoreFault | None:
+        return self._writer.fault if self._writer is not None else None
+
+    @property
+    def commits_count(self) -> int:
+        """Transactions committed since the opening, for measurements."""
+        return self._writer.commits if self._writer is not None else 0

@@ -1,0 +1,214 @@
+"""Running totals of the queue, in memory.
+
+The backlog is needed for every message that arrives and several times a second by the router; SQL would scan the
+tables. The totals are updated after each commit, on the event loop's thread, so no lock is needed. A test compares them
+with SQL.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+
+from router.value import value
+from smtp_edge.envelope import MailData
+from smtp_edge.queue.entry import ClassBacklog, DeliveryState, QueueSummary
+from smtp_edge.queue.sql.rows import CORRUPT, from_us
+
+SECOND_US = 1_000_000
+BACKLOG_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value, DeliveryState.DEFERRED.value})
+"""Undelivered mail that is delivered without an operator."""
+MOVING_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value})
+"""Mail that can be delivered now. Deferred mail must not influence routes, nor make a relay with many greylisted
+messages look full."""
+
+
+@value
+class TotalsChange:
+    """`count` deliveries of a class changed their state; an empty state means that they did not or do not exist."""
+
+    class_id: str
+    received_us: int
+    before: str
+    after: str
+    count: int = 1
+
+
+@dataclass(slots=True)
+class TotalsChanges:
+    """Changes of the totals by one change of the store."""
+
+    deliveries: list[TotalsChange] = field(default_factory=list)
+    entries: int = 0
+    """Change of the number of unfinished entries."""
+    finished: int = 0
+    """Change of the number of finished entries."""
+    bytes_stored: int = 0
+    spooled: list[str] = field(default_factory=list)
+    """Spool files that new entries name."""
+    unlinked: list[str] = field(default_factory=list)
+    """Spool files that no entry names any more; they are removed after the commit."""
+
+    def add(self, class_id: str, received_us: int, before: str, after: str) -> None:
+        """Record the new state of one delivery."""
+        self.deliveries.append(TotalsChange(class_id, received_us, before, after))
+
+    def add_relayed(self, count: int) -> None:
+        """Record messages that were relayed without being stored. They are in no backlog, so they need no class."""
+        self.deliveries.append(TotalsChange("", 0, "", DeliveryState.RELAYED.value, count))
+        self.finished += count
+
+    def add_entry(self, data: MailData) -> None:
+        """Record a new entry with its mail data."""
+        self.entries += 1
+        self.bytes_stored += data.size_bytes
+        if data.path is not None:
+            self.spooled.append(data.path.name)
+
+    def finish_entry(self, size_bytes: int, spool: str | None) -> None:
+        """Record that an entry is finished, and its mail data deleted."""
+        self.entries -= 1
+        self.finished += 1
+        self.bytes_stored -= size_bytes
+        if spool is not None:
+            self.unlinked.append(spool)
+
+
+class OldestTime:
+    """The oldest of many times, in whole seconds: a count for each second, and a heap with lazy removal.
+
+    Its size depends on the number of different seconds, not on the number of messages.
+    """
+
+    __slots__ = ("_counts", "_heap")
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int] = {}
+        self._heap: list[int] = []
+
+    def add(self, second: int, count: int) -> None:
+        """Change the count of a second."""
+        if second not in self._counts:
+            self._counts[second] = 0
+            heapq.heappush(self._heap, second)
+        self._counts[second] += count
+
+    def oldest(self) -> int | None:
+        """The smallest second with a positive count; None if there is none."""
+        while self._heap and self._counts[self._heap[0]] <= 0:
+            del self._counts[heapq.heappop(self._heap)]
+        return self._heap[0] if self._heap else None
+
+
+class Totals:
+    """Totals by class and state."""
+
+    def __init__(self) -> None:
+        self.entries = 0
+        """Unfinished entries."""
+        self.finished = 0
+        """Finished entries that are remembered."""
+        self._early: list[TotalsChanges] | None = []
+        self._bytes_stored = 0
+        self._states: Counter[str] = Counter()
+        self._backlog: Counter[str] = Counter()
+        self._deferred: Counter[str] = Counter()
+        self._moving: dict[str, int] = {}
+        self.moving: Mapping[str, int] = MappingProxyType(self._moving)
+        """Deliveries in `MOVING_STATES` by class; a live view."""
+        self._ages: dict[str, OldestTime] = {}
+
+    def restart(self, passing: Mapping[str, int]) -> None:
+        """Forget everything but the messages that pass without being stored, by class; `begin` follows."""
+        self.entries = self.finished = self._bytes_stored = 0
+        for counts in (self._states, self._backlog, self._deferred, self._ages, self._moving):
+            counts.clear()
+        self._moving.update(passing)
+        self._early = []
+
+    def begin(self, base: TotalsChanges) -> None:
+        """Set the totals to what was counted before the first change, plus the changes since then.
+
+        Nothing, if they have begun meanwhile with a later count.
+        """
+        if self._early is None:
+            return
+        early, self._early = self._early or [], None
+        self.apply([base, *early])
+
+    def apply(self, changes: Iterable[TotalsChanges]) -> None:
+        """Apply the changes of a commit; before `begin` they are kept for it."""
+        if self._early is not None:
+            self._early += changes
+            return
+        touched: set[str] = set()
+        for change in changes:
+            self.entries += change.entries
+            self.finished += change.finished
+            self._bytes_stored += change.bytes_stored
+            for delivery in change.deliveries:
+                self._count(delivery, delivery.before, -delivery.count)
+                self._count(delivery, delivery.after, delivery.count)
+                touched.add(delivery.class_id)
+        for class_id in touched:
+            self._forget_empty(class_id)
+
+    def note_passing(self, class_id: str, count: int) -> None:
+        """Count messages that are attempted without being stored, since the router needs to know them."""
+        left = self._moving.get(class_id, 0) + count
+        if left:
+            self._moving[class_id] = left
+        else:
+            del self._moving[class_id]
+
+    @property
+    def queued(self) -> int:
+        """Queued deliveries; 1 until they have been counted, so that somebody tries to claim them."""
+        return self._states[DeliveryState.QUEUED.value] if self._early is None else 1
+
+    def backlogs(self) -> dict[str, int]:
+        """Undelivered deliveries by class, held ones not counted."""
+        return dict(self._backlog)
+
+    def summary(self) -> QueueSummary:
+        """All totals; the oldest time is rounded down to a second."""
+        return QueueSummary(
+            classes=tuple(self._class_backlog(class_id) for class_id in sorted(self._backlog)),
+            held=self._states[DeliveryState.HELD.value],
+            relayed=self._states[DeliveryState.RELAYED.value],
+            failed=self._states[DeliveryState.FAILED.value],
+            expired=self._states[DeliveryState.EXPIRED.value],
+            corrupt=self._states[CORRUPT],
+            bytes_stored=self._bytes_stored,
+        )
+
+    def _class_backlog(self, class_id: str) -> ClassBacklog:
+        oldest = self._ages[class_id].oldest()
+        oldest_at = None if oldest is None else from_us(oldest * SECOND_US)
+        return ClassBacklog(class_id, self._backlog[class_id], self._deferred[class_id], oldest_at)
+
+    def _count(self, change: TotalsChange, state: str, count: int) -> None:
+        if not state:
+            return
+        self._states[state] += count
+        if state not in BACKLOG_STATES:
+            return
+        class_id = change.class_id
+        self._backlog[class_id] += count
+        if state in MOVING_STATES:
+            self._moving[class_id] = self._moving.get(class_id, 0) + count
+            if not self._moving[class_id]:
+                del self._moving[class_id]
+        if state == DeliveryState.DEFERRED.value:
+            self._deferred[class_id] += count
+        self._ages.setdefault(class_id, OldestTime()).add(change.received_us // SECOND_US, count)
+
+    def _forget_empty(self, class_id: str) -> None:
+        """Drop classes without backlog: every domain of direct delivery is one, and they would accumulate."""
+        if self._backlog[class_id] <= 0:
+            del self._backlog[class_id]
+            self._ages.pop(class_id, None)
+            self._deferred.pop(class_id, None)

@@ -1,0 +1,1 @@
+"""The queue in an SQLite database, with its migrations and repair."""

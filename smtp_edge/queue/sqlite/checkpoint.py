@@ -1,0 +1,60 @@
+"""Decides when the write-ahead log is copied into the database. Used on the writer's thread.
+
+SQLite's automatic checkpoints are off: they run within a commit, so that a client waits for them, they hide their
+errors, and they stop half-way at a reader's snapshot (see disk_faults.py). The number of pages in the log is known only
+when it is copied, so it is estimated from the pages per change at the last checkpoint."""
+
+from __future__ import annotations
+
+import sqlite3
+
+from smtp_edge.queue.sql.rows import SCHEMA_VERSION
+from smtp_edge.queue.sqlite.checkpoint_lock import CheckpointLock
+from smtp_edge.queue.store import StoreError
+
+CHECKPOINT_PAGES = 4000
+"""Log pages (32 MiB) between checkpoints; each checkpoint costs two syncs."""
+LATEST = 4
+"""When the log is this many times as long, the checkpoint waits for readers instead of being postponed."""
+PAGES_PER_CHANGE = 8.0
+"""First estimate."""
+PAGES_PER_CHANGE_MIN = 0.5
+
+
+class WriteAheadLog:
+    """The log of one database. `lock` keeps the readers of this process out during a checkpoint."""
+
+    def __init__(self, connection: sqlite3.Connection, lock: CheckpointLock) -> None:
+        self._connection, self._lock = connection, lock
+        self._changes = 0
+        self._pages_per_change = PAGES_PER_CHANGE
+
+    def note(self, changes: int) -> None:
+        """Count committed changes, and make a checkpoint if it is time. sqlite3.Error."""
+        self._changes += changes
+        pages = self._changes * self._pages_per_change
+        if pages >= CHECKPOINT_PAGES:
+            self._copy(wait=pages >= LATEST * CHECKPOINT_PAGES)
+
+    def _copy(self, *, wait: bool) -> None:
+        with self._lock.alone(wait=wait) as alone:
+            if not alone:
+                return
+            _, pages, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        if copied < pages:  # another program is reading: try again later
+            self._changes //= 2
+            return
+        self._pages_per_change = max(PAGES_PER_CHANGE_MIN, pages / self._changes)
+        self._changes = 0
+
+    def empty(self) -> None:
+        """Copy the whole log, sync the database and truncate the log. sqlite3.Error, StoreError."""
+        with self._lock.alone(wait=True):
+            busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        if busy:
+            raise StoreError("another program holds the queue's database: its log cannot be emptied")
+        self._changes = 0
+
+    def try_commit(self) -> None:
+        """Make a small test commit that changes nothing. sqlite3.Error."""
+        self._connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")

@@ -1,0 +1,183 @@
+"""SQL that finds what the commits of a queue have changed, for a second copy of its waiting mail at another relay.
+
+Temporary triggers note the messages and deliveries that any change touches. After the commit their rows are read as
+they are now. So a copy follows the tables, whatever the change was, and receiving the same rows twice does no harm.
+
+Claims are left out: they end with the process. So is what cannot be read here: the copy may be whole. History follows
+with the next change of a delivery.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from sqlite3 import Connection
+from typing import Any
+
+from smtp_edge.queue.sql.changes import Change
+from smtp_edge.queue.sql.connection import Connection as AnyConnection
+from smtp_edge.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COLUMNS
+from smtp_edge.queue.sql.rows import CLAIMED, CORRUPT, FINAL_STATES
+from smtp_edge.queue.sql.totals import TotalsChanges
+
+WHOLE = -1
+"""Stands for all deliveries of a message, and the message itself."""
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+CAPTURE = (
+    "CREATE TEMP TABLE touched"
+    " (queue_id TEXT NOT NULL, copy INTEGER NOT NULL, PRIMARY KEY (queue_id, copy)) WITHOUT ROWID",
+    "CREATE TEMP TRIGGER touched_new AFTER INSERT ON main.entry WHEN NEW.finished_at IS NULL"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
+    "CREATE TEMP TRIGGER touched_end AFTER UPDATE OF finished_at ON main.entry"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
+    "CREATE TEMP TRIGGER touched_state AFTER UPDATE OF state, class_id, recipients ON main.delivery"
+    f" WHEN NEW.state NOT IN ('{CLAIMED}', '{CORRUPT}')"
+    " BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, NEW.copy); END",
+    "CREATE TEMP TRIGGER touched_part AFTER INSERT ON main.delivery"
+    f" WHEN NEW.copy > 0 AND NEW.state NOT IN ({_FINAL})"
+    " BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, NEW.copy); END",
+)
+_TOUCHED = "temp.touched t CROSS JOIN entry e USING (queue_id)"
+_ENTRIES = ", ".join(f"e.{name}" for name in ENTRY_COLUMNS.split(", "))
+_ENTRY_NAMES = ENTRY_COLUMNS.split(", ")
+
+
+def _as_json(table: str, columns: str) -> str:
+    """An SQL expression: the JSON object of a row."""
+    pairs = ", ".join(f"'{name}', {table}.{name}" for name in columns.split(", "))
+    return f"json_object({pairs})"
+
+
+_DELIVERIES = f"d.queue_id || ' ' || d.copy || ' ' || {_as_json('d', DELIVERY_COLUMNS)}"
+_NOTES = f"n.queue_id || ' ' || {_as_json('n', NOTE_COLUMNS)}"
+
+
+@dataclass(frozen=True, slots=True)
+class CopiedMessage:
+    """A waiting message without its deliveries."""
+
+    queue_id: str
+    columns: str
+    """JSON object of its row."""
+    header_bytes: int
+    content: bytes
+    """Its mail data, or the header if that is in a spool file."""
+    spool: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueChanges:
+    """What one commit has changed, or several."""
+
+    messages: Sequence[CopiedMessage] = ()
+    deliveries: Sequence[tuple[str, int, str]] = ()
+    """Queue id, copy, and the JSON object of the row."""
+    histories: Sequence[tuple[str, str]] = ()
+    """Queue id, and the JSON list of all rows."""
+    ended: Sequence[str] = ()
+    """Queue ids of messages that do not wait any more."""
+    whole: bool = False
+    """Every waiting message has been sent since the session began."""
+    missed: bool = False
+    """The changes could not be read."""
+
+    def __bool__(self) -> bool:
+        return bool(self.messages or self.deliveries or self.ended or self.missed)
+
+
+def merge(commits: Iterable[QueueChanges]) -> QueueChanges:
+    """The changes of several commits as one. Messages that have ended meanwhile are left out."""
+    messages, deliveries, ended = dict[str, CopiedMessage](), dict[tuple[str, int], str](), dict[str, None]()
+    histories = dict[str, str]()
+    whole = missed = False
+    for changes in commits:
+        for message in changes.messages:
+            messages[message.queue_id] = message
+            ended.pop(message.queue_id, None)
+        deliveries.update({(queue_id, copy): columns for queue_id, copy, columns in changes.deliveries})
+        histories.update(changes.histories)
+        for queue_id in changes.ended:
+            messages.pop(queue_id, None)
+            ended[queue_id] = None
+        whole, missed = whole or changes.whole, missed or changes.missed
+    left = [(*key, columns) for key, columns in deliveries.items() if key[0] not in ended]
+    told = [(queue_id, notes) for queue_id, notes in histories.items() if queue_id not in ended]
+    return QueueChanges(list(messages.values()), left, told, list(ended), whole=whole, missed=missed)
+
+
+def begin_capture(connection: Connection) -> None:
+    """Note changes that this connection makes from now on."""
+    connection.execute("PRAGMA temp_store = MEMORY")
+    for statement in CAPTURE:
+        connection.execute(statement)
+
+
+def read_changes(connection: Connection) -> QueueChanges:
+    """What was changed since the last call. Outside of a transaction."""
+    if connection.execute("SELECT 1 FROM temp.touched LIMIT 1").fetchone() is None:
+        return QueueChanges()
+    messages = [
+        _build_message(row[:-2], row[-2], row[-1])
+        for row in connection.execute(
+            f"SELECT {_ENTRIES}, b.header_bytes, b.content FROM {_TOUCHED} JOIN body b USING (queue_id)"
+            f" WHERE t.copy = {WHOLE} AND e.finished_at IS NULL"
+        )
+    ]
+    deliveries = [
+        (queue_id, int(copy), columns)
+        for queue_id, copy, columns in _read_lines(
+            connection,
+            f"SELECT {_DELIVERIES} AS line FROM {_TOUCHED} JOIN delivery d ON d.queue_id = t.queue_id"
+            f" AND (t.copy = {WHOLE} OR t.copy = d.copy) WHERE e.finished_at IS NULL",
+            3,
+        )
+    ]
+    ended = _read_lines(
+        connection,
+        f"SELECT t.queue_id AS line FROM {_TOUCHED} WHERE t.copy = {WHOLE} AND e.finished_at IS NOT NULL",
+        1,
+    )
+    notes = defaultdict[str, list[str]](list)
+    for queue_id, columns in _read_lines(
+        connection,
+        f"SELECT {_NOTES} AS line FROM (SELECT DISTINCT queue_id FROM temp.touched) t"
+        " CROSS JOIN entry e USING (queue_id) JOIN note n ON n.queue_id = t.queue_id WHERE e.finished_at IS NULL"
+        " ORDER BY n.at, n.rowid",
+        2,
+    ):
+        notes[queue_id].append(columns)
+    connection.execute("DELETE FROM temp.touched")
+    histories = [(queue_id, f"[{','.join(rows)}]") for queue_id, rows in notes.items()]
+    return QueueChanges(messages, deliveries, histories, [queue_id for (queue_id,) in ended])
+
+
+def _read_lines(connection: Connection, query: str, words: int) -> list[list[str]]:
+    """What a query returns in its column `line`, split into words. JSON has no line breaks.
+
+    SQLite returns it as one row: each row lets other threads run, and waits for its turn again.
+    """
+    (text,) = connection.execute(f"SELECT group_concat(line, char(10)) FROM ({query})").fetchone()
+    return [line.split(" ", words - 1) for line in text.split("\n")] if text else []
+
+
+def _build_message(row: Sequence[Any], header_bytes: int, content: bytes) -> CopiedMessage:
+    columns: Mapping[str, Any] = dict(zip(_ENTRY_NAMES, row, strict=True))
+    text = json.dumps(columns, separators=(",", ":"))
+    return CopiedMessage(columns["queue_id"], text, header_bytes, content, columns["spool"] or "")
+
+
+@dataclass(frozen=True, slots=True)
+class CopyAgain(Change[str]):
+    """Have some waiting messages copied again, after a queue id. The result is the last one, or empty."""
+
+    after: str
+    limit: int
+
+    def apply(self, connection: AnyConnection, totals: TotalsChanges) -> str:
+        rows = connection.execute(
+            "SELECT queue_id FROM body WHERE queue_id > ? ORDER BY queue_id LIMIT ?", (self.after, self.limit)
+        ).fetchall()
+        connection.executemany(f"INSERT OR IGNORE INTO temp.touched VALUES (?, {WHOLE})", rows)
+        return str(rows[-1][0]) if rows else ""

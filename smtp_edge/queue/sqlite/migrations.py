@@ -1,0 +1,47 @@
+"""Upgrades the tables of an earlier release: one step for each schema version, all in one transaction.
+
+A released step never changes. The current tables are in sql_rows.py, and a test compares an upgraded old database with
+a new one. There is no downgrade: the release that wrote a database refuses it after the upgrade.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from sqlite3 import Connection
+
+from smtp_edge.queue.errors import StoreError
+from smtp_edge.queue.sql.rows import SCHEMA, SCHEMA_VERSION
+
+STEPS: Mapping[int, str] = {
+    1: """
+DROP INDEX delivery_queued;
+CREATE INDEX delivery_class_queued ON delivery (class_id, received_at) WHERE state = 'queued';
+CREATE INDEX entry_spool ON entry (spool) WHERE spool IS NOT NULL;
+""",
+}
+"""Schema version -> the statements that upgrade it to the next one."""
+
+
+def migrate(connection: Connection, place: str) -> int:
+    """Upgrade the database within the open transaction; returns the schema version that it had, 0 if it was empty.
+
+    StoreError, and no change, if a newer release wrote it.
+    """
+    found: int = connection.execute("PRAGMA user_version").fetchone()[0]
+    if found > SCHEMA_VERSION:
+        known = f"schema {found}, this one knows {SCHEMA_VERSION}"
+        way_out = "run that release, or set another node.data_dir"
+        raise StoreError(f"{place} was written by a newer release ({known}): {way_out}")
+    for schema in range(found, SCHEMA_VERSION) if found else ():
+        _run(connection, STEPS[schema])
+    if not found:
+        _run(connection, SCHEMA)
+    if found != SCHEMA_VERSION:
+        connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+    return found
+
+
+def _run(connection: Connection, statements: str) -> None:
+    """Execute statements one by one: `executescript` would commit the open transaction."""
+    for statement in statements.split(";"):
+        connection.execute(statement)

@@ -1,0 +1,159 @@
+"""The writer of the SQLite queue: commits batches, and handles a full, failing or damaged disk.
+
+    well ──no space──> full: the reserve is freed and each change is tried alone; every `TRIAL_S` as when suspect
+      ^  ──I/O error─> suspect: every change is refused; every `TRIAL_S` the log is emptied, then a test write
+      (disk_faults.py) └─── the test has succeeded, and there is a reserve again ───┘
+    any ──damage──> damaged: no new mail until the next start; stored mail is delivered as far as it can be read
+
+A checkpoint follows a commit if the log has grown.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import structlog
+
+from smtp_edge.queue.disk_faults import find_fault, translate
+from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.errors import StoreError, StoreFault, StoreFaultKind
+from smtp_edge.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.queue.sql.totals import TotalsChanges
+from smtp_edge.queue.sqlite.checkpoint import WriteAheadLog
+from smtp_edge.queue.sqlite.sqlite_sets import apply_sets
+
+log = structlog.get_logger()
+
+TRIAL_S = 1.0
+"""Shortest time between two tests of a failing disk."""
+
+
+class SQLiteWriter(GroupCommitWriter):
+    """Group commits to SQLite.
+
+    `test_disk` writes a test file and restores the reserve, or raises. `free_reserve` returns False if there was none.
+    Both are called on the thread.
+    """
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        wal: WriteAheadLog,
+        *,
+        test_disk: Callable[[], None],
+        free_reserve: Callable[[], bool],
+        remove_file: Callable[[str], None],
+        on_committed: Callable[[Sequence[TotalsChanges]], None],
+        on_abandoned: Callable[[Sequence[Claim]], None],
+    ) -> None:
+        super().__init__(remove_file, on_committed, on_abandoned)
+        self._connection, self._wal = connection, wal
+        self._test_disk, self._free_reserve = test_disk, free_reserve
+        self._tested_at = 0.0
+        self._doubtful_files: set[str] = set()
+        """Spool files of failed changes that may be on disk nevertheless."""
+
+    def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        if self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT:
+            return [JobResult(job, error=self.fault.error) for job in batch]
+        try:
+            return self._commit_once(batch)
+        except Exception as error:
+            self.note_error(error)
+            found = find_fault(error)
+            if found is not None and found.kind is StoreFaultKind.FULL:
+                return self._commit_on_full_disk(batch, found)
+            if len(batch) == 1 or (self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT):
+                self._doubtful_files |= {job.change.file for job in batch} - {""}
+                return [JobResult(job, error=translate(error)) for job in batch]
+        return [result for job in batch for result in self.commit([job])]
+
+    def _commit_on_full_disk(self, batch: Sequence[Job[Any]], fault: StoreFault) -> list[JobResult]:
+        """Try again without new mail, using the reserve if there is one, and finally one by one."""
+        urgent = [job for job in batch if not job.change.adds_mail]
+        results = [JobResult(job, error=fault.error) for job in batch if job.change.adds_mail]
+        if not urgent:
+            return results
+        if self._free_reserve() or len(urgent) < len(batch):
+            return results + self.commit(urgent)
+        if len(urgent) == 1:
+            return [*results, JobResult(urgent[0], error=fault.error)]
+        return results + [result for job in urgent for result in self.commit([job])]
+
+    def _commit_once(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        connection = self._connection
+        connection.execute("BEGIN IMMEDIATE")
+        try:
+            done = apply_sets(connection, batch)
+            results = [done.get(job) or job.apply(connection) for job in batch]
+            connection.execute("COMMIT")
+        except BaseException:
+            if connection.in_transaction:  # SQLite has rolled back already if the disk was full
+                connection.execute("ROLLBACK")
+            raise
+        self.commits += 1
+        return results
+
+    def clean_up(self, results: Sequence[JobResult]) -> None:
+        """Remove spool files, and make a checkpoint: it delays the next batch, but no answer."""
+        super().clean_up(results)
+        try:
+            self._wal.note(len(results))
+        except sqlite3.Error as error:
+            self.note_error(error)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def note_error(self, error: Exception) -> None:
+        """Remember the fault that an error shows, also one of a reader; damage stays until the next start."""
+        found, known = find_fault(error), self.fault
+        if found is None:
+            if not isinstance(error, (StoreError, sqlite3.Error)):
+                log.error("queue.bug", exc_info=error)
+            return
+        if known is not None and (known.kind is StoreFaultKind.DAMAGED or known == found):
+            return
+        log.error("queue.trouble", kind=found.kind.value, reason=found.reason)
+        self.fault = found
+        if known is None:
+            self._tested_at = time.monotonic()
+
+    @property
+    def wait_s(self) -> float | None:
+        return None if self.fault is None else TRIAL_S
+
+    def recover(self) -> None:
+        """Test a failing disk, at most every `TRIAL_S`."""
+        fault, now = self.fault, time.monotonic()
+        if fault is None or fault.kind is StoreFaultKind.DAMAGED or now - self._tested_at < TRIAL_S:
+            return
+        self._tested_at = now
+        if not self._empty_log() and fault.kind is StoreFaultKind.SUSPECT:
+            return
+        try:
+            self._test_disk()
+            self._wal.try_commit()
+        except Exception as error:
+            self._free_reserve()
+            self.note_error(error)
+        else:
+            log.warning("queue.trouble_over", reason=fault.reason)
+            self.fault = None
+
+    def _empty_log(self) -> bool:
+        """Discard for good what has failed, with its files. False if the disk still fails."""
+        try:
+            self._wal.empty()
+        except Exception as error:
+            log.error("queue.trouble_goes_on", reason=str(error))
+            return False
+        for name in self._doubtful_files:
+            self._remove_file(name)
+        self._doubtful_files.clear()
+        return True

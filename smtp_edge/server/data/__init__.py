@@ -1,0 +1,1 @@
+"""Parsing and storing of inbound mail data."""

@@ -1,0 +1,1 @@
+"""The sockets on which a node accepts SMTP connections."""

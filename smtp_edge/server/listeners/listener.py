@@ -1,0 +1,319 @@
+"""Listeners, built from the configuration with its certificates, users and rules.
+
+`Listener` serves clients and other mail servers. `MeshListener` serves the other nodes of the cluster: with implicit
+TLS, and only after both sides have shown a certificate of the cluster.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+from gossip.pki.identity import Identity, IdentityError
+from smtp_edge.auth.api import Authenticator, AuthError
+from smtp_edge.auth.backends import load_for
+from smtp_edge.auth.guard import Guard
+from smtp_edge.auth.senders import SenderMap
+from smtp_edge.config.listener_settings import AccessSettings, LimitsSettings, ListenerSettings
+from smtp_edge.config.networks import ClientKeys, Networks
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.envelope import Client, Recipient
+from smtp_edge.queue.cut_through import PASS_BYTES_MAX
+from smtp_edge.reply import Reply
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.data.writer import MailDataOptions
+from smtp_edge.server.listeners.listen_address import ListenerError
+from smtp_edge.server.listeners.listener_socket import MESH, ListenerSocket, SocketOptions
+from smtp_edge.server.policy.access_rules import compile_rules
+from smtp_edge.server.policy.relay_policy import RelayPolicy
+from smtp_edge.server.session.auth import PasswordCheck
+from smtp_edge.server.session.options import Acceptor, SessionOptions
+from smtp_edge.server.session.timeouts import TimeoutLimits
+from smtp_edge.sinks.engine.chain import SinkChain
+
+AUTH_TIMEOUT_S = 10.0
+LEGACY_CIPHERS = "DEFAULT:@SECLEVEL=0"
+"""OpenSSL has TLS 1.0 at this security level only."""
+MESH_CONNECTIONS_MAX = 2000
+MESH_RECIPIENTS_MAX = 50_000
+MESH_LIMITS = LimitsSettings(
+    command_line_bytes_max=16384,
+    header_bytes_max=16 * 1024 * 1024,
+    header_fields_max=1_000_000,
+    hops_max=500,
+    bad_commands_max=1000,
+    idle_commands_max=100_000,
+    refused_recipients_max=100_000,
+    session_s_max=0,
+)
+"""Generous, because the node that accepted a message from its client has checked it. Peers detect loops by the
+trace."""
+
+
+@dataclass(frozen=True, slots=True)
+class SharedListenerOptions:
+    """Options that all listeners of a node have in common."""
+
+    hostname: str
+    queue: QueueSettings
+    limits: LimitsSettings = field(default_factory=LimitsSettings)
+    access: Sequence[AccessSettings] = ()
+    authenticators: Mapping[str, Authenticator] = field(default_factory=dict)
+    """By name of the [[auth]] section."""
+    auth_timeouts: Mapping[str, float] = field(default_factory=dict)
+    memory: ReceiveMemory = field(default_factory=lambda: ReceiveMemory(256 * 1024 * 1024))
+    sinks: SinkChain | None = None
+    reuse_port: bool = False
+    """Other workers listen on the same addresses."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedListener:
+    """New options of a listener, with its files read, before they take effect."""
+
+    settings: ListenerSettings
+    options: SocketOptions
+    guard: Guard | None
+
+
+class Listener:
+    """Accepts mail from clients and other servers. Sessions keep the options that they began with."""
+
+    def __init__(self, settings: ListenerSettings, acceptor: Acceptor, shared: SharedListenerOptions) -> None:
+        self.settings = settings
+        self.bound = ""
+        """host:port; empty until `bind`."""
+        self._guard: Guard | None = None
+        self._shared_options = shared
+        self._socket = ListenerSocket(
+            settings.name, settings.listen, acceptor, shared.memory, reuse_port=shared.reuse_port
+        )
+
+    def prepare(self, settings: ListenerSettings, shared: SharedListenerOptions) -> PreparedListener:
+        """Build new options and read the files that they name. Blocks. ListenerError."""
+        context = load_context(settings)
+        implicit = settings.tls == "implicit"
+        limits = shared.limits.overridden_by(settings.limits)
+        guard = self._choose_guard(limits)
+        try:
+            authenticator = load_for(settings, shared.authenticators)
+            senders = SenderMap.load(settings.senders) if settings.senders is not None else None
+        except AuthError as error:
+            raise ListenerError(str(error)) from error
+        session = SessionOptions(
+            listener=settings.name,
+            hostname=shared.hostname,
+            policy=RelayPolicy(settings, shared.hostname),
+            mail_data=build_mail_data_options(settings, limits, shared),
+            limits=limits,
+            recipients_max=settings.recipients_max,
+            timeouts=build_timeouts(settings.idle_timeout_s, limits),
+            access=compile_rules(shared.access, settings.name),
+            starttls=None if implicit else context,
+            tls_required=settings.tls_required,
+            login=self._build_login(authenticator, guard, settings, limits, shared),
+            auth_required=settings.auth_required,
+            senders=senders,
+            pipelining=settings.pipelining,
+            lenient=settings.syntax == "lenient",
+            trusted=Networks(settings.allow_networks),
+            add_missing_headers=settings.add_missing_headers,
+            hide_clients=settings.hide_clients,
+            legacy_networks=Networks(settings.legacy_networks),
+            legacy_tls=load_context(settings, legacy=True) if settings.legacy_networks else None,
+            sinks=shared.sinks,
+            check_rate=self._socket.check_rate,
+        )
+        options = SocketOptions(
+            session,
+            settings.connections_max,
+            settings.connections_per_client_max,
+            tls=context if implicit else None,
+            proxies=Networks(settings.proxy_networks),
+        )
+        return PreparedListener(settings, options, guard)
+
+    def _choose_guard(self, limits: LimitsSettings) -> Guard:
+        """Keep the counted failures unless their limits change."""
+        bounds = limits.auth_failures_per_client, limits.auth_failures_per_user
+        if self._guard is not None and self._guard.bounds == bounds:
+            return self._guard
+        return Guard(per_client=bounds[0], per_user=bounds[1])
+
+    @staticmethod
+    def _build_login(
+        authenticator: Authenticator | None,
+        guard: Guard,
+        settings: ListenerSettings,
+        limits: LimitsSettings,
+        shared: SharedListenerOptions,
+    ) -> PasswordCheck | None:
+        if authenticator is None:
+            return None
+        keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
+        timeout_s = shared.auth_timeouts.get(settings.auth, AUTH_TIMEOUT_S)
+        return PasswordCheck(authenticator, guard, keys, timeout_s=timeout_s)
+
+    async def start(self) -> str:
+        """Listen; returns the bound host:port. ListenerError for a port in use and for unusable files."""
+        self.configure(self.prepare(self.settings, self._shared_options))
+        bound = self.bind()
+        await self.serve()
+        return bound
+
+    def configure(self, prepared: PreparedListener) -> None:
+        """Use these options for new connections."""
+        self.settings, self._guard = prepared.settings, prepared.guard
+        self._socket.name = prepared.settings.name
+        self._socket.configure(prepared.options)
+
+    def bind(self) -> str:
+        """Bind the address without accepting yet; returns host:port. ListenerError."""
+        self.bound = self._socket.bind()
+        return self.bound
+
+    async def serve(self) -> None:
+        """Accept connections."""
+        await self._socket.serve()
+
+    async def release(self) -> None:
+        """Release the address until `bind` and `serve` are called. Sessions continue."""
+        await self._socket.release()
+
+    def drain(self, drained: bool) -> None:
+        """Refuse new connections with 421 and end sessions after their transactions; False revokes it."""
+        self._socket.drain(drained)
+
+    async def close(self) -> None:
+        """Stop accepting for good. Sessions continue until they end."""
+        await self._socket.close()
+
+    async def stop(self, grace_s: float) -> None:
+        """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
+        await self._socket.stop(grace_s)
+
+    @property
+    def session_count(self) -> int:
+        """Open sessions."""
+        return self._socket.session_count
+
+    @property
+    def present_count(self) -> int:
+        """Open sessions, and connections that will become sessions."""
+        return self._socket.present_count
+
+    @property
+    def stale_count(self) -> int:
+        """Sessions of `present_count` that began with options which have been replaced since."""
+        return self._socket.stale_count
+
+
+def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSLContext | None:
+    """The TLS context of a listener, or the one for its `legacy_networks`; None without TLS. ListenerError."""
+    certificate, key = settings.certificate, settings.key
+    if settings.tls == "none" or certificate is None:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1 if legacy else ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
+    if legacy:
+        context.set_ciphers(LEGACY_CIPHERS)
+    try:
+        context.load_cert_chain(certificate, key)
+    except (OSError, ssl.SSLError) as error:
+        raise ListenerError(f"certificate {certificate} with key {key or certificate}: {error}") from error
+    return context
+
+
+def build_mail_data_options(
+    settings: ListenerSettings, limits: LimitsSettings, shared: SharedListenerOptions
+) -> MailDataOptions:
+    """The limits for messages."""
+    return MailDataOptions(
+        settings.size_bytes_max,
+        shared.queue.inline_bytes_max,
+        settings.bare_newlines,
+        line_bytes_max=limits.mail_line_bytes_max,
+        header_bytes_max=limits.header_bytes_max,
+        header_fields_max=limits.header_fields_max,
+        hops_max=limits.hops_max,
+        kept_bytes_max=PASS_BYTES_MAX if shared.queue.cut_through else 0,
+    )
+
+
+def build_timeouts(idle_s: float, limits: LimitsSettings) -> TimeoutLimits:
+    """The limits of time and speed."""
+    return TimeoutLimits(idle_s, limits.session_s_max, limits.data_bytes_per_s_min, limits.data_window_s)
+
+
+class _AllowAll:
+    """The relay policy for peers: the node that accepted a message from its client has checked the client's policy."""
+
+    def permits(self, client: Client, recipient: Recipient) -> Reply | None:
+        """Always allowed."""
+        return None
+
+
+class MeshListener:
+    """Accepts mail from other nodes of the cluster."""
+
+    def __init__(
+        self,
+        listen: str,
+        identity: Identity,
+        acceptor: Acceptor,
+        *,
+        hostname: str,
+        queue: QueueSettings,
+        size_bytes_max: int,
+        memory: ReceiveMemory,
+        sinks: SinkChain | None = None,
+    ) -> None:
+        self._identity, self._context = identity, identity.server_context()
+        self._socket = ListenerSocket(MESH, listen, acceptor, memory)
+        self.configure(hostname, queue, size_bytes_max, sinks)
+
+    def configure(
+        self, hostname: str, queue: QueueSettings, size_bytes_max: int, sinks: SinkChain | None = None
+    ) -> None:
+        """Set the options of new connections."""
+        session = SessionOptions(
+            listener=MESH,
+            hostname=hostname,
+            policy=_AllowAll(),
+            mail_data=MailDataOptions(size_bytes_max, queue.inline_bytes_max, hops_max=MESH_LIMITS.hops_max),
+            limits=MESH_LIMITS,
+            recipients_max=MESH_RECIPIENTS_MAX,
+            timeouts=build_timeouts(300, MESH_LIMITS),
+            mesh=True,
+            peer_of=self._peer_of,
+            sinks=sinks,
+        )
+        self._socket.configure(SocketOptions(session, MESH_CONNECTIONS_MAX, MESH_CONNECTIONS_MAX, tls=self._context))
+
+    async def start(self) -> str:
+        """Listen; returns the bound host:port. ListenerError if the port is in use."""
+        bound = self._socket.bind()
+        await self._socket.serve()
+        return bound
+
+    def drain(self, drained: bool) -> None:
+        """Refuse new connections and end sessions after their transactions; False revokes it."""
+        self._socket.drain(drained)
+
+    @property
+    def session_count(self) -> int:
+        """Open sessions."""
+        return self._socket.session_count
+
+    async def stop(self, grace_s: float) -> None:
+        """Close the socket, and give transactions under way this time to end."""
+        await self._socket.stop(grace_s)
+
+    def _peer_of(self, certificate_der: bytes) -> str:
+        try:
+            return self._identity.member(certificate_der, at=datetime.now(UTC)).node_id
+        except IdentityError as error:
+            raise ValueError(str(error)) from error

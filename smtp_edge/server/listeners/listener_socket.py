@@ -1,0 +1,373 @@
+"""A listening socket and its sessions: accepting, PROXY headers, implicit TLS, connection counts, timeouts.
+
+This module accepts connections itself. The event loop's server does not report failed handshakes, cannot read a PROXY
+header before them, and with uvloop takes one connection in each turn of the loop, which is slower than many in a row.
+
+Every connection is counted before a byte is read from it. One that exceeds a limit gets 421, or is closed without a
+reply where the reply would need a TLS handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+import structlog
+
+from smtp_edge.config.listener_settings import LimitsSettings
+from smtp_edge.config.networks import Networks
+from smtp_edge.reply import Reply
+from smtp_edge.runtime.descriptors import find_client_limit
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.listeners.listen_address import listen_on
+from smtp_edge.server.policy.client_limits import LISTENER_FULL, ClientEvent, ClientLimits
+from smtp_edge.server.session.options import Acceptor, SessionOptions
+from smtp_edge.server.session.proxy_protocol import ProxiedClient, ProxyFault, needed, parse_proxy
+from smtp_edge.server.session.session import SmtpSession
+
+log = structlog.get_logger()
+
+BACKLOG = 4096
+"""Connections that the kernel holds until they are accepted. Beyond it the SYN of a client is dropped, and the client
+tries again after a second or more. Linux limits it to net.core.somaxconn, 4096 by default."""
+BUSY_HANDSHAKE_S = 2.0
+"""While `handshakes_max` is reached, the oldest handshake is aborted if it takes longer than this."""
+HANDSHAKES_CHECK_S = 0.02
+ACCEPT_PAUSE_S = 0.5
+ACCEPTS_PER_TURN_MAX = 16
+CHECKS_PER_TURN_MAX = 1000
+"""Sessions checked in a row before other tasks run."""
+REFUSALS_LOGGED_S = 1.0
+"""Shortest time between two log lines about refused connections; each has the number refused since the last."""
+DRAINED = Reply(421, "this relay is being drained, try another", "4.3.2")
+MESH = "mesh"
+REASONS = {
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not of this cluster's authority",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
+}
+"""Explanations of OpenSSL's reasons."""
+
+
+class TooManyConnections(ConnectionError):
+    """A connection is closed because of a limit. It has been logged as `listener.full`."""
+
+
+@dataclass(frozen=True, slots=True)
+class SocketOptions:
+    """The options of a listening socket; `session` is for its sessions."""
+
+    session: SessionOptions
+    connections_max: int
+    connections_per_client_max: int
+    tls: ssl.SSLContext | None = None
+    """Set for implicit TLS."""
+    proxies: Networks = field(default_factory=lambda: Networks(()))
+
+    @property
+    def has_handshake(self) -> bool:
+        """True if TLS or a PROXY header may come before the greeting."""
+        return self.tls is not None or bool(self.proxies)
+
+
+@dataclass(slots=True)
+class CountedConnection:
+    """A connection that is included in the client's counts."""
+
+    key: str
+    refusal: Reply | None
+    closed: bool = False
+
+
+class ListenerSocket:
+    """A listening socket with its sessions. Sessions keep the options that they began with.
+
+    With `reuse_port`, other processes of this user can listen on the same address; the kernel distributes connections.
+    """
+
+    def __init__(
+        self, name: str, listen: str, acceptor: Acceptor, memory: ReceiveMemory, *, reuse_port: bool = False
+    ) -> None:
+        self.name, self.listen, self.memory, self._reuse_port = name, listen, memory, reuse_port
+        self._acceptor = acceptor
+        self._client_limits = ClientLimits(LimitsSettings(), connections_max=0, connections_per_client_max=0)
+        self._sessions: dict[SmtpSession, CountedConnection] = {}
+        self._socket: socket.socket | None = None
+        self._loops: list[asyncio.Task[None]] = []
+        self._pending: dict[asyncio.Task[None], tuple[float, SocketOptions]] = {}
+        """Connections without a session yet, oldest first, with the time of their arrival and their options."""
+        self._drained = False
+        self._refused_count = 0
+        self._refused_logged = float("-inf")
+        self._descriptors_max = find_client_limit()
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    def configure(self, options: SocketOptions) -> None:
+        """Set the options of new connections."""
+        self._client_limits.configure(
+            options.session.limits,
+            connections_max=options.connections_max,
+            connections_per_client_max=options.connections_per_client_max,
+        )
+        self._options = options
+
+    def check_rate(self, event: ClientEvent, address: str) -> Reply | None:
+        """Implements `SessionOptions.check_rate`."""
+        return self._client_limits.count(event, address, time.monotonic())
+
+    def bind(self) -> str:
+        """Bind the address and return it as host:port. ListenerError if that is not possible."""
+        self._socket = listen_on(self.listen, backlog=BACKLOG, reuse_port=self._reuse_port)
+        self._socket.setblocking(False)
+        bound = self._socket.getsockname()
+        return f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
+
+    async def serve(self) -> None:
+        """Accept connections, including those that arrived since `bind`."""
+        assert self._socket is not None
+        self._loops.append(asyncio.create_task(self._check_sessions()))
+        self._watch_socket()
+
+    async def pause(self) -> None:
+        """Stop accepting until `serve` is called. New connections wait in the kernel's backlog."""
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket)
+        loops, self._loops = self._loops, []
+        for task in loops:
+            task.cancel()
+        await asyncio.gather(*loops, return_exceptions=True)
+
+    async def release(self) -> None:
+        """Stop accepting and release the address. `bind` and `serve` take it again."""
+        await self.pause()
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    async def close(self) -> None:
+        """Accept the connections that wait already, then release the address.
+
+        Sessions continue, with their timeouts.
+        """
+        await self.pause()
+        self._take_waiting()
+        await self.release()
+        self._loops.append(asyncio.get_running_loop().create_task(self._check_sessions()))
+
+    def _take_waiting(self) -> None:
+        """Accept what is in the kernel's backlog, which would be reset when the socket is closed."""
+        while self._socket is not None:
+            try:
+                accepted, address = self._socket.accept()
+            except OSError:
+                break
+            self._admit(accepted, address[0])
+
+    def drain(self, drained: bool) -> None:
+        """Refuse new connections with 421 and end sessions after their transactions; False revokes it."""
+        self._drained = drained
+        for session in list(self._sessions):
+            session.drain(drained)
+
+    async def stop(self, grace_s: float) -> None:
+        """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
+        await self.release()
+        self._loops.append(asyncio.get_running_loop().create_task(self._check_sessions()))
+        for caller in list(self._pending):
+            caller.cancel()
+        for session in list(self._sessions):
+            session.close_soon()
+        deadline = time.monotonic() + grace_s
+        while self._sessions and time.monotonic() < deadline:  # noqa: ASYNC110  (polling is good enough here)
+            await asyncio.sleep(0.02)
+        for session in list(self._sessions):
+            session.abort()
+        await self.pause()
+        self.memory.unread_bytes.pop(id(self), None)
+
+    @property
+    def session_count(self) -> int:
+        """Open sessions."""
+        return len(self._sessions)
+
+    @property
+    def present_count(self) -> int:
+        """Open sessions, and connections that will become sessions."""
+        return len(self._sessions) + len(self._pending)
+
+    @property
+    def stale_count(self) -> int:
+        """Sessions of `present_count` that began with options which have been replaced since."""
+        current = self._options.session
+        stale = sum(session.options is not current for session in self._sessions)
+        return stale + sum(options is not self._options for _, options in self._pending.values())
+
+    # -- implementation of SessionRegistry -----------------------------------------------------------------------------
+
+    def enter(self, session: SmtpSession) -> Reply | None:
+        """A session begins: None, or the refusal."""
+        connection: CountedConnection = session.connection
+        self._sessions[session] = connection
+        return DRAINED if self._drained else connection.refusal
+
+    def leave(self, session: SmtpSession) -> None:
+        """A session has ended."""
+        connection = self._sessions.pop(session, None)
+        if connection is not None:
+            self._uncount(connection)
+
+    def _count(self, address: str, descriptor: int) -> CountedConnection:
+        key, refusal = self._client_limits.connect(address, time.monotonic())
+        if self._drained:
+            return CountedConnection(key, DRAINED)
+        if refusal is None and (self.memory.full or descriptor >= self._descriptors_max):
+            refusal = LISTENER_FULL
+        if refusal is not None:
+            self._log_refused(address, refusal)
+        return CountedConnection(key, refusal)
+
+    def _uncount(self, connection: CountedConnection) -> None:
+        """Remove a closed connection from the counts. Further calls do nothing."""
+        if not connection.closed:
+            connection.closed = True
+            self._client_limits.disconnect(connection.key)
+
+    def _log_refused(self, address: str, refusal: Reply) -> None:
+        now = time.monotonic()
+        self._refused_count += 1
+        if now - self._refused_logged >= REFUSALS_LOGGED_S:
+            connections = self._client_limits.open_count
+            log.warning("listener.full", listener=self.name, client=address, connections=connections,
+                        refused=self._refused_count, reply=str(refusal))  # fmt: skip
+            self._refused_count, self._refused_logged = 0, now
+
+    # -- accepting -----------------------------------------------------------------------------------------------------
+
+    def _watch_socket(self) -> None:
+        assert self._socket is not None
+        asyncio.get_running_loop().add_reader(self._socket, self._accept, self._socket)
+
+    def _accept(self, listening: socket.socket) -> None:
+        """Connections are waiting."""
+        options = self._options
+        for _ in range(ACCEPTS_PER_TURN_MAX):
+            if options.has_handshake and len(self._pending) >= options.session.limits.handshakes_max:
+                self._rest(listening, self._await_handshake_slot)
+                break
+            try:
+                accepted, address = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                break
+            except OSError as error:  # for example too many open files, until sessions end
+                log.error("listener.accept_failed", listener=self.name, reason=str(error))
+                self._rest(listening, partial(asyncio.sleep, ACCEPT_PAUSE_S))
+                break
+            self._admit(accepted, address[0])
+
+    def _rest(self, listening: socket.socket, wait: Callable[[], Awaitable[None]]) -> None:
+        """Accept nothing until `wait` returns."""
+
+        async def rest() -> None:
+            await wait()
+            self._watch_socket()
+
+        asyncio.get_running_loop().remove_reader(listening)
+        self._loops = [*(task for task in self._loops if not task.done()), asyncio.create_task(rest())]
+
+    def _admit(self, accepted: socket.socket, address: str) -> None:
+        task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self._options))
+        self._pending[task] = time.monotonic(), self._options
+        task.add_done_callback(self._pending.pop)
+
+    async def _await_handshake_slot(self) -> None:
+        """Wait until another handshake may begin, and abort slow ones meanwhile, so that they cannot block the rest."""
+        while len(self._pending) >= self._options.session.limits.handshakes_max:
+            oldest, (accepted_at, _) = next(iter(self._pending.items()))
+            if time.monotonic() - accepted_at >= BUSY_HANDSHAKE_S:
+                oldest.cancel()
+            await asyncio.sleep(HANDSHAKES_CHECK_S)
+
+    async def _receive(self, accepted: socket.socket, address: str, options: SocketOptions) -> None:
+        """Read the PROXY header, count the connection, do the TLS handshake and begin the session."""
+        connection: CountedConnection | None = None
+        try:
+            proxied = await self._read_proxy(accepted, options) if options.proxies.hold(address) else None
+            client = proxied.address if proxied is not None else address
+            connection = self._count(client, accepted.fileno())
+            refusal = connection.refusal
+            if options.tls is not None:
+                refusal = refusal or self._client_limits.count(ClientEvent.HANDSHAKE, client, time.monotonic())
+            if options.tls is not None and refusal is not None:
+                raise TooManyConnections(refusal.text)
+            await self._begin(accepted, client, options, proxied, connection)
+        except (OSError, ssl.SSLError, ProxyFault, TimeoutError, asyncio.CancelledError) as error:
+            accepted.close()
+            if connection is not None:
+                self._uncount(connection)
+            if options.has_handshake:
+                self._log_failed(address, error)
+
+    async def _begin(
+        self,
+        accepted: socket.socket,
+        client: str,
+        options: SocketOptions,
+        proxied: ProxiedClient | None,
+        connection: CountedConnection,
+    ) -> None:
+        loop = asyncio.get_running_loop()
+
+        def build() -> SmtpSession:
+            return SmtpSession(options.session, self._acceptor, self, loop=loop, proxied=proxied, connection=connection)
+
+        tls = options.session.choose_tls(options.tls, client)
+        if tls is None:
+            await loop.connect_accepted_socket(build, accepted)
+        else:
+            timeout_s = options.session.limits.handshake_timeout_s
+            await loop.connect_accepted_socket(build, accepted, ssl=tls, ssl_handshake_timeout=timeout_s)
+
+    async def _read_proxy(self, accepted: socket.socket, options: SocketOptions) -> ProxiedClient | None:
+        """The client that a load balancer names; None if it names none. ProxyFault, OSError."""
+        accepted.setblocking(False)
+        loop, header = asyncio.get_running_loop(), b""
+        try:
+            async with asyncio.timeout(options.session.limits.proxy_timeout_s):
+                while count := needed(header):
+                    received = await loop.sock_recv(accepted, count)
+                    if not received:
+                        raise ProxyFault("the connection ended in its PROXY header")
+                    header += received
+        except TimeoutError:
+            raise ProxyFault("no PROXY header in time") from None
+        return parse_proxy(header)
+
+    def _log_failed(self, address: str, error: BaseException) -> None:
+        if isinstance(error, TooManyConnections):
+            return
+        if isinstance(error, ProxyFault):
+            log.warning("proxy.refused", client=address, listener=self.name, reason=str(error))
+            return
+        reason = getattr(error, "reason", None) or str(error)
+        event = "mesh.peer_refused" if self.name == MESH else "tls.failed"
+        write = log.warning if reason else log.debug  # port scanners and load balancers hang up all the time
+        write(event, client=address, listener=self.name, reason=REASONS.get(reason, reason) or "hung up, or too slow")
+
+    # -- periodic checks -----------------------------------------------------------------------------------------------
+
+    async def _check_sessions(self) -> None:
+        """Check the timeouts of all sessions, and measure how much received data is unread."""
+        while True:
+            await asyncio.sleep(self._options.session.timeouts.check_interval_s)
+            unread = 0
+            for number, session in enumerate(list(self._sessions)):
+                session.check_timeout(time.monotonic())
+                unread += len(session.read_buffer)
+                if number % CHECKS_PER_TURN_MAX == CHECKS_PER_TURN_MAX - 1:
+                    await asyncio.sleep(0)
+            self.memory.unread_bytes[id(self)] = unread

@@ -1,0 +1,1 @@
+"""Rules that decide which clients may send what."""

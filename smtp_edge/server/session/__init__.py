@@ -1,0 +1,1 @@
+"""One inbound SMTP session: its connection, commands and replies."""

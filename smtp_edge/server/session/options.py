@@ -1,0 +1,122 @@
+"""The options of a listener's sessions, and the interfaces that sessions use. Values and protocols only.
+
+A session keeps the options that it began with. A reload creates new options for later sessions.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Literal, Protocol
+
+from smtp_edge.auth.senders import SenderMap
+from smtp_edge.config.listener_settings import LimitsSettings
+from smtp_edge.config.networks import Networks
+from smtp_edge.envelope import Client, ReceivedMessage, Recipient
+from smtp_edge.reply import Reply
+from smtp_edge.server.data.writer import MailDataOptions, SpoolWriter
+from smtp_edge.server.policy.access_rules import AccessRules
+from smtp_edge.server.policy.client_limits import ClientEvent
+from smtp_edge.server.session.timeouts import TimeoutLimits
+from smtp_edge.sinks.engine.chain import SinkChain
+
+
+class Acceptor(Protocol):
+    """Takes over the responsibility for mail (`smtp_edge.dispatch.acceptor.QueueAcceptor`)."""
+
+    def admit(self, size_bytes: int) -> Reply | None:
+        """Called at MAIL: None to go on, else a 452 or 421."""
+        ...
+
+    def check_recipient(
+        self, client: Client, recipient: Recipient, size_bytes: int = 0, sender: str = ""
+    ) -> Reply | None:
+        """Called at RCPT, after the relay policy. `size_bytes` is what MAIL declared; 0 = nothing."""
+        ...
+
+    async def accept(self, message: ReceivedMessage) -> Reply:
+        """Called after the mail data. A 250 means that the message is durable, or delivered."""
+        ...
+
+    def receive(
+        self, message: ReceivedMessage, on_reply: Callable[[Reply], None]
+    ) -> Coroutine[None, None, Reply] | None:
+        """The same; None if `on_reply` will get the reply later. Else the result has to be awaited for it."""
+        ...
+
+    def spool(self) -> SpoolWriter:
+        """A new spool file."""
+        ...
+
+
+class RelayPermission(Protocol):
+    """Decides who may send to whom (`smtp_edge.server.policy.relay_policy.RelayPolicy`)."""
+
+    def permits(self, client: Client, recipient: Recipient) -> Reply | None:
+        """None if the client may send to the recipient, else the refusal."""
+        ...
+
+
+class Login(Protocol):
+    """Checks passwords and limits guessing (`smtp_edge.server.session.auth.PasswordCheck`)."""
+
+    async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
+        """The reply (235, 535, 454), and the user's name if it is 235."""
+        ...
+
+
+def allow_any_rate(_event: ClientEvent, _address: str) -> Reply | None:
+    """No limits."""
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class SessionOptions:
+    """The options of a session."""
+
+    listener: str
+    hostname: str
+    policy: RelayPermission
+    mail_data: MailDataOptions
+    limits: LimitsSettings
+    recipients_max: int
+    timeouts: TimeoutLimits
+    access: AccessRules = field(default_factory=AccessRules)
+    starttls: ssl.SSLContext | None = None
+    tls_required: bool = False
+    login: Login | None = None
+    auth_required: bool = False
+    senders: SenderMap | None = None
+    pipelining: Literal["strict", "lenient"] = "strict"
+    lenient: bool = False
+    """Accept the addresses and EHLO names of old devices."""
+    add_missing_headers: bool = False
+    """To mail from clients that may relay."""
+    hide_clients: bool = False
+    """Leave clients that may relay out of Received."""
+    trusted: Networks = field(default_factory=lambda: Networks(()))
+    """Clients that may relay; their EHLO names do not matter."""
+    legacy_networks: Networks = field(default_factory=lambda: Networks(()))
+    """Old devices: AUTH without TLS, and TLS 1.0."""
+    legacy_tls: ssl.SSLContext | None = None
+    """Instead of `starttls` for `legacy_networks`."""
+    mesh: bool = False
+    """The clients are nodes of this cluster: `XSMTPMESH` is offered."""
+    peer_of: Callable[[bytes], str] | None = None
+    """Node id of a peer's certificate (DER); ValueError for a certificate of anyone else. Set with `mesh`."""
+    sinks: SinkChain | None = None
+    """Sinks that may refuse commands and answer commands of their own; with `mesh` only the latter."""
+    check_rate: Callable[[ClientEvent, str], Reply | None] = allow_any_rate
+    """Counts an event of a client: None, or the refusal if there were too many within a minute."""
+
+    @property
+    def greets_at_once(self) -> bool:
+        """The greeting is not delayed, and no sink takes part in sessions."""
+        sinks = self.sinks
+        return not (self.limits.greeting_delay_s or (sinks is not None and (sinks.has_session_hooks or sinks.verbs)))
+
+    def choose_tls(self, context: ssl.SSLContext | None, address: str) -> ssl.SSLContext | None:
+        """The TLS context for a client: `context`, or the one for old devices."""
+        legacy = self.legacy_tls is not None and self.legacy_networks.hold(address)
+        return self.legacy_tls if legacy and context is not None else context

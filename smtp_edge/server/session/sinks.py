@@ -1,0 +1,117 @@
+"""What the sinks of a listener do in one session: they may refuse a command before its 250, and answer commands of
+their own. The questions themselves and what the verdicts mean are in `smtp_edge.sinks.engine.session_hooks`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from smtp_edge.reply import Goodbye, Reply
+from smtp_edge.server.policy.access_rules import at_greeting
+from smtp_edge.server.session.protocol import UNKNOWN_VERB, ProtocolState
+from smtp_edge.sinks.api import Become, Command, Verb
+from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.commands import Commands
+from smtp_edge.sinks.engine.session_hooks import SessionHooks
+
+
+class SessionSinks:
+    """The sinks of one session. Call `close` when the session ends.
+
+    `demand_turn` raises Goodbye if the client has sent something before it read the reply to the named command.
+    """
+
+    def __init__(self, chain: SinkChain, state: ProtocolState, demand_turn: Callable[[str], None]) -> None:
+        mesh = state.options.mesh
+        self.hooks = SessionHooks(chain) if chain.has_session_hooks and not mesh else None
+        """None if no sink wants to be asked about this session."""
+        self._commands = Commands(chain, peers=mesh) if chain.verbs else None
+        self._state, self._demand_turn = state, demand_turn
+
+    async def close(self) -> None:
+        """The session has ended."""
+        if self._commands is not None:
+            self._commands.close()
+        if self.hooks is not None:
+            await self.hooks.close(self._state.client)
+
+    # -- questions before a 250 ----------------------------------------------------------------------------------------
+
+    async def connect(self) -> None:
+        """Ask about a new client. Goodbye if a sink refuses it."""
+        if self.hooks is None or not self.hooks.asks("connect"):
+            return
+        refusal = await self.hooks.connect(self._state.client)
+        if refusal is not None:
+            raise Goodbye(at_greeting(refusal))
+
+    def may_refuse(self, verb: bytes, reply: Reply) -> bool:
+        """True if `review` has to see the reply to a command before the client does."""
+        if self.hooks is None or verb not in self.hooks.asked or reply.code >= 300:
+            return False
+        return verb != b"RCPT" or self.hooks.wants_recipient(self._state.last_recipient)
+
+    async def review(self, verb: bytes, reply: Reply) -> Reply:
+        """Ask about a command that was right. If a sink refuses it, the session goes on as if it had not been sent.
+
+        Goodbye if a sink ends the session.
+        """
+        state, hooks = self._state, self.hooks
+        assert hooks is not None
+        if verb == b"MAIL":
+            refusal, withdraw = await hooks.mail(state.client, state.envelope), state.withdraw_mail
+        elif verb == b"RCPT":
+            refusal = await hooks.rcpt(state.client, state.last_recipient, lambda: state.envelope)
+            withdraw = state.withdraw_recipient
+        else:
+            refusal, withdraw = await hooks.helo(state.client), state.withdraw_hello
+        if refusal is not None:
+            withdraw()
+        return refusal or reply
+
+    async def auth(self) -> Reply | None:
+        """Ask about a client that has just logged in: None, or the refusal."""
+        return await self.hooks.auth(self._state.client) if self.hooks is not None else None
+
+    # -- commands that sinks answer ------------------------------------------------------------------------------------
+
+    def take_verbs(self) -> dict[bytes, Callable[[str], Awaitable[Reply]]]:
+        """The commands that sinks answer; they replace the server's own answers to the same verbs."""
+        state, commands = self._state, self._commands
+        if commands is None:
+            return {}
+        state.sink_keywords = lambda: commands.keywords(state.client, state.origin)
+        found: dict[bytes, Callable[[str], Awaitable[Reply]]] = {}
+        for verb in commands.verbs:
+            name = verb.name.encode()
+            otherwise = partial(state.verbs.get(name, _refuse_unknown), state)
+            found[name] = partial(self._answer, commands, verb, otherwise)
+        state.verbs = {name: answer for name, answer in state.verbs.items() if name not in found}
+        return found
+
+    async def _answer(self, commands: Commands, verb: Verb, otherwise: Callable[[str], Reply], argument: str) -> Reply:
+        """The reply of the verb's sink, or the server's own (`otherwise`) for clients that may not use the verb."""
+        state = self._state
+        if not commands.knows(verb, state.client, state.origin):
+            return otherwise(argument)
+        refusal = state.refuse_command(verb, argument)
+        if refusal is not None:
+            return refusal
+        answer = await commands.ask(Command(verb.name, argument, state.described_client))
+        if isinstance(answer, Become):
+            return await self._replace_client(verb, answer)
+        return answer or otherwise(argument)
+
+    async def _replace_client(self, verb: Verb, answer: Become) -> Reply:
+        """Continue as another client. With `anew` the session starts again, as if that client had just connected."""
+        if answer.anew:
+            self._demand_turn(verb.name)
+        refusal = self._state.replace_client(answer.client, anew=answer.anew)
+        if refusal is None and answer.anew:
+            await self.connect()
+        return refusal or answer.reply
+
+
+def _refuse_unknown(_state: ProtocolState, _argument: str) -> Reply:
+    return UNKNOWN_VERB

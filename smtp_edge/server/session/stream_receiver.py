@@ -1,0 +1,142 @@
+"""The receiving end of a stream between relays (`smtp_edge.smtp.peer_stream`).
+
+Each frame goes to the acceptor when it arrives. Replies that are ready in the same turn of the event loop share a
+write. The session says its last word only after every frame that was taken has its reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import NoReturn
+
+import structlog
+
+from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Transfer
+from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
+from smtp_edge.runtime.end_of_turn import end_of_turn
+from smtp_edge.runtime.logs import record_writer
+from smtp_edge.server.data.receive_memory import ReceiveMemory
+from smtp_edge.server.data.whole_message import read_stuffed
+from smtp_edge.server.data.writer import MailDataOptions
+from smtp_edge.server.session.options import Acceptor
+from smtp_edge.server.session.read_buffer import ReadBuffer
+from smtp_edge.server.session.transaction_record import describe_transaction
+from smtp_edge.smtp.dot_stuffing import is_stuffed
+from smtp_edge.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
+
+log = structlog.get_logger()
+
+OPEN_COUNT_MAX = 1000
+"""Frames without a reply; further ones are declined."""
+NO_FRAME = Reply(421, "that is no frame, closing", "4.5.0")
+
+
+class StreamReceiver:
+    """The stream of one session. `send` writes replies."""
+
+    def __init__(
+        self,
+        client: Client,
+        options: MailDataOptions,
+        acceptor: Acceptor,
+        memory: ReceiveMemory,
+        send: Callable[[bytes], None],
+    ) -> None:
+        self._client, self._options, self._acceptor, self._memory, self._send = client, options, acceptor, memory, send
+        self._loop, self._info = asyncio.get_running_loop(), record_writer(log)
+        self._unread = bytearray()
+        """The beginning of a frame."""
+        self._count = self._open_count = 0
+        self._replies: list[str] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._answered: asyncio.Event | None = None
+        """Set when the last open frame has its reply, once the stream is ending."""
+
+    async def serve(self, read_buffer: ReadBuffer) -> NoReturn:
+        """Take frames until the read buffer raises what ends the session."""
+        try:
+            while True:
+                await read_buffer.stream_to(self._take)
+        finally:
+            if self._open_count:
+                self._answered = asyncio.Event()
+                await self._answered.wait()
+            self._flush()
+
+    def _take(self, segment: bytes) -> None:
+        self._unread += segment
+        try:
+            frames, size = split_frames(self._unread)
+        except FrameFault as fault:
+            log.warning("mesh.bad_stream", peer=self._client.peer_id, reason=str(fault))
+            raise Goodbye(NO_FRAME) from None
+        del self._unread[:size]
+        parsed = list(map(parse_frame, frames))  # each step for all frames: see `runtime.end_of_turn`
+        for message in list(map(self._read, parsed)):
+            number = self._count
+            self._count += 1
+            if message is None or self._open_count >= OPEN_COUNT_MAX or not self._memory.take(message.data.size_bytes):
+                self._reply(number, DECLINED)
+            else:
+                self._receive(number, message)
+
+    def _read(self, parsed: tuple[Envelope, Transfer, bytes] | None) -> ReceivedMessage | None:
+        """The message of a frame, if a transaction would accept all of it up to the final dot."""
+        if parsed is None:
+            return None
+        envelope, transfer, text = parsed
+        data = read_stuffed(text, self._options) if is_stuffed(text) else None
+        if data is None:
+            return None
+        for recipient in envelope.recipients:
+            if self._acceptor.check_recipient(self._client, recipient, data.size_bytes, envelope.sender) is not None:
+                return None
+        return ReceivedMessage(self._client, envelope, data, transfer)
+
+    def _receive(self, number: int, message: ReceivedMessage) -> None:
+        self._open_count += 1
+        answer = partial(self._answer, number, message, time.monotonic())
+        try:
+            rest = self._acceptor.receive(message, answer)
+        except Exception as error:
+            answer(self._explain(error))
+            return
+        if rest is not None:
+            task = self._loop.create_task(self._await(rest, answer))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _await(self, rest: Coroutine[None, None, Reply], answer: Callable[[Reply], None]) -> None:
+        try:
+            reply = await rest
+        except Exception as error:
+            reply = self._explain(error)
+        answer(reply)
+
+    def _explain(self, error: Exception) -> Reply:
+        log.exception("session.bug", client=self._client.address, exc_info=error)
+        return LOCAL_ERROR
+
+    def _answer(self, number: int, message: ReceivedMessage, began: float, reply: Reply) -> None:
+        envelope, size_bytes, took_s = message.envelope, message.data.size_bytes, time.monotonic() - began
+        self._memory.give_back(size_bytes)
+        self._info(
+            describe_transaction(self._client, envelope.sender, len(envelope.recipients), size_bytes, reply, took_s)
+        )
+        self._reply(number, reply)
+        self._open_count -= 1
+        if self._answered is not None and not self._open_count:
+            self._answered.set()
+
+    def _reply(self, number: int, reply: Reply) -> None:
+        if not self._replies:
+            end_of_turn(self._loop).call(self._flush, first=True)
+        self._replies.append(build_numbered(number, reply))
+
+    def _flush(self) -> None:
+        if self._replies:
+            replies, self._replies = self._replies, []
+            self._send("".join(replies).encode("utf-8", "replace"))

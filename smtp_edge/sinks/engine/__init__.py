@@ -1,0 +1,1 @@
+"""The code that loads sinks and calls them."""

@@ -1,0 +1,169 @@
+"""Builds bindings from the configuration: finds each sink, creates it with its settings and compiles its rule.
+
+`smtp_edge.sinks.engine.chain` asks them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import re
+from collections.abc import Sequence
+
+from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
+from smtp_edge.runtime.late_import import import_named
+from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
+from smtp_edge.sinks.engine.chain import TEMPFAIL, Binding, SinkError
+from smtp_edge.sinks.engine.commands import check_sole, find_fault
+from smtp_edge.sinks.engine.rules import RuleError, parse_rule
+
+ENTRY_POINTS = "smtpmesh.sinks"
+BUILT_IN = {
+    "aliases": "smtp_edge.applications.aliases.sink:Aliases",
+    "applier": "smtp_edge.applications.replication.applier:Applier",
+    "archive": "smtp_edge.applications.archive:Archive",
+    "authres": "smtp_edge.applications.authres.sink:AuthRes",
+    "clamav": "smtp_edge.applications.clamav.sink:ClamAV",
+    "disclaimer": "smtp_edge.applications.disclaimer.sink:Disclaimer",
+    "dkim": "smtp_edge.applications.dkim:DKIM",
+    "etrn": "smtp_edge.applications.etrn:ETRN",
+    "exec": "smtp_edge.applications.exec:Exec",
+    "lists": "smtp_edge.applications.lists.sink:Lists",
+    "maildir": "smtp_edge.applications.maildir.sink:Maildir",
+    "milter": "smtp_edge.applications.milter.sink:Milter",
+    "mtahooks": "smtp_edge.applications.mtahooks:MTAHooks",
+    "ratelimit": "smtp_edge.applications.ratelimit:RateLimit",
+    "recipients": "smtp_edge.applications.recipients:Recipients",
+    "replicate": "smtp_edge.applications.replication.replicate:Replicate",
+    "rewrite": "smtp_edge.applications.rewrite:Rewrite",
+    "sql": "smtp_edge.applications.sql:Sql",
+    "webhook": "smtp_edge.applications.webhook:Webhook",
+    "xclient": "smtp_edge.applications.xclient:XClient",
+}
+"""The built-in sinks, by the names that `use` knows them by."""
+
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h)?")
+_UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
+
+
+def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
+    """Build all bindings. SinkError names the binding and what is wrong with it."""
+    names = sink_names(sections)
+    bindings = [
+        _load(number, section, name) for number, (section, name) in enumerate(zip(sections, names, strict=True))
+    ]
+    _check_signers(bindings)
+    check_sole(bindings)
+    return bindings
+
+
+def digest_of(sections: Sequence[SinkSettings]) -> str:
+    """Hash over the bound sinks, their rules and their order, 16 hexadecimal digits; empty if there are none.
+
+    Relays compare it. Their settings are left out: addresses and paths differ between machines.
+    """
+    if not sections:
+        return ""
+    names = sink_names(sections)
+    bound = [
+        (name, item.use, item.rule, item.priority, item.on_failure) for name, item in zip(names, sections, strict=True)
+    ]
+    return hashlib.sha256(repr(bound).encode()).hexdigest()[:16]
+
+
+def check_exits(bindings: Sequence[Binding], hosts: Sequence[SmartHostSettings]) -> None:
+    """SinkError for a smart host whose `sink` does not handle `deliver`."""
+    stores = [binding.name for binding in bindings if binding.handles("deliver")]
+    for host in hosts:
+        if host.sink and host.sink not in stores:
+            others = ", ".join(stores) or "none"
+            raise SinkError(f"smart_host {host.name}: sink {host.sink} has no `deliver`; those that have: {others}")
+
+
+def check_alone(bindings: Sequence[Binding], worker_count: int) -> None:
+    """SinkError for a sink that needs to be the only one of its kind, in a node of several processes."""
+    for binding in bindings:
+        if worker_count > 1 and binding.sink.alone:
+            raise SinkError(
+                f"sink {binding.name} keeps its state in one process, and this node has {worker_count}: "
+                "set node.workers = 1, or bind the sink on a node of its own"
+            )
+
+
+def _check_signers(bindings: Sequence[Binding]) -> None:
+    """SinkError for a sink that could change a message after another has signed it."""
+    ordered = sorted(bindings, key=lambda item: item.priority)
+    for event in ("data", "originate"):
+        signer = ""
+        for binding in (item for item in ordered if item.handles(event)):
+            if binding.sink.signs:
+                signer = binding.name
+            elif signer:
+                raise SinkError(
+                    f"sink {binding.name} may change what {signer} has signed: "
+                    f"give {signer} the highest priority number"
+                )
+
+
+def _load(number: int, section: SinkSettings, name: str) -> Binding:
+    where = f"sink[{number}] ({name})"
+    try:
+        factory = find_class(section.use)
+    except SinkError as error:
+        raise SinkError(f"{where}: {error}") from None
+    try:
+        sink = factory(**section.with_)
+    except TypeError as error:
+        accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
+        raise SinkError(f"{where}: the settings in `with` do not fit: {error}; it takes: {accepted}") from None
+    except (ValueError, OSError) as error:
+        raise SinkError(f"{where}: {error}") from None
+    bare = Binding(name, sink)
+    events = [event for event in EVENTS if bare.handles(event)]
+    if not events:
+        raise SinkError(f"{where}: it handles no event; there are: {', '.join(EVENTS)}")
+    _check_commands(where, sink, section, answers="command" in events)
+    try:
+        rule = parse_rule(section.rule, events=events)
+    except RuleError as error:
+        raise SinkError(f"{where}: {error}") from None
+    if section.on_failure != TEMPFAIL and not set(events) & set(BEFORE_250):
+        raise SinkError(
+            f"{where}: on_failure = {section.on_failure!r} is for sinks before the 250; "
+            "when one after it fails, the mail waits"
+        )
+    timeout_s = _parse_duration(where, section.timeout) if section.timeout else None
+    return Binding(name, sink, rule, section.priority, timeout_s, section.on_failure)
+
+
+def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: bool) -> None:
+    """A sink has both verbs and the event, or neither; and when a command fails, the reply is always 451."""
+    if answers is not bool(sink.verbs):
+        missing = "handles `command` but has no verbs" if answers else "has verbs but does not handle `command`"
+        raise SinkError(f"{where}: it {missing}")
+    fault = find_fault(sink.verbs)
+    if fault:
+        raise SinkError(f"{where}: {fault}")
+    if answers and section.on_failure != TEMPFAIL:
+        raise SinkError(f"{where}: on_failure = {section.on_failure!r} means nothing for a command: a failure is 451")
+
+
+def find_class(use: str) -> type[Sink]:
+    """The class that `use` names. SinkError."""
+    try:
+        found = import_named(BUILT_IN.get(use, use), ENTRY_POINTS)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise SinkError(
+            f"no such sink: neither built in ({', '.join(BUILT_IN)}) nor an entry point of {ENTRY_POINTS} nor "
+            f"module:Class ({error})"
+        ) from None
+    if not (isinstance(found, type) and issubclass(found, Sink)):
+        raise SinkError("it is not a class derived from smtp_edge.sinks.api.Sink")
+    return found
+
+
+def _parse_duration(where: str, text: str) -> float:
+    match = _DURATION.fullmatch(text.strip())
+    if match is None:
+        raise SinkError(f"{where}: timeout {text!r} is not a duration like 500ms, 20s or 2m")
+    return float(match[1]) * _UNIT_S[match[2]]

@@ -1,0 +1,315 @@
+"""The bindings of a node, asked in their order, and what happens when a sink fails, hangs or gives a wrong answer.
+
+A binding that failed `BREAK_AFTER` times in a row is skipped for a while: its failure policy applies at once, and one
+question each `PROBE_S` finds out whether the sink works again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import structlog
+
+from smtp_edge.envelope import Client, Recipient
+from smtp_edge.sinks.api import (
+    BEFORE_250,
+    EVENTS,
+    PRIORITY_MAX,
+    Avoid,
+    NodeServices,
+    RankedHop,
+    Route,
+    RouteRequest,
+    Sink,
+    Unreachable,
+    Verb,
+)
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
+from smtp_edge.sinks.engine.recipient_index import RecipientIndex
+from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, MessageFacts
+from smtp_edge.sinks.engine.weighted_order import order_hops
+from smtp_edge.sinks.loop_watchdog import steps
+
+log = structlog.get_logger()
+
+TIMEOUT_BEFORE_250_S, TIMEOUT_AFTER_250_S = 30.0, 300.0
+START_S, STOP_S = 30.0, 5.0
+"""Time limits for one sink to start and to stop."""
+FAILURE_RETRY_S = 30.0
+"""A delivery whose `route` sink failed is asked about again after this time; it is never dropped."""
+BREAK_AFTER, PROBE_S = 5, 10.0
+COMPLAINT_S = 10.0
+"""Shortest time between two log lines about a sink that blocks the event loop."""
+TEMPFAIL, ACCEPT, QUARANTINE = "tempfail", "accept", "quarantine"
+
+
+class SinkError(Exception):
+    """A binding cannot be set up; `str()` is a message for the operator."""
+
+
+class SinkFailure(Exception):
+    """A sink gave no usable answer; `str()` says why. The failure policy of its binding applies."""
+
+
+class SinkTimeout(SinkFailure):
+    """The sink did not answer in time. It may have done its work nevertheless."""
+
+
+@dataclass(slots=True)
+class CircuitBreaker:
+    """Recent failures of a binding."""
+
+    failures: int = 0
+    """Consecutive ones."""
+    probe_at: float = 0.0
+    complained_at: float = -COMPLAINT_S
+
+    def may_complain(self, now: float) -> bool:
+        """True at most once in `COMPLAINT_S`: a sink that blocks the loop once does so for every message."""
+        if now - self.complained_at < COMPLAINT_S:
+            return False
+        self.complained_at = now
+        return True
+
+    def permits(self, now: float) -> bool:
+        """The sink may be asked now. After too many failures that is so once in `PROBE_S`."""
+        if self.failures < BREAK_AFTER:
+            return True
+        if now < self.probe_at:
+            return False
+        self.probe_at = now + PROBE_S
+        return True
+
+    def record(self, failed: bool, now: float) -> None:
+        """The sink was asked."""
+        self.failures = self.failures + 1 if failed else 0
+        if self.failures == BREAK_AFTER:
+            self.probe_at = now + PROBE_S
+
+
+@dataclass(frozen=True, slots=True)
+class Binding:
+    """A sink with its settings from the configuration."""
+
+    name: str
+    sink: Sink
+    rule: BindingRule = ALWAYS
+    priority: int = PRIORITY_MAX
+    timeout_s: float | None = None
+    """Time limit for one answer; None = the event's default."""
+    on_failure: str = TEMPFAIL
+    breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
+
+    def handles(self, event: str) -> bool:
+        """True if the sink overrides the event and its settings do not leave it out."""
+        overridden = getattr(type(self.sink), event) is not getattr(Sink, event)
+        return overridden and (not self.sink.events or event in self.sink.events)
+
+    def _on_blocked(self, took_s: float) -> None:
+        if self.breaker.may_complain(asyncio.get_running_loop().time()):
+            log.warning("sink.held_loop", sink=self.name, took_s=round(took_s, 3))
+
+    def limit_s(self, event: str) -> float:
+        """Time limit for one answer."""
+        default_s = TIMEOUT_BEFORE_250_S if event in BEFORE_250 else TIMEOUT_AFTER_250_S
+        return default_s if self.timeout_s is None else self.timeout_s
+
+    async def ask(self, event: str, question: Awaitable[Any], wanted: type | tuple[type, ...]) -> Any:
+        """The answer: None, or one of the `wanted` types. SinkFailure for anything else, and after the time limit."""
+        now = asyncio.get_running_loop().time()
+        failed = True
+        try:
+            work = steps(question, self._on_blocked)
+            if not work.begin():
+                async with asyncio.timeout(self.limit_s(event)):
+                    await work
+            answer = work.result
+            if answer is not None and not isinstance(answer, wanted):
+                log.error("sink.wrong_answer", sink=self.name, event_name=event, answer=type(answer).__name__)
+                raise SinkFailure(f"sink {self.name} gave a wrong answer ({type(answer).__name__})")
+            failed = False
+        except SinkFailure:
+            raise
+        except TimeoutError:
+            log.error("sink.timeout", sink=self.name, event_name=event)
+            raise SinkTimeout(f"sink {self.name} gave no answer in time") from None
+        except Exception as error:
+            log.exception("sink.failed", sink=self.name, event_name=event)
+            raise SinkFailure(f"sink {self.name} failed: {type(error).__name__}") from error
+        except BaseException:  # the question was cancelled: that is not the sink's failure
+            failed = False
+            raise
+        finally:
+            if failed or self.breaker.failures:
+                self.breaker.record(failed, now)
+        return answer
+
+
+WORDS = {"helo": (b"HELO", b"EHLO"), "mail": (b"MAIL",), "rcpt": (b"RCPT",)}
+"""SMTP commands that lead to an event."""
+
+
+class SinkChain:
+    """Bindings of a node in the order in which they are asked: by priority, then as in the file.
+
+    Sessions and questions `hold` the chain while they need it. After a reload the replaced chain stops when its last
+    holder has released it.
+    """
+
+    def __init__(
+        self,
+        bindings: Sequence[Binding],
+        *,
+        rank: Callable[[RouteRequest], tuple[RankedHop, ...]] | None = None,
+        rng: random.Random | None = None,
+    ) -> None:
+        """`rank`: behind `RouteRequest.ranking`. `rng`: draws the order of weighted routes."""
+        self.bindings = tuple(sorted(bindings, key=lambda binding: binding.priority))
+        self._by_event = {
+            event: tuple(binding for binding in self.bindings if binding.handles(event)) for event in EVENTS
+        }
+        self.expanders = self._by_event["expand"]
+        """The bindings that may replace recipients."""
+        self._rank = rank if len(self._by_event["route"]) > 1 else None
+        """None: only the mesh's own router is asked, which needs no ranking."""
+        routers = self._by_event["route"]
+        alone = len(routers) == 1 and routers[0].rule is ALWAYS
+        self.mesh = routers[0].sink if alone and isinstance(routers[0].sink, MeshRouter) else None
+        """The mesh's own router, if it alone chooses next hops."""
+        self._rng = rng or random.Random()
+        self._recipients = {
+            event: RecipientIndex(binding.rule for binding in bindings) for event, bindings in self._by_event.items()
+        }
+        self.owned = frozenset(name.lower() for binding in self._by_event["data"] for name in binding.sink.owns)
+        """Header fields, in lower case, that are removed from incoming messages."""
+        self.owned_names = tuple(name.encode() for name in self.owned)
+        self.verbs: dict[str, tuple[Binding, Verb]] = {
+            verb.name: (binding, verb) for binding in self._by_event["command"] for verb in binding.sink.verbs
+        }
+        """Commands of sinks, each with its binding."""
+        self.has_session_hooks = any(
+            self._by_event[event] for event in (*BEFORE_250, "disconnect") if event != "command"
+        )
+        """Some sink is asked during sessions, apart from `verbs`."""
+        self.asked = frozenset(word for event, words in WORDS.items() if self._by_event[event] for word in words)
+        """SMTP commands after which some sink is asked."""
+        self._holders = 0
+        self._idle: asyncio.Event | None = None
+        """Set by the last holder, when `retire` waits for it."""
+
+    def of(self, event: str) -> tuple[Binding, ...]:
+        """The bindings that handle an event."""
+        return self._by_event[event]
+
+    def find(self, event: str, name: str) -> Binding | None:
+        """The binding of that name, if it handles the event."""
+        return next((binding for binding in self._by_event[event] if binding.name == name), None)
+
+    # -- life ----------------------------------------------------------------------------------------------------------
+
+    async def start(self, services: Callable[[str], NodeServices] | None = None) -> None:
+        """Start every sink. SinkError names the one that does not start; the others are stopped again.
+
+        `services`: gives each sink its node, by the name of the binding.
+        """
+        for number, binding in enumerate(self.bindings):
+            if services is not None:
+                binding.sink.node = services(binding.name)
+            try:
+                async with asyncio.timeout(START_S):
+                    await binding.sink.start()
+            except Exception as error:
+                await _stop(self.bindings[:number])
+                reason = str(error) or type(error).__name__
+                raise SinkError(f"sink {binding.name} does not start: {reason}") from error
+
+    async def stop(self) -> None:
+        """Stop every sink, the last one first. Errors are logged."""
+        await _stop(self.bindings)
+
+    def hold(self) -> None:
+        """The caller will ask sinks of this chain."""
+        self._holders += 1
+
+    def release(self) -> None:
+        """The caller no longer uses the chain."""
+        self._holders -= 1
+        if self._idle is not None and not self._holders:
+            self._idle.set()
+
+    async def retire(self) -> None:
+        """Stop the sinks as soon as nobody holds the chain."""
+        self._idle = asyncio.Event()
+        if self._holders:
+            await self._idle.wait()
+        await self.stop()
+
+    # -- questions -----------------------------------------------------------------------------------------------------
+
+    def may_concern(self, event: str, recipients: Sequence[Recipient]) -> bool:
+        """False: no binding of the event runs for any of these recipients."""
+        return self._recipients[event].may(recipients)
+
+    def matching(self, event: str, facts: Callable[[], MessageFacts]) -> Iterator[tuple[Binding, MessageFacts]]:
+        """The bindings whose rule holds. Each gets the facts at its turn, with the recipients that its rule selects."""
+        for binding in self._by_event[event]:
+            known = facts()
+            selected = binding.rule.select(known)
+            if selected is not None:
+                yield binding, replace(known, recipients=selected)
+
+    def names_of(self, event: str, facts: MessageFacts) -> tuple[str, ...]:
+        """The bindings of the event that would be asked, in their order."""
+        return tuple(binding.name for binding, _ in self.matching(event, lambda: facts))
+
+    def claimed(self, event: str, facts: MessageFacts) -> frozenset[Recipient]:
+        """The recipients about whom some binding of the event would be asked."""
+        found: set[Recipient] = set()
+        if not self.may_concern(event, facts.recipients):
+            return frozenset()
+        for binding in self._by_event[event]:
+            found.update(binding.rule.select(facts) or ())
+        return frozenset(found)
+
+    async def route(self, delivery: RouteRequest) -> Route | Unreachable:
+        """The first answer that is not None, in the order in which the hops are to be tried. If a sink fails, hangs or
+        gives a wrong answer, the delivery waits."""
+        self._holders += 1
+        try:
+            if self._rank is not None:
+                delivery = replace(delivery, rank=self._rank)
+            for binding in self._by_event["route"]:
+                if binding.rule is not ALWAYS and binding.rule.select(_build_facts(delivery)) is None:
+                    continue
+                try:
+                    answer = await binding.ask("route", binding.sink.route(delivery), (Route, Unreachable, Avoid))
+                except SinkFailure as failure:
+                    return Unreachable(str(failure), retry_in_s=FAILURE_RETRY_S)
+                if isinstance(answer, Route):
+                    return order_hops(answer, self._rng) if answer.weighted else answer
+                if isinstance(answer, Unreachable):
+                    alone = binding is self._by_event["route"][0] and binding.rule is ALWAYS
+                    return answer if alone or not answer.whole_class else replace(answer, whole_class=False)
+                if isinstance(answer, Avoid):
+                    delivery = replace(delivery, avoid=(*delivery.avoid, *answer.hops))
+            return Unreachable("no sink routes this", retry_in_s=FAILURE_RETRY_S)
+        finally:
+            self.release()
+
+
+def _build_facts(delivery: RouteRequest) -> MessageFacts:
+    client = Client("", user=delivery.user)
+    return MessageFacts(client, delivery.sender, delivery.recipients, delivery.size_bytes)
+
+
+async def _stop(bindings: Sequence[Binding]) -> None:
+    for binding in reversed(bindings):
+        try:
+            async with asyncio.timeout(STOP_S):
+                await binding.sink.stop()
+        except Exception:
+            log.exception("sink.stop_failed", sink=binding.name)

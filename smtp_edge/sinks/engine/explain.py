@@ -1,0 +1,66 @@
+"""Which bindings are asked about a described message, in which order and for which recipients. Pure.
+
+    listener=inbound; client=192.0.2.7; mail from=sue@example.net; rcpt to=ann@example.org,bob@example.com
+
+The keys are those of rules; keys that are left out are empty, and bindings whose rules need them are not asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from smtp_edge.envelope import Client, Recipient
+from smtp_edge.sinks.api import EVENTS
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.rules import AT_RCPT, COMMAND, HEADER, MessageFacts, RuleError
+
+
+@dataclass(frozen=True, slots=True)
+class BindingStep:
+    """One binding that is asked."""
+
+    event: str
+    binding: Binding
+    recipients: tuple[str, ...]
+    """That it sees."""
+
+
+def parse_facts(text: str) -> MessageFacts:
+    """Parse the description of a message. RuleError."""
+    said: dict[str, str] = {}
+    for part in (part.strip() for part in text.split(";") if part.strip()):
+        key, separator, value = part.partition("=")
+        key = " ".join(key.lower().split())
+        if not separator:
+            raise RuleError(f"{part!r} is not of the form key=value")
+        if key not in (*AT_RCPT, COMMAND, "size") and not key.startswith(HEADER):
+            raise RuleError(f"{key!r} is no key; there are: {', '.join(AT_RCPT)}, command, size, header NAME")
+        if key == "size" and not value.strip().isdecimal():
+            raise RuleError(f"size is a number of bytes, not {value.strip()!r}")
+        said[key] = value.strip()
+    addresses = [address.strip() for address in said.get("rcpt to", "").split(",") if address.strip()]
+    client = Client(
+        said.get("client", ""),
+        helo=said.get("ehlo", ""),
+        user=said.get("auth", ""),
+        listener=said.get("listener", ""),
+    )
+
+    def headers(name: str) -> Sequence[str]:
+        value = said.get(f"{HEADER}{name}")
+        return () if value is None else (value,)
+
+    recipients, size = tuple(map(Recipient, addresses)), int(said.get("size", 0))
+    return MessageFacts(client, said.get("mail from", ""), recipients, size, headers, said.get(COMMAND, "").upper())
+
+
+def explain(chain: SinkChain, facts: MessageFacts) -> list[BindingStep]:
+    """All bindings that are asked if none refuses the message."""
+    found = []
+    for event in EVENTS:
+        for binding, seen in chain.matching(event, lambda: facts):
+            if event == COMMAND and facts.command not in ("", *(verb.name for verb in binding.sink.verbs)):
+                continue
+            found.append(BindingStep(event, binding, tuple(recipient.address for recipient in seen.recipients)))
+    return found

@@ -1,0 +1,39 @@
+"""Asks the `originate` sinks about a message that begins at this relay."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from smtp_edge.envelope import Client, Envelope, MailData
+from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.message import Content, Headers, Message, rewrite
+
+
+async def edit_originated(
+    chain: SinkChain, envelope: Envelope, content: Content, fields: tuple[Field, ...]
+) -> tuple[Field, ...]:
+    """The header fields after the edits of all sinks; `fields` itself if none has edited them. SinkFailure."""
+
+    def facts() -> MessageFacts:
+        return MessageFacts(None, envelope.sender, envelope.recipients, content.data.size_bytes, Headers(fields).all)
+
+    for binding, _ in chain.matching("originate", facts):
+        message = Message(Client(""), envelope, content, fields)
+        await binding.ask("originate", binding.sink.originate(message), ())
+        fields = message.fields
+    return fields
+
+
+async def edit_inline(chain: SinkChain, envelope: Envelope, data: MailData) -> MailData:
+    """Mail data in memory after the edits of all sinks. SinkFailure."""
+    if not chain.of("originate"):
+        return data
+    content = await Content.load(data)
+    fields = await edit_originated(chain, envelope, content, content.header.fields)
+    return data if fields is content.header.fields else await rewrite(content, fields, _begin_no_file)
+
+
+def _begin_no_file() -> NoReturn:
+    raise AssertionError("inline mail data stays inline")

@@ -1,0 +1,358 @@
+"""Asks the sinks about one session, before each 250, and combines their verdicts.
+
+    verdict        connect, helo, auth     mail                 rcpt                    data
+    Reject         refused                 refused              this recipient          its recipients
+    TempFail       refused for now         the same             the same                the whole message, for now
+    Discard        all of the session      the transaction      this recipient          its recipients
+    Quarantine     all of the session      the transaction      this recipient          its recipients
+    Disconnect     421 and the end         the same             the same                the same
+
+The final dot has a single reply. If some recipients are refused there and others are not, it is 250. An authenticated
+sender gets a report about the refused ones; otherwise their copies wait in quarantine, because the sender's address may
+be forged. The reply takes `TOTAL_S` at most; nothing is stored before it, so that a 451 duplicates nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import structlog
+
+from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Recipient
+from smtp_edge.queue.errors import StoreError, StoreFull
+from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
+from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
+from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.fields import Field, join_header
+from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, read, remove, rewrite
+from smtp_edge.sinks.message.new_body import BodyWriter, Scratch
+from smtp_edge.sinks.message.protection import detect, find_broken
+
+log = structlog.get_logger()
+
+TOTAL_S = 120.0
+VERDICTS = (Accept, Reject, TempFail, Discard, Quarantine, Disconnect)
+TAKEN = Reply(250, "Ok", "2.0.0")
+
+
+@dataclass(slots=True)
+class Fate:
+    """Verdicts that act on the message."""
+
+    discard: bool = False
+    quarantine: str = ""
+    """The reason."""
+
+    @property
+    def acts(self) -> bool:
+        """There is one."""
+        return self.discard or bool(self.quarantine)
+
+
+@dataclass(slots=True)
+class Screening:
+    """A message and what became of its recipients so far."""
+
+    message: ReceivedMessage
+    content: Content
+    fields: tuple[Field, ...]
+    envelope: Envelope
+    """With the edits so far."""
+    editing: Editing
+    """The same, of the body."""
+    told: bool = False
+    """That an edit of the header breaks a signature is in the log."""
+    dropped: set[Recipient] = field(default_factory=set)
+    refused: dict[Recipient, tuple[Binding, Reply]] = field(default_factory=dict)
+    held: dict[Recipient, str] = field(default_factory=dict)
+    answer: Reply | None = None
+    """The reply to the whole message, whatever other sinks answered."""
+
+    def facts(self) -> MessageFacts:
+        """The message for the rules, with the remaining recipients."""
+        message = self.message
+        left = tuple(item for item in self.envelope.recipients if item not in self.refused and item not in self.dropped)
+        headers = Headers(self.fields)
+        body = self.editing.body
+        size_bytes = message.data.size_bytes if body is None else len(join_header(self.fields)) + body.data.size_bytes
+        return MessageFacts(message.client, self.envelope.sender, left, size_bytes, headers.all)
+
+
+class SessionHooks:
+    """Asks the sinks about one session; `close` it at the end."""
+
+    def __init__(self, chain: SinkChain) -> None:
+        self._chain = chain
+        self._session, self._transaction = Fate(), Fate()
+        self._recipients: dict[str, Fate] = {}
+        self._fated = False
+        """A verdict has acted on some message of the session."""
+        self.asked = chain.asked
+        """Commands that are a question, or the end of what was said of recipients before: their replies may wait."""
+        chain.hold()
+
+    def asks(self, event: str) -> bool:
+        """Some sink is to be asked."""
+        return bool(self._chain.of(event))
+
+    def wants_recipient(self, recipient: Recipient) -> bool:
+        """At RCPT, if it is `asked`: some sink may be concerned with this recipient."""
+        return self._chain.may_concern("rcpt", (recipient,))
+
+    async def close(self, client: Client) -> None:
+        """The session has ended. Once."""
+        if not self.asks("disconnect"):
+            self._chain.release()
+            return
+        try:
+            for binding, _ in self._chain.matching("disconnect", lambda: MessageFacts(client)):
+                try:
+                    await binding.ask("disconnect", binding.sink.disconnect(client), ())
+                except SinkFailure:
+                    continue  # it is in the log
+        finally:
+            self._chain.release()
+
+    # -- before the message --------------------------------------------------------------------------------------------
+
+    async def connect(self, client: Client) -> Reply | None:
+        """A client connected: None, or the refusal. Goodbye."""
+        return self._take(
+            self._session, await self._ask("connect", MessageFacts(client), lambda sink: sink.connect(client))
+        )
+
+    async def helo(self, client: Client) -> Reply | None:
+        """HELO or EHLO was right."""
+        return self._take(self._session, await self._ask("helo", MessageFacts(client), lambda sink: sink.helo(client)))
+
+    async def auth(self, client: Client) -> Reply | None:
+        """Authentication succeeded."""
+        return self._take(self._session, await self._ask("auth", MessageFacts(client), lambda sink: sink.auth(client)))
+
+    async def mail(self, client: Client, envelope: Envelope) -> Reply | None:
+        """MAIL was right: a transaction begins."""
+        self._transaction, self._recipients, self.asked = Fate(), {}, self._chain.asked
+        facts = MessageFacts(client, envelope.sender)
+        return self._take(self._transaction, await self._ask("mail", facts, lambda sink: sink.mail(client, envelope)))
+
+    async def rcpt(self, client: Client, recipient: Recipient, envelope_of: Callable[[], Envelope]) -> Reply | None:
+        """RCPT was right. `envelope_of`: the transaction so far, the recipient included."""
+        if not self._chain.may_concern("rcpt", (recipient,)):
+            return None
+        envelope = envelope_of()
+        facts, fate = MessageFacts(client, envelope.sender, (recipient,)), Fate()
+        verdict = await self._ask("rcpt", facts, lambda sink: sink.rcpt(client, envelope, recipient))
+        refusal = self._take(fate, verdict)
+        if refusal is None and fate.acts:
+            self._recipients[recipient.address], self.asked = fate, self._chain.asked | {b"MAIL"}
+        return refusal
+
+    async def _ask(
+        self, event: str, facts: MessageFacts, question: Callable[[Sink], Awaitable[object]]
+    ) -> Verdict | None:
+        """The first verdict, or the failure policy of the first sink that fails."""
+        for binding, _ in self._chain.matching(event, lambda: facts):
+            try:
+                verdict = await _answer(binding, event, question)
+            except SinkFailure as failure:
+                verdict = _on_failure(binding, failure)
+            if verdict is not None:
+                log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
+                return verdict
+        return None
+
+    def _take(self, fate: Fate, verdict: Verdict | None) -> Reply | None:
+        if verdict is None:
+            return None
+        match verdict:
+            case Reject() | TempFail():
+                return verdict.reply
+            case Disconnect():
+                raise Goodbye(verdict.reply)
+            case Discard():
+                fate.discard = self._fated = True
+            case Quarantine():
+                fate.quarantine, self._fated = verdict.reason, True
+            case _:
+                pass
+        return None
+
+    # -- the message ---------------------------------------------------------------------------------------------------
+
+    async def data(self, message: ReceivedMessage, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
+        """Ask the sinks about a complete message that `concerns` them: the message to store, or the reply. Goodbye.
+
+        A file that is no longer wanted is removed.
+        """
+        try:
+            result = await self._screen(message, begin_file)
+        except BaseException:
+            await remove(message.data)
+            raise
+        if isinstance(result, Reply) or result.data is not message.data:
+            await remove(message.data)
+        return result
+
+    async def _screen(self, message: ReceivedMessage, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
+        scratch = Scratch(begin_file)
+        try:
+            work = await self._begin(message, scratch)
+            async with asyncio.timeout(TOTAL_S):
+                await self._ask_about(work)
+            if work.answer is not None:
+                return work.answer
+            return await _conclude(work, begin_file)
+        except TimeoutError:
+            log.error("sink.no_verdict", sender=message.envelope.sender, after_s=TOTAL_S)
+            return LOCAL_ERROR
+        except (OSError, StoreError, MailDataLost) as error:
+            log.error("sink.data_failed", reason=str(error))
+            return NO_SPACE if isinstance(error, StoreFull) else LOCAL_ERROR
+        finally:
+            await scratch.close()
+
+    def concerns(self, message: ReceivedMessage) -> bool:
+        """True if a sink has acted on the message or will be asked about it; else `data` is not needed. Does not parse
+        the header."""
+        if self._fated and (self._recipients or self._transaction.acts or self._session.acts):
+            return True
+        if not self._chain.of("data"):
+            return False
+        data, envelope, header = message.data, message.envelope, message.data.header
+        if not header.endswith(b"\r\n\r\n"):  # longer than the kept part, or missing: only the file shows it
+            return True
+        if self._chain.may_concern("data", envelope.recipients):
+            facts = MessageFacts(
+                message.client, envelope.sender, envelope.recipients, data.size_bytes, partial(read, data)
+            )
+            if self._chain.claimed("data", facts):
+                return True
+        if not self._chain.owned_names:
+            return False
+        lower = header.lower()
+        return any(name in lower for name in self._chain.owned_names)
+
+    async def _begin(self, message: ReceivedMessage, scratch: Scratch) -> Screening:
+        """With the verdicts from before the mail data."""
+        content = await Content.load(message.data)
+        fields, owned = content.header.fields, self._chain.owned
+        if any(field.name.lower() in owned for field in fields):
+            fields = tuple(field for field in fields if field.name.lower() not in owned)
+        work = Screening(message, content, fields, message.envelope, Editing(scratch, guarded=detect(fields)))
+        for recipient in message.envelope.recipients:
+            for fate in (self._session, self._transaction, self._recipients.get(recipient.address)):
+                if fate is not None and fate.discard:
+                    work.dropped.add(recipient)
+                if fate is not None and fate.quarantine:
+                    work.held.setdefault(recipient, fate.quarantine)
+        return work
+
+    async def _ask_about(self, work: Screening) -> None:
+        for binding, facts in self._chain.matching("data", work.facts):
+            if not facts.recipients:
+                return
+            work.editing = replace(work.editing, signer_follows=self._signer_follows(binding, facts))
+            verdict = await _ask_one(work, binding, facts.recipients)
+            if verdict is not None:
+                log.info("sink.verdict", sink=binding.name, event_name="data", verdict=type(verdict).__name__)
+            if _apply(work, binding, verdict, facts.recipients):
+                return
+
+    def _signer_follows(self, binding: Binding, facts: MessageFacts) -> bool:
+        bindings = self._chain.of("data")
+        later = bindings[bindings.index(binding) + 1 :]
+        return any(item.sink.signs and item.rule.select(facts) is not None for item in later)
+
+
+async def _ask_one(work: Screening, binding: Binding, recipients: tuple[Recipient, ...]) -> Verdict | None:
+    """The verdict of one sink; its edits apply if it neither fails nor refuses."""
+    envelope = narrowed(work.envelope, recipients)
+    seen = Message(work.message.client, envelope, work.content, work.fields, work.editing)
+    try:
+        verdict = await _answer(binding, "data", lambda sink: sink.data(seen))
+    except SinkFailure as failure:
+        if work.editing.scratch.fault is not None:
+            raise work.editing.scratch.fault from failure
+        return _on_failure(binding, failure)
+    if not isinstance(verdict, Reject | TempFail | Discard):
+        _take_edits(work, binding, seen)
+    return verdict
+
+
+def _take_edits(work: Screening, binding: Binding, seen: Message) -> None:
+    assert seen.editing is not None
+    if seen.editing is not work.editing:
+        log.info("sink.body_replaced", sink=binding.name, protected=str(seen.protected), size_bytes=seen.size_bytes)
+    broken = find_broken(work.fields, seen.fields)
+    if broken and not work.told:
+        log.warning("sink.breaks_signature", sink=binding.name, fields=broken)
+        work.told = True
+    work.fields, work.envelope, work.editing = seen.fields, seen.readdress(work.envelope), seen.editing
+
+
+def _apply(work: Screening, binding: Binding, verdict: Verdict | None, recipients: tuple[Recipient, ...]) -> bool:
+    """True if no further sink is asked."""
+    match verdict:
+        case Reject():
+            work.refused.update(dict.fromkeys(recipients, (binding, verdict.reply)))
+        case TempFail():
+            work.answer = verdict.reply
+        case Discard():
+            work.dropped.update(recipients)
+        case Quarantine():
+            for recipient in recipients:
+                work.held.setdefault(recipient, verdict.reason)
+        case Disconnect():
+            raise Goodbye(verdict.reply)
+        case _:
+            pass
+    return isinstance(verdict, Accept | TempFail)
+
+
+async def _conclude(work: Screening, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
+    envelope = work.envelope
+    left = [item for item in envelope.recipients if item not in work.dropped and item not in work.refused]
+    refusals = [work.refused[item] for item in envelope.recipients if item in work.refused]
+    if not left:
+        if refusals:
+            return refusals[0][1]
+        log.info("message.discarded", sender=envelope.sender, recipients=len(envelope.recipients))
+        return TAKEN
+    held, known = dict(work.held), bool(work.message.client.user)
+    for recipient, (binding, reply) in work.refused.items() if not known else ():
+        held[recipient] = f"refused by sink {binding.name}: {reply}"
+    kept = tuple(item for item in envelope.recipients if item not in work.dropped)
+    data, body = work.message.data, work.editing.body
+    if body is not None or work.fields is not work.content.header.fields:
+        data = await rewrite(work.content, work.fields, begin_file, body)
+    if body is not None:
+        envelope = replace(envelope, body_type=body.declare(envelope.body_type, join_header(work.fields)))
+    return replace(
+        work.message,
+        envelope=narrowed(envelope, kept),
+        data=data,
+        held=tuple((item, held[item]) for item in kept if item in held),
+        refused=tuple((item, work.refused[item][1]) for item in kept if known and item in work.refused),
+    )
+
+
+async def _answer(binding: Binding, event: str, question: Callable[[Sink], Awaitable[object]]) -> Verdict | None:
+    """SinkFailure, also for one that is not asked because it failed too often."""
+    if not binding.breaker.permits(asyncio.get_running_loop().time()):
+        raise SinkFailure(f"sink {binding.name} failed {binding.breaker.failures} times in a row")
+    answer: Verdict | None = await binding.ask(event, question(binding.sink), VERDICTS)
+    return answer
+
+
+def _on_failure(binding: Binding, failure: SinkFailure) -> Verdict | None:
+    """The failure policy of the binding. The reply to the client reveals no internals."""
+    if binding.on_failure == ACCEPT:
+        return None
+    if binding.on_failure == QUARANTINE:
+        return Quarantine(str(failure))
+    return TempFail(LOCAL_ERROR.text, LOCAL_ERROR.code, LOCAL_ERROR.status)

@@ -1,0 +1,1 @@
+"""The message as sinks read and edit it."""
