@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Protocol
 
 from router.decision import Hop, OutcomeKind
 from router.value import value
@@ -109,3 +110,43 @@ class AttemptResult:
     """The refusal came after the final dot: the host has read the message."""
     own_trouble: bool = False
     """The host reports a problem of its own: another exchanger of its domain may work."""
+
+
+OnResult = Callable[[AttemptResult | Exception], None]
+"""Receives the result of an attempt, or the exception if our own code raised one (MailDataLost, or a bug)."""
+
+
+class AttemptHandle(Protocol):
+    """An attempt that is under way."""
+
+    def cancel(self) -> object:
+        """Abandon the attempt: its `on_result` is not called any more. Does nothing if the attempt has ended."""
+        ...
+
+
+class AttemptTask:
+    """Runs an attempt that has to wait in a task, and passes the outcome to `on_result`. An `AttemptHandle`.
+
+    The caller keeps the handle until then, because the event loop holds only a weak reference to a task.
+    """
+
+    def __init__(self, attempt: Coroutine[None, None, AttemptResult], on_result: OnResult) -> None:
+        self._on_result: OnResult | None = on_result
+        self._task = asyncio.get_running_loop().create_task(attempt)
+        self._task.add_done_callback(self._report)
+
+    def cancel(self) -> None:
+        """Cancel the task. `on_result` is not called any more."""
+        self._on_result = None
+        self._task.cancel()
+
+    def _report(self, task: asyncio.Task[AttemptResult]) -> None:
+        outcome: AttemptResult | Exception
+        try:
+            outcome = task.result()
+        except asyncio.CancelledError:  # by `cancel`, or because the event loop is closing
+            return
+        except Exception as error:
+            outcome = error
+        if self._on_result is not None:
+            self._on_result(outcome)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ import structlog
 
 from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, OutcomeKind
-from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.client.connection.access_tokens import AccessTokens
 from smtp_edge.client.connection.addresses import AddressFinder, Unresolved
 from smtp_edge.client.connection.connector import ConnectFailed, Connector, ServerAddress, SmtpConnection
@@ -54,6 +54,26 @@ Unfinished = OutboundTransaction | LaterResult
 Fault = tuple[ServerAddress | Unresolved, AttemptResult]
 NEXT_EXCHANGER = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.TIMEOUT})
 """Results of a transaction after which another exchanger may take the message."""
+
+
+class _Sending:
+    """The handle of an attempt that `DeliveryClient.send` has started."""
+
+    def __init__(self, on_result: OnResult) -> None:
+        self._on_result: OnResult | None = on_result
+        self._task: AttemptTask | None = None
+
+    def wait_for(self, attempt: Coroutine[None, None, AttemptResult]) -> None:
+        self._task = AttemptTask(attempt, self.report)
+
+    def report(self, outcome: AttemptResult | Exception) -> None:
+        if self._on_result is not None:
+            self._on_result(outcome)
+
+    def cancel(self) -> None:
+        self._on_result = None
+        if self._task is not None:
+            self._task.cancel()
 
 
 class DeliveryClient:
@@ -121,6 +141,27 @@ class DeliveryClient:
                 self._pool.drop(hop)
         for transaction in self._under_way():
             transaction.connection.pooled &= transaction.connection.target.hop.kind is HopKind.PEER
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        """Start one attempt to deliver a message to the target. Never blocks and never raises.
+
+        `on_result` is called exactly once and never from inside this call, unless the attempt is cancelled first: then
+        it is not called. Refusals and network errors are results; an exception means that our own code failed.
+        """
+        sending = _Sending(on_result)
+
+        def on_end(end: AttemptResult | Unfinished) -> None:
+            if isinstance(end, AttemptResult):
+                sending.report(end)
+            else:
+                sending.wait_for(self.go_on(target, job, end))
+
+        try:
+            if not self.begin(target, job, on_end):
+                sending.wait_for(self.attempt(target, job))
+        except Exception as error:
+            asyncio.get_running_loop().call_soon(sending.report, error)
+        return sending
 
     def begin(
         self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | Unfinished], None]

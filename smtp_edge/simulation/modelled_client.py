@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from router.decision import Hop, HopKind, OutcomeKind
-from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.client.transaction.fault import find_fault
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer, finish
@@ -50,6 +50,10 @@ class ModelledClient:
         """Hop id -> (generation of the server, open idle connections)."""
         self._stalled: dict[str, dict[asyncio.Future[bool], None]] = {}
         """Hop id -> transactions that get no answer: before their final dot, or to a peer."""
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        """Start one attempt, as `DeliveryClient.send` does."""
+        return AttemptTask(self.attempt(target, job), on_result)
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """One delivery."""

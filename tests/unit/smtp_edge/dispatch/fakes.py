@@ -11,7 +11,7 @@ from pathlib import Path
 
 from router.decision import Hop, OutcomeKind, Standing
 from router.policy import RouteRule, RouteTable
-from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.dispatch.acceptor import QueueAcceptor
 from smtp_edge.dispatch.attempts import Acceptance, Attempter
@@ -41,6 +41,9 @@ class ScriptedClient:
         self.answer: Callable[[str, DeliveryJob], AttemptResult] = accepted
         self.gate: asyncio.Event | None = None
         """While set and not open, attempts hang."""
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        return AttemptTask(self.attempt(target, job), on_result)
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         self.attempts.append((target.hop.id, job))
