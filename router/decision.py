@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from router.policy_terms import NO_TERMS, Terms
+from router.policy import NO_TERMS, Terms
 from router.value import value
 
 

@@ -1,12 +1,150 @@
-"""What a node advertises of its links and sessions: as they are, except that what flaps is shown as down. Pure."""
+"""What a node advertises of its links and sessions: as they are, except that what flaps is shown as down. Pure.
+
+Flap damping at the origin: a link that keeps going down and up is advertised as down until it is stable. Pure.
+
+Figures of merit as in RFC 2439, but for the origin's own links only: a penalty for each recovery, decaying by half
+every 100 s, so that a link is damped if and only if it goes on changing more than twice a minute. That a
+link is down is never damped. If damping would hide more than half of the links that are up, or all of them, nothing is
+damped: an unstable path is better than none.
+
+How urgent a change of this node's links is, and whether it is worth a new version at all. Pure.
+
+Scores are divided into levels, and only a change of two levels is advertised at once, because measurements vary. A
+change of state is always advertised.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 
-from gossip.linkstate import Links, NodeId, Payload
-from gossip.protocol.change_severity import GOOD, TRIED
-from gossip.protocol.flap_damping import Damping
+from gossip.linkstate import Links, LinkState, LinkStatus, NodeId, Payload, Urgency
+
+SHARE_LEVEL = 32
+"""Permille in one level of availability and reliability."""
+RATIO_LEVEL = math.log(1.25)
+"""One level of capacity and latency: a quarter more or less."""
+LEVELS_MIN = 2
+GOOD = frozenset({LinkStatus.UP, LinkStatus.UNKNOWN})
+"""States in which a link is used. UNKNOWN is one: no attempt has failed yet."""
+TRIED = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
+"""States in which a link is not used: a change from one to the other is not urgent."""
+
+
+def urgency_of(before: Iterable[LinkState], after: Iterable[LinkState]) -> Urgency | None:
+    """How urgent the second version is after the first one; None if it can wait for the next refresh."""
+    old = {link.hop: link for link in before}
+    worst: Urgency | None = None
+    for link in after:
+        was = old.pop(link.hop, None)
+        found = Urgency.RECOVER if was is None else _compare(was, link)
+        if found is not None:
+            worst = found if worst is None else min(worst, found)
+    return Urgency.WITHDRAW if old else worst
+
+
+def is_return(before: Iterable[LinkState], after: Iterable[LinkState]) -> bool:
+    """True if a link is up in the second version and was down in the first one: other nodes may hold mail for it."""
+    down = {link.hop for link in before if link.status in TRIED}
+    return bool(down) and any(link.hop in down and link.status == LinkStatus.UP for link in after)
+
+
+def _compare(was: LinkState, link: LinkState) -> Urgency | None:
+    if was.status != link.status:
+        if link.status in GOOD:
+            return Urgency.RECOVER
+        if was.status in TRIED and link.status in TRIED:
+            return Urgency.RECOVER  # it was not used before and is not used now
+        return Urgency.WITHDRAW if link.status == LinkStatus.DOWN else Urgency.DEGRADE
+    if link.status in TRIED and _configured(was) == _configured(link):
+        return None  # the scores of an unused link do not matter
+    steps = (
+        (link.availability_permille - was.availability_permille) / SHARE_LEVEL,
+        (link.reliability_permille - was.reliability_permille) / SHARE_LEVEL,
+        _ratio(was.capacity_mmps, link.capacity_mmps),
+        _ratio(link.latency_us, was.latency_us),
+    )
+    if min(steps) <= -LEVELS_MIN:
+        return Urgency.DEGRADE
+    if max(steps) >= LEVELS_MIN or _configured(was) != _configured(link):
+        return Urgency.RECOVER
+    return None
+
+
+def _configured(link: LinkState) -> tuple[object, ...]:
+    """What the operator set, and the host's limits."""
+    return link.cost, link.classes, link.tags, link.tls, link.size_bytes_max, link.revealed
+
+
+def _ratio(before: int, after: int) -> float:
+    return math.log((1 + after) / (1 + before)) / RATIO_LEVEL
+
+
+PENALTY = 1000.0
+HALF_LIFE_S = 100.0
+SUPPRESS_AT = 3000.0
+REUSE_AT = 1000.0
+SUPPRESSED_MAX_S = 600.0
+KEPT_AT = 100.0
+"""Below this a penalty is forgotten."""
+
+
+@dataclass(slots=True)
+class Merit:
+    """The penalty of one link for its changes, and whether it is suppressed."""
+
+    penalty: float = 0.0
+    at: float = 0.0
+    suppressed_at: float | None = None
+
+    def decay(self, now: float) -> None:
+        """Let the penalty fade, and the suppression end."""
+        self.penalty *= 0.5 ** (max(0.0, now - self.at) / HALF_LIFE_S)
+        self.at = now
+        if self.suppressed_at is not None and (self.penalty < REUSE_AT or now - self.suppressed_at >= SUPPRESSED_MAX_S):
+            self.suppressed_at = None
+
+
+@dataclass(slots=True)
+class Damping:
+    """All links of one origin, by name."""
+
+    merits: dict[str, Merit] = field(default_factory=dict)
+
+    def record_recovery(self, name: str, now: float) -> None:
+        """A link went from down to up."""
+        merit = self.merits.setdefault(name, Merit(at=now))
+        merit.decay(now)
+        merit.penalty += PENALTY
+        if merit.penalty >= SUPPRESS_AT and merit.suppressed_at is None:
+            merit.suppressed_at = now
+
+    def hide_links(self, links: Sequence[LinkState], now: float) -> tuple[LinkState, ...]:
+        """The links as they are to be advertised: flapping ones as down, except for the last exit of a class."""
+        up = {link.hop for link in links if link.status in GOOD}
+        hidden = self.hidden(up, now)
+        if not hidden:
+            return tuple(links)
+        served = {name for link in links if link.hop in up - hidden for name in link.classes}
+        return tuple(
+            replace(link, status=LinkStatus.DOWN) if link.hop in hidden and served.issuperset(link.classes) else link
+            for link in links
+        )
+
+    def hidden(self, up: Collection[str], now: float) -> frozenset[str]:
+        """The links that are up and are to be advertised as down."""
+        for name in [name for name, merit in self.merits.items() if merit.penalty < KEPT_AT]:
+            del self.merits[name]
+        for merit in self.merits.values():
+            merit.decay(now)
+        hidden = frozenset(name for name in up if name in self.merits and self.merits[name].suppressed_at is not None)
+        return frozenset() if 2 * len(hidden) > len(up) or len(hidden) == len(up) else hidden
+
+    def next_change(self) -> float:
+        """When a suppression may end at the latest look, monotonic seconds; infinity if nothing is suppressed."""
+        times = [merit.at + 1.0 for merit in self.merits.values() if merit.suppressed_at is not None]
+        return min(times, default=float("inf"))
 
 
 class AdvertisedLinks:

@@ -1,23 +1,55 @@
 """Finds the sessions that are lost: measures silence, asks other neighbours of the silent peer, and decides. Pure.
 
 A session is silent when nothing was heard for longer than its limit (`silence`). The peer is then a suspect, and
-up to two of its other neighbours are asked whether they hear it (`protocol.suspicion`). A node that was paused itself
+up to two of its other neighbours are asked whether they hear it. A node that was paused itself
 suspects no peer until a grace period is over: messages that it missed during the pause prove nothing.
+
+A session is silent for too long: is the peer dead, or only the path to it? Its other neighbours are asked. Pure.
+
+The question travels along sessions that avoid the suspect, to two of its other neighbours (SWIM's indirect probe, over
+sessions that exist already). If one of them hears the suspect, only the local path is bad, and the suspect gets as much
+time again. If none does, or none can be asked, the link is withdrawn at once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 
 from gossip.linkstate import NodeId
 from gossip.protocol.effects import Effects
-from gossip.protocol.reachability import path_to_neighbour
+from gossip.protocol.neighbourhood import path_to_neighbour
 from gossip.protocol.session import GossipSession
 from gossip.protocol.silence import PEER_LAG_MAX_S, TimeoutFactor
-from gossip.protocol.suspicion import ASKED_MAX, FRESH_S, HOPS_MAX, Suspicion
 from gossip.settings import GossipSettings
 from gossip.status import EventKind
 from gossip.wire.frames import Answer, Check
+
+ASKED_MAX = 2
+HOPS_MAX = 6
+FRESH_S = 2.5
+"""A neighbour that heard the suspect within this time vouches for it."""
+
+
+@dataclass(slots=True)
+class Suspicion:
+    """The question about one suspect."""
+
+    number: int
+    until: float
+    asked: set[NodeId] = field(default_factory=set)
+    vouched: bool = False
+    """Another neighbour hears it."""
+
+    def record_answer(self, asked: NodeId, heard: bool) -> None:
+        """A neighbour answered."""
+        if asked in self.asked:
+            self.asked.discard(asked)
+            self.vouched = self.vouched or heard
+
+    def decided(self, now: float) -> bool:
+        """True if no further answer can change the result."""
+        return self.vouched or not self.asked or now >= self.until
 
 
 class FailureDetector:

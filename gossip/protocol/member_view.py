@@ -7,8 +7,7 @@ from collections.abc import Iterator, Sequence
 from gossip.linkstate import Key, Kind, NodeId, SessionStatus
 from gossip.protocol.lost_members import LostMembers, waiting_mail
 from gossip.protocol.machine import Machine
-from gossip.standing import Standing
-from gossip.status import MemberState, MemberStatus
+from gossip.status import MemberState, MemberStatus, Standing
 
 
 class ForgetError(ValueError):

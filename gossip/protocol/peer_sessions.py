@@ -16,10 +16,10 @@ from gossip.protocol.effects import Effects, PeerChange
 from gossip.protocol.failure_detector import FailureDetector
 from gossip.protocol.neighbourhood import Neighbourhood
 from gossip.protocol.origination import Origination
+from gossip.protocol.quarantine import VerifyBudget
 from gossip.protocol.repair import DatabaseRepair
 from gossip.protocol.session import GossipSession
 from gossip.protocol.silence import Silence
-from gossip.protocol.verify_budget import VerifyBudget
 from gossip.settings import GossipSettings
 from gossip.status import EventKind
 from gossip.wire.frames import Hello

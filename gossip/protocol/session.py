@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from gossip.linkstate import Key, Urgency
+from gossip.protocol.quarantine import VerifyBudget
 from gossip.protocol.silence import Silence
-from gossip.protocol.verify_budget import VerifyBudget
 from gossip.wire.frames import Hello, Record
 
 PUSH_MAX = 64

@@ -3,6 +3,8 @@
 Python's own `sys.stderr` keeps the real descriptor; only what the core writes goes through a pipe. Lines about refused
 handshakes become `gossip.handshake_refused` events, the same reason once a minute (the core does not say who called);
 the core's informational lines (level I) are dropped, and everything else passes unchanged.
+
+Limits repeated log lines: the same refusal is logged once a minute. Pure.
 """
 
 from __future__ import annotations
@@ -13,16 +15,39 @@ import re
 import sys
 import threading
 import time
+from collections.abc import Hashable
 from typing import BinaryIO
 
 import structlog
 
-from gossip.transport.repeated_refusals import Repeats
+PERIOD_S = 60.0
+KEYS_MAX = 1000
+"""Above this many different keys the oldest is forgotten, and may be logged again."""
+
+
+class Repeats:
+    """When each key was logged last."""
+
+    def __init__(self, period_s: float = PERIOD_S) -> None:
+        self._period_s = period_s
+        self._logged_at: dict[Hashable, float] = {}
+
+    def is_new(self, key: Hashable, now: float) -> bool:
+        """True the first time, and again once the period is over."""
+        logged_at = self._logged_at.get(key)
+        if logged_at is not None and now - logged_at < self._period_s:
+            return False
+        self._logged_at.pop(key, None)
+        self._logged_at[key] = now
+        if len(self._logged_at) > KEYS_MAX:
+            del self._logged_at[next(iter(self._logged_at))]
+        return True
+
 
 log = structlog.get_logger()
 
 _HANDSHAKE = re.compile(rb"Handshake failed with error (.*)")
-PERIOD_S = 1.0
+HANDSHAKE_PERIOD_S = 1.0
 """The core does not name the client, so refusals with the same reason are one line only within this time."""
 _INFORMATION = re.compile(rb"I\d{4} \d\d:")
 LINE_BYTES_MAX = 64 * 1024
@@ -45,7 +70,7 @@ def install_core_log() -> None:
 
 def _pump(source: BinaryIO, real: int) -> None:
     """Must never end: a pipe that is not read would block the core, and all other writers to descriptor 2."""
-    pending, said = b"", Repeats(PERIOD_S)
+    pending, said = b"", Repeats(HANDSHAKE_PERIOD_S)
     while chunk := source.read(4096):
         *lines, pending = (pending + chunk).split(b"\n")
         if len(pending) > LINE_BYTES_MAX:

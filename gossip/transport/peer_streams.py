@@ -28,11 +28,10 @@ from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent
-from gossip.transport.client import fetch_certificate, open_stream
+from gossip.transport.client import OUTBOX_BLOCKED, PeerStream, fetch_certificate, open_stream
 from gossip.transport.duplicate_identity import INSTANCE_KEY, DuplicateIdentities, read_instance
+from gossip.transport.grpc_log import Repeats
 from gossip.transport.memos import KeptMemos
-from gossip.transport.peer_stream import OUTBOX_BLOCKED, PeerStream
-from gossip.transport.repeated_refusals import Repeats
 from gossip.transport.seeds import Seeds
 from gossip.wire.codec import decode_frame, encode_frame, encode_memo, frame_kind
 from gossip.wire.frames import Frame, Memo

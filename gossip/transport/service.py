@@ -1,6 +1,8 @@
 """The shell of the gossip machine: its timer, its files, and what the node asks of it and tells it.
 
 The streams with peers are in `gossip.transport.peer_streams`.
+
+Reports a new database to the router: at once, unless the reports take too large a share of the time.
 """
 
 from __future__ import annotations
@@ -31,15 +33,13 @@ from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView, find_forgettable
 from gossip.settings import GossipSettings
-from gossip.standing import Standing
-from gossip.status import EventKind, GossipEvent, GossipStats, MemberStatus
-from gossip.transport.change_reports import ChangeReports
+from gossip.status import EventKind, GossipEvent, GossipStats, MemberStatus, Standing
 from gossip.transport.client import OPTIONS
 from gossip.transport.duplicate_identity import INSTANCE_BITS
+from gossip.transport.grpc_log import Repeats
 from gossip.transport.memos import KeptMemos, write_memo
 from gossip.transport.peer_streams import PeerStreams
 from gossip.transport.recall import Recalled, recall
-from gossip.transport.repeated_refusals import Repeats
 from gossip.transport.seeds import Seeds
 from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.state_file import SavedState, encode_state, load_state, save_state
@@ -47,6 +47,43 @@ from gossip.wire.codec import decode_record
 from gossip.wire.payloads import WireError
 from gossip.wire.sharding import fit_waiting, shard_links
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
+
+SHARE_MAX = 0.1
+"""Of the time, for reports."""
+
+
+class ChangeReports:
+    """`report` takes its time on the event loop; changes that come meanwhile are reported together."""
+
+    def __init__(self, report: Callable[[], None]) -> None:
+        self._report = report
+        self._timer: asyncio.TimerHandle | None = None
+        self._reported_at = self._cost_s = 0.0
+        self._stopped = False
+
+    def stop(self) -> None:
+        """Report nothing more."""
+        self._stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def changed(self) -> None:
+        """The database is different."""
+        if self._timer is not None or self._stopped:
+            return
+        rest_s = self._reported_at + self._cost_s / SHARE_MAX - time.monotonic()
+        if rest_s <= 0:
+            self._report_now()
+        else:
+            self._timer = asyncio.get_running_loop().call_later(rest_s, self._report_now)
+
+    def _report_now(self) -> None:
+        self._timer = None
+        began = time.monotonic()
+        self._report()
+        self._reported_at = time.monotonic()
+        self._cost_s = self._reported_at - began
+
 
 log = structlog.get_logger()
 
@@ -207,7 +244,7 @@ class GossipService:
         self._act(self._machine.publish(Kind.NODE, [info], time.monotonic(), int(time.time())))
 
     def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise the local links; bad news goes out at once, other news as `gossip.protocol.rate_limit` allows."""
+        """Advertise the local links; bad news goes out at once, other news as `gossip.protocol.origination` allows."""
         payloads, complaints = shard_links(links)
         self._act(Effects(complaints=complaints))
         self._act(self._machine.publish(Kind.LINKS, payloads, time.monotonic(), int(time.time())))

@@ -19,8 +19,7 @@ from router.links.measured_link import MeasuredLink
 from router.links.refusals import Refusals
 from router.planning.ranks import compute_ranks, rank_beside
 from router.planning.topology import Arc, Digests, Topology, build_topology, by_ends, measured_arcs, rank_key
-from router.policy import DIRECT_PREFIX, DestinationClass, RouteTable
-from router.policy_terms import PolicyRefusal
+from router.policy import DIRECT_PREFIX, DestinationClass, PolicyRefusal, RouteTable
 
 CLOSED_WEIGHT = math.inf
 """What is known of a closed link fades, and changes no rank."""

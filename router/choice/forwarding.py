@@ -33,8 +33,7 @@ from router.choice.backlog import Backlogs
 from router.decision import BACKUP_COST, Hop, HopState, Pin, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.planning.plan_refresh import ClassPlan
-from router.policy import DestinationClass
-from router.policy_terms import PolicyRefusal
+from router.policy import DestinationClass, PolicyRefusal
 from router.settings import RouterSettings
 
 IN_DOUBT = "in doubt: the same hop first"

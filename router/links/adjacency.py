@@ -29,8 +29,7 @@ from router.decision import (
 )
 from router.links.breaker import CLOSED
 from router.links.measured_link import MeasuredLink, build_edge
-from router.policy import RouteRule, RouteTable
-from router.policy_terms import KEEPS_ANY_FLOOR, NO_TERMS, Terms
+from router.policy import KEEPS_ANY_FLOOR, NO_TERMS, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 
 DIRECT_WINDOW_MAX = 20

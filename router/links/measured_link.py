@@ -22,11 +22,10 @@ from router.decision import (
     OutcomeKind,
 )
 from router.links.breaker import USABLE, Breaker
-from router.links.congestion_window import CongestionWindow
-from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability
+from router.links.estimators import FAILURE_S, Availability, Capacity, CongestionWindow, Delay, Latency, Reliability
 from router.links.host_limits import HostLimits
 from router.links.sending_rate import SendingRate, divide
-from router.policy_terms import NO_TERMS, Terms
+from router.policy import NO_TERMS, Terms
 from router.settings import RouterSettings
 
 STATUS = {
@@ -39,7 +38,7 @@ STATUS = {
     HopState.DRAINING: LinkStatus.DRAINING,
 }
 """Breaker states as advertised. A trial is not advertised until it is over: otherwise the trials of a dead hop would
-use up the rate limit (`gossip.protocol.rate_limit`), and the news of its recovery would be late."""
+use up the rate limit (`gossip.protocol.origination`), and the news of its recovery would be late."""
 NO_EVIDENCE = frozenset({OutcomeKind.CANCELLED, OutcomeKind.CONNECT_FAILED, OutcomeKind.MESSAGE_REFUSED})
 """For the reliability. A refused message only shows that the session works: `router.links.refusals` judges the rest."""
 SENT_DECAY_S = 4.5

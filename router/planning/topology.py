@@ -13,8 +13,16 @@ from dataclasses import dataclass, field
 from gossip.linkstate import LinkState, LinkStatus, NodeInfo, NodeRecord, Snapshot
 from router.decision import BACKUP_COST, Hop, HopKind
 from router.links.measured_link import ATTEMPTS_MAX, WEIGHT_STEP, MeasuredLink
-from router.policy import DIRECT_PREFIX, DestinationClass
-from router.policy_terms import ANY_WAY, KEEPS_ANY_FLOOR, NO_TERMS, PolicyRefusal, RoutePolicy, Terms
+from router.policy import (
+    ANY_WAY,
+    DIRECT_PREFIX,
+    KEEPS_ANY_FLOOR,
+    NO_TERMS,
+    DestinationClass,
+    PolicyRefusal,
+    RoutePolicy,
+    Terms,
+)
 
 DIRECT_CAPACITY_MMPS = 10_000
 """Assumed capacity of deliveries to a domain's exchangers without measurements."""

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
-from router.policy import MX_VIA
-from router.policy_terms import KEEPS_ANY_FLOOR, Terms
+from router.policy import KEEPS_ANY_FLOOR, MX_VIA, Terms
 from smtp_edge.config import listener_checks, oauth_checks, worker_checks
 from smtp_edge.config.endpoints import DNS_PORT, Endpoint
 from smtp_edge.config.problem import Problem

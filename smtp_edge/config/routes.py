@@ -12,8 +12,7 @@ from msgspec.structs import asdict, replace
 
 from gossip.linkstate import TlsLevel
 from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
-from router.policy import MX_VIA, RouteRule, RouteTable, split_class_id
-from router.policy_terms import NO_TERMS, RoutePolicy, Terms
+from router.policy import MX_VIA, NO_TERMS, RoutePolicy, RouteRule, RouteTable, Terms, split_class_id
 from router.settings import RouterSettings
 from smtp_edge.config.listener_settings import ListenerSettings
 from smtp_edge.config.patterns import as_addresses

@@ -11,7 +11,7 @@ import grpc
 
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Identity, Member
-from gossip.standing import Standing
+from gossip.status import Standing
 from gossip.transport.client import open_channel
 from gossip.transport.service import GossipService
 from smtpmesh.copies.v1 import copies_pb2 as pb
@@ -48,7 +48,7 @@ class Cluster:
 
     def standing(self) -> Standing:
         """Who hears this relay, and who is away."""
-        return self._gossip.standing()
+        return self._gossip.status()
 
     def member_of(self, context: Context) -> Member:
         """The relay that makes a call. IdentityError."""
@@ -60,7 +60,7 @@ class Cluster:
 
     def find_candidates(self) -> list[NodeId]:
         """The relays on other machines that could keep copies now."""
-        here = self._gossip.standing().heard_at
+        here = self._gossip.status().heard_at
         return [
             node.node_id
             for node in self._gossip.snapshot().nodes

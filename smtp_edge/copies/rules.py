@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from gossip.linkstate import NodeId
-from gossip.standing import Standing
+from gossip.status import Standing
 
 SURE_S = 3.0
 """Gossip sends a word every second, and takes 3 seconds of silence at least to lose a relay."""

@@ -7,8 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
-from router.policy import RouteRule, RouteTable
-from router.policy_terms import RoutePolicy, Terms
+from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.config.load import ConfigurationError

@@ -20,7 +20,7 @@ from gossip.linkstate import Key, Kind, LinkState, LinkStatus, NodeId, NodeInfo,
 from gossip.protocol.database import LinkStateDatabase, StoredRecord
 from gossip.protocol.effects import Effects
 from gossip.protocol.machine import Machine
-from gossip.protocol.overlay import Rings
+from gossip.protocol.membership import Rings
 from gossip.settings import GossipSettings
 from gossip.status import GossipEvent
 from gossip.wire.codec import decode_record, encode_body

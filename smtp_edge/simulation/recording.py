@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip import linkstate
-from router import decision, policy, policy_terms, settings
+from router import decision, policy, settings
 from router.decision import Decision, ExitHop, RoutingChanges
 from router.engine import RoutingEngine
 from router.explain import whatif
@@ -37,7 +37,7 @@ DRAINING = "draining"
 DIGEST_SHOWN = 16
 KNOWN = {
     kind.__name__: kind
-    for module in (linkstate, decision, policy, settings, policy_terms, whatif)
+    for module in (linkstate, decision, policy, settings, whatif)
     for kind in vars(module).values()
     if isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, enum.Enum))
 }

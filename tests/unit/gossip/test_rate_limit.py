@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import LinkState, LinkStatus, TlsLevel, Urgency
-from gossip.protocol.change_severity import is_return, urgency_of
-from gossip.protocol.rate_limit import PASSES_IN_A_ROW, AdvertisementRate
+from gossip.protocol.advertised import is_return, urgency_of
+from gossip.protocol.origination import PASSES_IN_A_ROW, AdvertisementRate
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.linkstate import ClassLoad, Kind, Links, LinkState, Load, NodeInfo, WaitingMail
-from gossip.transport.repeated_refusals import KEYS_MAX, Repeats
+from gossip.transport.grpc_log import KEYS_MAX, Repeats
 from gossip.wire.codec import BODY_BYTES_MAX
 from gossip.wire.payloads import CLASSES_MAX, TEXT_MAX
 from gossip.wire.sharding import WAITING_MAX, fit, shard_links

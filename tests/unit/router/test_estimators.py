@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from router.decision import HopState, OutcomeKind
 from router.links.breaker import Breaker
-from router.links.congestion_window import CongestionWindow
-from router.links.estimators import Availability, Capacity, Latency, Reliability
+from router.links.estimators import Availability, Capacity, CongestionWindow, Latency, Reliability
 from router.settings import RouterSettings
 
 OK, REFUSED, LATER = OutcomeKind.ACCEPTED, OutcomeKind.CONNECT_FAILED, OutcomeKind.HOP_TEMPFAIL

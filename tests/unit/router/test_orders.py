@@ -22,8 +22,7 @@ from router.decision import (
 )
 from router.engine import RoutingEngine
 from router.explain.whatif import Hypothesis
-from router.policy import RouteRule
-from router.policy_terms import RoutePolicy
+from router.policy import RoutePolicy, RouteRule
 from router.settings import RouterSettings
 from smtp_edge.simulation.recording import Origin, Recorder, replay
 from smtp_edge.simulation.replay import recompute

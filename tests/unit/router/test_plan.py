@@ -17,8 +17,7 @@ from router.planning.plan import KNEE, JointPlan, complete, solve
 from router.planning.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
 from router.planning.plan_refresh import ClassPlan, Planning
 from router.planning.topology import Arc
-from router.policy import DestinationClass
-from router.policy_terms import RoutePolicy
+from router.policy import DestinationClass, RoutePolicy
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 from tests.unit.router.test_engine import succeed
 

@@ -8,8 +8,7 @@ import pytest
 
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
-from router.policy import RouteRule
-from router.policy_terms import Terms
+from router.policy import RouteRule, Terms
 from router.settings import RouterSettings
 from smtp_edge.simulation.recording import Origin, Recorder, replay
 from tests.unit.router.example_meshes import CLASS, build_engine, host

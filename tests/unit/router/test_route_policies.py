@@ -11,8 +11,7 @@ from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, NodeRecord
 from router.decision import CandidateVerdict, ExitHop, Hop, RouteQuery
 from router.engine import RoutingEngine
 from router.explain.whatif import Hypothesis
-from router.policy import DestinationClass, RouteRule, RouteTable
-from router.policy_terms import NO_TERMS, PolicyRefusal, RoutePolicy, Terms
+from router.policy import NO_TERMS, DestinationClass, PolicyRefusal, RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from smtp_edge.simulation.replay import recompute
 from tests.unit.router.example_meshes import CLASS, host, node_id, peer

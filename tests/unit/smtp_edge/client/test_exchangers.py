@@ -20,8 +20,8 @@ import structlog.testing
 
 from gossip.linkstate import TlsLevel
 from router.decision import Hop, OutcomeKind
+from router.policy import RoutePolicy as RoutePolicy
 from router.policy import RouteRule, RouteTable
-from router.policy_terms import RoutePolicy as RoutePolicy
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.client.connection.addresses import AddressFinder
 from smtp_edge.client.connection.failed_addresses import SHUN_S, FailedAddresses

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from gossip.linkstate import TlsLevel
 from router.decision import Hop
-from router.policy_terms import RoutePolicy, Terms
+from router.policy import RoutePolicy, Terms
 from router.settings import RouterSettings
 from smtp_edge.config.routes import (
     TRACE_ROOM_BYTES,

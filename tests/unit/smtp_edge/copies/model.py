@@ -13,7 +13,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from gossip.linkstate import NodeId
-from gossip.standing import Standing
+from gossip.status import Standing
 from smtp_edge.copies.owner import Group, Owner
 from smtp_edge.copies.rules import (
     Verdict,

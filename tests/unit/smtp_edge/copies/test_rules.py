@@ -7,7 +7,7 @@ import math
 import pytest
 
 from gossip.linkstate import NodeId
-from gossip.standing import Standing
+from gossip.status import Standing
 from smtp_edge.copies.rules import (
     AWAY_S,
     STOPPED_S,

@@ -11,8 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from router.decision import OutcomeKind
-from router.policy import RouteRule, RouteTable
-from router.policy_terms import RoutePolicy, Terms
+from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
 from smtp_edge.dispatch.acceptor import accept_token

@@ -13,8 +13,7 @@ import pytest
 from router.choice.forwarding import NO_PATH
 from router.decision import ExitHop, Hop, HopKind, OutcomeKind
 from router.engine import RoutingEngine
-from router.policy import RouteRule, RouteTable
-from router.policy_terms import RoutePolicy, Terms
+from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.dispatch import class_queues

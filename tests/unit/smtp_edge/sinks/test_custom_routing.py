@@ -9,8 +9,7 @@ import pytest
 
 from router.decision import ExitHop, Hop, HopKind
 from router.engine import RoutingEngine
-from router.policy import RouteRule, RouteTable
-from router.policy_terms import Terms
+from router.policy import RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink
