@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gossip.status import EventKind, GossipEvent
-from smtp_edge.node.doubtful_transfers import DoubtfulTransfers
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.node.parts import NodeParts
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.ownership import OwnershipObserver

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import cast
 
 from gossip.linkstate import NodeId
+from smtp_edge.control.doubtful_transfers import end_received
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.node.doubtful_transfers import end_received
 from smtp_edge.queue.entry import Claim, DeliveryState
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
