@@ -1,104 +1,103 @@
-"""The other relays, as the owner and the keeper of copies see them: gossip's knowledge, and calls to them."""
+"""The other relays, as the owner and the keeper of copies see them.
+
+All network access of this package goes through `Cluster`. network.py implements it with gossip and gRPC, and the
+simulation with a simulated network. A call that fails raises OSError, which includes TimeoutError.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
-
-import grpc
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from typing import Protocol
 
 from gossip.linkstate import NodeId
-from gossip.pki.identity import Identity, Member
 from gossip.status import Standing
-from gossip.transport.client import open_channel
-from gossip.transport.service import GossipService
 from smtpmesh.copies.v1 import copies_pb2 as pb
-from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 
-if TYPE_CHECKING:
-    Context = grpc.aio.ServicerContext[Any, Any]
-
-CLUSTER_ERRORS = (grpc.aio.AioRpcError, OSError, TimeoutError, asyncio.InvalidStateError)
-"""Of calls to other relays."""
 CALL_TIMEOUT_S = 2.0
+"""How long to wait for a connection, or for the answer to a question."""
 
 
-async def ask_transfers(stub: Any, transfers: pb.Transfers) -> pb.Received | None:
-    """What another relay has of these messages; None if it does not answer."""
-    try:
-        async with asyncio.timeout(CALL_TIMEOUT_S):
-            answer: pb.Received = await stub.FindTransfers(transfers)
-            return answer
-    except CLUSTER_ERRORS:
-        return None
+class RefusedError(ConnectionError):
+    """A relay refuses a call or cannot complete it. The caller gets the text."""
 
 
-class Cluster:
-    """`siblings`: names of this machine's other workers, which would lose their disk with it."""
+class Stream(Protocol):
+    """The owner's end of a session. The other end is `Keeper.keep`."""
 
-    def __init__(self, identity: Identity, gossip: GossipService, siblings: Sequence[str]) -> None:
-        self._identity, self._gossip, self._siblings = identity, gossip, frozenset(siblings)
+    async def write(self, part: pb.Part) -> None:
+        """Send a part. Raises OSError."""
+
+    async def read(self) -> pb.Receipt:
+        """Wait for the next receipt. Raises OSError, also when the keeper has ended the session."""
+
+    def cancel(self) -> None:
+        """End the session."""
+
+
+class Connection(Protocol):
+    """A connection to another relay. Its calls have no time limit of their own."""
+
+    def keep(self) -> Stream:
+        """Start a session in which the other relay keeps copies of this relay's mail."""
+
+    async def ask(self, question: pb.Question) -> pb.Answer:
+        """Call `Keeper.answer` at the other relay. Raises OSError."""
+
+    async def find_transfers(self, transfers: pb.Transfers) -> pb.Received:
+        """Call `Keeper.find_transfers` at the other relay. Raises OSError."""
+
+
+class Cluster(Protocol):
+    """What gossip knows about the other relays, and connections to them."""
 
     @property
     def node_id(self) -> NodeId:
-        """Of this relay."""
-        return self._identity.node_id
+        """The id of this relay."""
 
     def standing(self) -> Standing:
-        """Who hears this relay, and who is away."""
-        return self._gossip.status()
-
-    def member_of(self, context: Context) -> Member:
-        """The relay that makes a call. IdentityError."""
-        return self._gossip.member_of(context)
+        """Return which relays hear this one and which are away, with times from the clock of the running loop."""
 
     def name_of(self, node: NodeId) -> str:
-        """For people."""
-        return self._gossip.name_of(node) or node[:8]
+        """Return the name of a relay, for people."""
+
+    def zone_of(self, node: NodeId) -> str:
+        """Return the zone of a relay, which may be this one; empty if it is unknown."""
 
     def find_candidates(self) -> list[NodeId]:
-        """The relays on other machines that could keep copies now."""
-        here = self._gossip.status().heard_at
-        return [
-            node.node_id
-            for node in self._gossip.snapshot().nodes
-            if node.node_id in here
-            and node.info.name not in self._siblings
-            and not (node.info.draining or node.info.overloaded)
-        ]
+        """Return the reachable relays on other machines that are neither draining nor overloaded."""
 
-    @asynccontextmanager
-    async def connect(self, node: NodeId) -> AsyncIterator[Any]:
-        """A stub of `Copies` at another relay. TimeoutError if it does not answer."""
-        addresses = {record.node_id: record.info.gossip_address for record in self._gossip.snapshot().nodes}
-        if node not in addresses:
-            raise ConnectionError("the relay is not known any more")
-        async with open_channel(self._identity, node, addresses[node]) as channel:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
-                await channel.channel_ready()
-            yield pb_grpc.CopiesStub(channel)
+    def connect(self, node: NodeId) -> AbstractAsyncContextManager[Connection]:
+        """Connect to a relay within `CALL_TIMEOUT_S`, or raise OSError. Leaving the context ends all its streams."""
 
-    @asynccontextmanager
-    async def connect_all(self, nodes: Iterable[NodeId]) -> AsyncIterator[dict[NodeId, Any]]:
-        """Stubs of those that answer, for many calls."""
-        async with AsyncExitStack() as stack:
 
-            async def enter(node: NodeId) -> Any:
-                return await stack.enter_async_context(self.connect(node))
+async def ask(cluster: Cluster, node: NodeId, question: pb.Question) -> pb.Answer | None:
+    """Ask another relay about a queue. Returns None if the relay does not answer in time."""
+    try:
+        async with asyncio.timeout(CALL_TIMEOUT_S), cluster.connect(node) as connection:
+            return await connection.ask(question)
+    except OSError:
+        return None
 
-            tried = {node: asyncio.create_task(enter(node)) for node in nodes}
-            await asyncio.gather(*tried.values(), return_exceptions=True)
-            yield {node: task.result() for node, task in tried.items() if task.exception() is None}
 
-    async def find_transfers(self, node: NodeId, transfers: pb.Transfers) -> pb.Received | None:
-        """What another relay has of these messages; None if it does not answer."""
-        async with self.connect_all([node]) as stubs:
-            return await ask_transfers(stubs[node], transfers) if stubs else None
+async def ask_transfers(connection: Connection, transfers: pb.Transfers) -> pb.Received | None:
+    """Ask another relay what it has of some messages. Returns None if the relay does not answer in time."""
+    try:
+        async with asyncio.timeout(CALL_TIMEOUT_S):
+            return await connection.find_transfers(transfers)
+    except OSError:
+        return None
 
-    async def ask(self, node: NodeId, question: pb.Question) -> pb.Answer:
-        """Ask another relay about a queue. `CLUSTER_ERRORS`."""
-        async with asyncio.timeout(CALL_TIMEOUT_S), self.connect(node) as stub:
-            answer: pb.Answer = await stub.Ask(question)
-            return answer
+
+@asynccontextmanager
+async def connect_all(cluster: Cluster, nodes: Iterable[NodeId]) -> AsyncIterator[dict[NodeId, Connection]]:
+    """Connect to several relays at once, and leave out those that cannot be reached."""
+    async with AsyncExitStack() as stack:
+
+        async def enter(node: NodeId) -> Connection:
+            return await stack.enter_async_context(cluster.connect(node))
+
+        tried = {node: asyncio.create_task(enter(node)) for node in nodes}
+        await asyncio.gather(*tried.values(), return_exceptions=True)
+        yield {node: task.result() for node, task in tried.items() if task.exception() is None}

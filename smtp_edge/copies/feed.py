@@ -8,23 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Protocol
 
-import grpc
 import structlog
 
 from gossip.linkstate import NodeId
-from smtp_edge.copies.cluster import CLUSTER_ERRORS, Cluster
+from smtp_edge.copies.cluster import Cluster, Connection, Stream
 from smtp_edge.copies.owner import Group, Owner
 from smtp_edge.copies.parts import build_parts
 from smtp_edge.copies.record import CopiesRecord
 from smtp_edge.copies.rules import find_sure_until, rank_keepers
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.sqlite.copied import CopiedStore
+from smtp_edge.queue.sqlite.copied import CopyFeed
 from smtp_edge.queue.sqlite.copy_capture import QueueChanges, merge
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
@@ -49,6 +47,15 @@ class KeeperError(Exception):
     """Another relay has to keep the copies; `str()` says why."""
 
 
+class CopySource(Protocol):
+    """A store that passes the changes of each commit to its `feed`."""
+
+    feed: CopyFeed
+
+    async def copy_again(self, after: str, limit: int) -> str:
+        """Pass on the waiting messages that follow a queue id. Returns the last id; empty if there are no more."""
+
+
 class Feed:
     """Satisfies `smtp_edge.queue.sqlite.copied.CopyFeed`.
 
@@ -57,7 +64,7 @@ class Feed:
 
     def __init__(
         self,
-        store: CopiedStore,
+        store: CopySource,
         directory: Path,
         record: CopiesRecord,
         cluster: Cluster,
@@ -75,7 +82,7 @@ class Feed:
         self._cluster, self._name = cluster, name
         self.wanted, self._defers, self._alone = wanted, defers, alone
         self._on_taken, self._on_sure = on_taken, on_sure
-        self._owner = Owner[QueueChanges](record.keepers, hold_s, time.monotonic())
+        self._owner = Owner[QueueChanges](record.keepers, hold_s, _now())
         self._outbox: deque[Group[QueueChanges]] = deque()
         self._awaits = False
         """The keeper has not confirmed what was sent last. What is committed meanwhile becomes its next transaction."""
@@ -104,7 +111,7 @@ class Feed:
 
     def may_send(self) -> bool:
         """False while the keeper may have taken over this relay's mail."""
-        return self._owner.may_send(time.monotonic())
+        return self._owner.may_send(_now())
 
     # -- for people ----------------------------------------------------------------------------------------------------
 
@@ -117,7 +124,7 @@ class Feed:
     @property
     def asks(self) -> bool:
         """True while another relay may have taken over."""
-        return self._owner.is_unsure(time.monotonic())
+        return self._owner.is_unsure(_now())
 
     # -- the tasks -----------------------------------------------------------------------------------------------------
 
@@ -149,7 +156,7 @@ class Feed:
         """Several times a second: is this mail certainly still this relay's?"""
         sure = False
         while True:
-            now, owner = time.monotonic(), self._owner
+            now, owner = _now(), self._owner
             owner.judge(find_sure_until(self._cluster.standing(), alone=self._alone()), now)
             owner.tire(now)
             if owner.alone:
@@ -169,20 +176,20 @@ class Feed:
                 if node == self._owner.current or (self.wanted and node == self._choose()):
                     continue
                 try:
-                    async with self._cluster.connect(node) as stub:
-                        call = await self._open(node, stub)
+                    async with self._cluster.connect(node) as connection:
+                        call = await self._open(node, connection)
                         if not self.wanted:
                             await call.write(pb.Part(number=1, whole=True))  # nothing waits that needs a copy
                             await call.read()
                             self._owner.keepers.remove(node)
                             await self._save()
-                except (*CLUSTER_ERRORS, StoreError) as error:
+                except (OSError, StoreError) as error:
                     self._note_failure(node, error)
             await asyncio.sleep(TICK_S)
 
     def _choose(self) -> NodeId | None:
         candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates())
-        return self._owner.choose(candidates, time.monotonic())
+        return self._owner.choose(candidates, _now())
 
     async def _serve(self) -> None:
         """One session after the other."""
@@ -192,29 +199,28 @@ class Feed:
                 await asyncio.sleep(TICK_S)
                 continue
             try:
-                async with self._cluster.connect(node) as stub:
-                    await self._hold_session(node, stub)
-            except* (*CLUSTER_ERRORS, StoreError, KeeperError) as group:
+                async with self._cluster.connect(node) as connection:
+                    await self._hold_session(node, connection)
+            except* (OSError, StoreError, KeeperError) as group:
                 self._note_failure(node, group.exceptions[0])
-            self._owner.lose(node, time.monotonic(), avoid=True)
+            self._owner.lose(node, _now(), avoid=True)
             await asyncio.sleep(AGAIN_S if node == self._choose() else 0)
 
     def _note_failure(self, node: NodeId, error: BaseException) -> None:
         """Log it, unless it is the same as before."""
-        details = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
-        reason = details or type(error).__name__
+        reason = str(error) or type(error).__name__
         if self._failure.get(node) != reason:
             self._failure[node] = reason
             log.warning("copies.no_keeper", relay=self._cluster.name_of(node), reason=reason)
 
     # -- a session -----------------------------------------------------------------------------------------------------
 
-    async def _open(self, node: NodeId, stub: Any) -> Any:
+    async def _open(self, node: NodeId, connection: Connection) -> Stream:
         """Begin a session: give up what the keeper has taken over. Returns the stream."""
-        asked_at = time.monotonic()
+        asked_at = _now()
         self.record.session += 1
         await self._save()
-        call = stub.Keep()
+        call = connection.keep()
         opening = pb.Opening(queue=self.record.queue, session=self.record.session, owner_name=self._name)
         await call.write(pb.Part(opening=opening))
         taken, more = list[str](), True
@@ -228,7 +234,7 @@ class Feed:
         self._owner.note_answer(node, asked_at)
         return call
 
-    async def _read_answer(self, node: NodeId, call: Any) -> pb.Receipt:
+    async def _read_answer(self, node: NodeId, call: Stream) -> pb.Receipt:
         """The next receipt: a keeper that is still taking over answers when it has done so."""
         reading = asyncio.ensure_future(call.read())
         try:
@@ -238,15 +244,12 @@ class Feed:
                     raise ConnectionError("the relay is away")
         finally:
             reading.cancel()
-        receipt = reading.result()
-        if not isinstance(receipt, pb.Receipt):
-            raise ConnectionError("the relay has ended the session")
-        return receipt
+        return reading.result()
 
-    async def _hold_session(self, node: NodeId, stub: Any) -> None:
+    async def _hold_session(self, node: NodeId, connection: Connection) -> None:
         """Send and receive until something fails."""
         self._owner.name_keeper(node)
-        call = await self._open(node, stub)
+        call = await self._open(node, connection)
         self._outbox, self._awaits = deque(self._owner.groups), False
         self._news.set()
         self._owner.open(node)
@@ -262,13 +265,13 @@ class Feed:
         finally:
             call.cancel()
 
-    async def _send(self, call: Any) -> None:
+    async def _send(self, call: Stream) -> None:
         while True:
             while self._outbox and not self._awaits:
                 groups, self._outbox = self._outbox, deque()
                 changes, number = merge(group.changes for group in groups), groups[-1].number
                 for group in groups:
-                    group.sent_at = time.monotonic()
+                    group.sent_at = _now()
                     if changes.missed:
                         group.changes = QueueChanges()  # the next session copies all waiting mail
                 if changes.missed:
@@ -279,13 +282,13 @@ class Feed:
             self._news.clear()
             await self._news.wait()
 
-    async def _receive(self, call: Any) -> None:
-        while isinstance(receipt := await call.read(), pb.Receipt):
-            self._owner.confirm(receipt.number, time.monotonic())
+    async def _receive(self, call: Stream) -> None:
+        while True:
+            receipt = await call.read()
+            self._owner.confirm(receipt.number, _now())
             self._awaits = False
             self._confirmed.set()
             self._news.set()
-        raise ConnectionError("the relay has ended the session")
 
     async def _copy_waiting(self) -> None:
         """Copy all waiting mail, a little at a time; then other keepers are not needed any more."""
@@ -308,7 +311,7 @@ class Feed:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            if self._owner.is_silent(time.monotonic()):
+            if self._owner.is_silent(_now()):
                 raise KeeperError("it confirms nothing")
 
     async def _check(self, node: NodeId) -> None:
@@ -322,3 +325,7 @@ class Feed:
     async def _save(self) -> None:
         self.record.keepers = tuple(self._owner.keepers)
         await asyncio.to_thread(self.record.save, self._directory)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

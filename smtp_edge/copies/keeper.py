@@ -8,27 +8,20 @@ from __future__ import annotations
 import asyncio
 import re
 import sqlite3
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-import grpc
 import structlog
 
 from gossip.linkstate import NodeId
-from gossip.pki.identity import IdentityError
-from smtp_edge.copies.cluster import CLUSTER_ERRORS, Cluster, ask_transfers
+from smtp_edge.copies.cluster import Cluster, Connection, RefusedError, ask, ask_transfers, connect_all
 from smtp_edge.copies.kept_queue import BEGUN, DONE, NO, KeptMessage, KeptQueue, KeptState, SessionOverError, find_kept
 from smtp_edge.copies.rules import Verdict, Word, is_dead, judge_owner_away, judge_owner_present
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.sql.transfer import list_transfers
 from smtpmesh.copies.v1 import copies_pb2 as pb
-from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
-
-if TYPE_CHECKING:
-    Context = grpc.aio.ServicerContext[Any, Any]
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -64,7 +57,7 @@ class _Shelf:
         self._thread.shutdown(wait=False)
 
 
-class Keeper(pb_grpc.CopiesServicer):
+class Keeper:
     """`adopt` puts messages into the queue of this relay, but for the transfers that others have received.
 
     `find_received` finds what this relay has received. `on_taken` hears of the end of a takeover by this relay, and
@@ -96,10 +89,6 @@ class Keeper(pb_grpc.CopiesServicer):
         self._dead = set[NodeId]()
         """Those relays."""
 
-    def add_calls(self, server: grpc.aio.Server) -> None:
-        """Answer the calls of `Copies` on this server."""
-        pb_grpc.add_CopiesServicer_to_server(self, server)
-
     def owners(self) -> list[str]:
         """Names of the relays whose copies are here."""
         return sorted(shelf.kept.state.owner_name for shelf in self._shelves.values() if not shelf.kept.state.taken)
@@ -111,33 +100,32 @@ class Keeper(pb_grpc.CopiesServicer):
 
     # -- calls of other relays -----------------------------------------------------------------------------------------
 
-    async def Keep(self, request_iterator: AsyncIterator[pb.Part], context: Context) -> AsyncIterator[pb.Receipt]:
+    async def keep(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt, None]:
         """An owner sends what it has committed."""
-        owner = await self._identify(context)
-        opening = (await anext(request_iterator, pb.Part())).opening
+        opening = (await anext(parts, pb.Part())).opening
         if not QUEUE.fullmatch(opening.queue):
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first part has to name a queue")
+            raise RefusedError("the first part has to name a queue")
         stream = object()
         try:
-            shelf, taken = await self._open(owner, opening, stream, context)
+            shelf, taken = await self._open(owner, opening, stream)
             for start in range(0, len(taken), IDS_MAX):
                 yield pb.Receipt(taken=taken[start : start + IDS_MAX], more=True)
             yield pb.Receipt()
-            async for part in request_iterator:
+            async for part in parts:
                 if number := await shelf.run(shelf.kept.add, opening.session, part):
                     yield pb.Receipt(number=number)
+        except RefusedError:
+            raise
         except SessionOverError as error:
-            await context.abort(grpc.StatusCode.ABORTED, str(error))
+            raise RefusedError(str(error)) from error
         except (sqlite3.Error, OSError) as error:
             log.error("copies.not_kept", owner=opening.owner_name, reason=str(error))
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"the copies cannot be stored: {error}")
+            raise RefusedError(f"the copies cannot be stored: {error}") from error
         finally:
             if opening.queue in self._shelves and self._shelves[opening.queue].stream is stream:
                 self._shelves[opening.queue].stream = None
 
-    async def _open(
-        self, owner: NodeId, opening: pb.Opening, stream: object, context: Context
-    ) -> tuple[_Shelf, Sequence[str]]:
+    async def _open(self, owner: NodeId, opening: pb.Opening, stream: object) -> tuple[_Shelf, Sequence[str]]:
         """Begin a session, after a takeover that is under way. Returns what this relay has taken over."""
         while True:
             shelf = self._find_shelf(opening.queue)
@@ -145,13 +133,12 @@ class Keeper(pb_grpc.CopiesServicer):
                 if self._shelves.get(opening.queue) is not shelf:  # it was removed meanwhile
                     continue
                 if shelf.kept.state.owner not in ("", owner):
-                    await context.abort(grpc.StatusCode.PERMISSION_DENIED, "the queue is another relay's")
+                    raise RefusedError("the queue is another relay's")
                 shelf.stream = stream
                 return shelf, await shelf.run(shelf.kept.open, owner, opening.owner_name, opening.session)
 
-    async def Ask(self, request: pb.Question, context: Context) -> pb.Answer:
+    def answer(self, asking: NodeId, request: pb.Question) -> pb.Answer:
         """Another relay is about to take over mail, or asks this one whether it needs its copies."""
-        asking = await self._identify(context)
         if request.taken:
             self._note_heir(NodeId(request.owner), self._cluster.name_of(asking), request.taken)
             self._on_heir(NodeId(request.owner), asking)
@@ -163,23 +150,14 @@ class Keeper(pb_grpc.CopiesServicer):
             kept_by_you=asking in keepers,
         )
 
-    async def FindTransfers(self, request: pb.Transfers, context: Context) -> pb.Received:
+    async def find_transfers(self, request: pb.Transfers) -> pb.Received:
         """Another relay takes over mail, and asks what this one has of it."""
-        await self._identify(context)
         shelf = self._shelves.get(request.queue)
         try:
             newer = await shelf.run(shelf.kept.find_newer, request.sessions) if shelf is not None else []
             return pb.Received(queue_ids=await self._find_received(request.relays), newer=newer)
         except (StoreError, sqlite3.Error) as error:
-            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
-            raise
-
-    async def _identify(self, context: Context) -> NodeId:
-        try:
-            return self._cluster.member_of(context).node_id
-        except IdentityError:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
-            raise
+            raise RefusedError(str(error)) from error
 
     def _find_shelf(self, queue: str) -> _Shelf:
         if queue not in self._shelves:
@@ -212,7 +190,7 @@ class Keeper(pb_grpc.CopiesServicer):
         if shelf.stream is not None and state.owner in standing.heard_at:
             shelf.pause_s = shelf.look_at = 0.0
             return
-        if time.monotonic() < shelf.look_at:
+        if asyncio.get_running_loop().time() < shelf.look_at:
             return
         if state.taken == BEGUN:
             await self._take_over(shelf)
@@ -231,16 +209,15 @@ class Keeper(pb_grpc.CopiesServicer):
 
     async def _ask(self, node: NodeId, queue: str, owner: NodeId) -> Word | None:
         """What another relay says; None if it does not answer."""
-        try:
-            answer = await self._cluster.ask(node, pb.Question(owner=owner, queue=queue))
-        except CLUSTER_ERRORS:
+        answer = await ask(self._cluster, node, pb.Question(owner=owner, queue=queue))
+        if answer is None:
             return None
         return Word(answer.away, answer.session, answer.own_queue, answer.kept_by_you)
 
     async def _apply(self, queue: str, shelf: _Shelf, verdict: Verdict) -> None:
         state = shelf.kept.state
         shelf.pause_s = min(PAUSE_MAX_S, shelf.pause_s * 1.2 + LOOK_S / 10)
-        shelf.look_at = time.monotonic() + shelf.pause_s
+        shelf.look_at = asyncio.get_running_loop().time() + shelf.pause_s
         if verdict is Verdict.TAKE_OVER and state.taken != DONE:
             await self._take_over(shelf)
         elif verdict is not Verdict.KEEP:
@@ -252,33 +229,33 @@ class Keeper(pb_grpc.CopiesServicer):
     async def _take_over(self, shelf: _Shelf) -> None:
         """Move the mail into the queue of this relay. After an error, or a restart, it goes on."""
         async with shelf.free:
-            shelf.stream, began = None, time.monotonic()
+            shelf.stream, began = None, asyncio.get_running_loop().time()
             if shelf.kept.state.taken != BEGUN:
                 await shelf.run(shelf.kept.begin_takeover)
             state = shelf.kept.state
             log.warning("copies.takeover", owner=state.owner_name)
-            async with self._cluster.connect_all(self._cluster.standing().heard_at) as others:
+            async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
                 reading = asyncio.ensure_future(shelf.run(shelf.kept.read))
                 while messages := await reading:
                     reading = asyncio.ensure_future(shelf.run(shelf.kept.read, messages[-1].queue_id))
                     received, newer = await self._find_elsewhere(shelf.kept.queue, messages, others)
                     if newer:
-                        await shelf.run(shelf.kept.leave, list(newer))
+                        await shelf.run(shelf.kept.leave, sorted(newer))
                     await self._adopt(state, [item for item in messages if item.queue_id not in newer], received)
             await shelf.run(shelf.kept.end_takeover)
             count = await shelf.run(shelf.kept.count)
-        log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=time.monotonic() - began)
+        log.warning(
+            "copies.taken_over", owner=state.owner_name, count=count, took_s=asyncio.get_running_loop().time() - began
+        )
         if count:
             self._note_heir(state.owner, self._name, count)
             self._on_taken(state, count)
             self._on_heir(state.owner, self._cluster.node_id)
             news = pb.Question(owner=state.owner, queue=shelf.kept.queue, taken=count)
-            await asyncio.gather(
-                *(self._cluster.ask(node, news) for node in self._cluster.standing().heard_at), return_exceptions=True
-            )
+            await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
 
     async def _find_elsewhere(
-        self, queue: str, messages: Sequence[KeptMessage], others: dict[NodeId, Any]
+        self, queue: str, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
     ) -> tuple[dict[str, str], set[str]]:
         """Transfers by which other relays have received these messages before their owner died, and the ids of those
         of which they have newer copies, because the owner was about to change its keeper.

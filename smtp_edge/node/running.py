@@ -21,12 +21,13 @@ from smtp_edge.auth.api import AuthError
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.restored_queue import begin_run
+from smtp_edge.copies.network import CopiesService
 from smtp_edge.enrollment.renewal import CertificateRenewal
 from smtp_edge.lifecycle.reload import Reloader
 from smtp_edge.node.errors import NodeError, blame, blame_async
 from smtp_edge.node.parts import NodeParts, Reactions
 from smtp_edge.node.reconfigure import Reconfiguration
-from smtp_edge.node.second_copies import SecondCopies
+from smtp_edge.node.second_copies import build_second_copies
 from smtp_edge.node.takeovers import Takeovers
 from smtp_edge.node.view import RunningNodeView
 from smtp_edge.queue.store import StoreError
@@ -58,11 +59,11 @@ class Node:
             self._on_overload,
             self._on_drain,
             self._on_gossip_event,
-            add_calls=lambda server: self._copies.keeper.add_calls(server),
+            add_calls=lambda server: CopiesService(self._copies.keeper, self._parts.gossip).add_calls(server),
         )
         self._parts = parts = NodeParts(settings, worker, reactions)
         self._takeovers = parts.store.on_ownership = Takeovers(parts)
-        self._copies = SecondCopies(parts, self._takeovers)
+        self._copies = build_second_copies(parts, self._takeovers)
         self._reconfiguration = Reconfiguration(parts)
         self.reloader = Reloader(config_path, self._reconfiguration, parts.publish_order, derive=worker.derive)
         self.view = RunningNodeView(parts, self.reloader, self._copies)
@@ -141,6 +142,7 @@ class Node:
         await parts.outbound.close()
         await parts.memos.write()
         await self._copies.stop()
+        await self._takeovers.doubts.stop()
         await parts.gossip.stop()
         await self._copies.keeper.close()
         await self._admin.stop()

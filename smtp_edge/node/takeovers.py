@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
-from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
 from smtp_edge.node.parts import NodeParts
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.ownership import OwnershipObserver
@@ -49,6 +50,14 @@ class Takeovers(OwnershipObserver):
         self._parts.counters.ownership_lost += 1
         self._parts.dispatcher.forget(lost)
         self._publish(f"was declared dead and is back; {left} messages are still its own")
+
+    def resume_sending(self) -> None:
+        """Look for mail to send: the store allows attempts again."""
+        self._parts.dispatcher.ask_again(news=True)
+
+    def resolve_doubts(self, relay: NodeId, find_received: FindReceived) -> None:
+        """Ask the heir of a dead relay which unanswered transfers had arrived."""
+        self.doubts.look(relay, find_received)
 
     def on_gossip_event(self, event: GossipEvent) -> None:
         """A relay that gossip has lost may have died. Worker 1 of several calls its queue like the machine."""
