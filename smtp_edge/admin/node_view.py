@@ -25,6 +25,7 @@ from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.store import MessageStore
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
+from smtp_edge.runtime.problems import Problems
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.rules import MessageFacts
 
@@ -48,6 +49,8 @@ class NodeView(Protocol):
     def events(self) -> EventFeed: ...
     @property
     def overload(self) -> OverloadMonitor: ...
+    @property
+    def problems(self) -> Problems: ...
     @property
     def overrides(self) -> Overrides: ...
     @property

@@ -123,7 +123,9 @@ class Dispatcher:
 
     async def start(self) -> None:
         """Begin to deliver the mail in the store."""
-        self._tasks.repeat(self._refill.run(), self._assigner.sweep(), self.reports.run())
+        self._tasks.background.start("fetch", self._refill.run)
+        self._tasks.background.start("sweep", self._assigner.sweep)
+        self._tasks.background.start("outcome sinks", self.reports.run)
 
     async def finish(self, grace_s: float) -> None:
         """Start nothing more, and let attempts in flight finish within `grace_s`. May be repeated before `stop`."""

@@ -8,6 +8,8 @@ from collections.abc import Coroutine
 
 import structlog
 
+from smtp_edge.runtime.background import BackgroundTasks
+
 log = structlog.get_logger()
 
 
@@ -18,7 +20,8 @@ class Tasks:
         self.stopping = False
         self._stopped = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._loops: list[asyncio.Task[None]] = []
+        self.background = BackgroundTasks()
+        """Work that goes on until the stop."""
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start work that ends by itself."""
@@ -26,10 +29,6 @@ class Tasks:
         self._tasks.add(task)
         task.add_done_callback(self._finished)
         return task
-
-    def repeat(self, *loops: Coroutine[None, None, None]) -> None:
-        """Start work that goes on until the stop."""
-        self._loops += [asyncio.create_task(loop) for loop in loops]
 
     async def pause(self, delay_s: float) -> None:
         """Sleep, but not beyond the stop."""
@@ -41,8 +40,7 @@ class Tasks:
         """End the loops, and wait up to `grace_s` for the rest."""
         self.stopping = True
         self._stopped.set()
-        for loop in self._loops:
-            loop.cancel()
+        self.background.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=grace_s)
 
@@ -50,12 +48,13 @@ class Tasks:
         """Call `finish`, then cancel the remaining tasks."""
         await self.finish(grace_s)
         self.abandon()
-        await asyncio.gather(*self._tasks, *self._loops, return_exceptions=True)
+        await asyncio.gather(*self._tasks, self.background.stop(), return_exceptions=True)
 
     def abandon(self) -> None:
         """Cancel everything, and wait for nothing."""
         self.stopping = True
-        for task in [*self._tasks, *self._loops]:
+        self.background.cancel()
+        for task in self._tasks:
             task.cancel()
 
     def _finished(self, task: asyncio.Task[None]) -> None:

@@ -53,6 +53,7 @@ from smtp_edge.queue.spool import Spool, read_whole
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload import Overload
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
+from smtp_edge.runtime.problems import Problems
 from smtp_edge.server.inbound import Inbound
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, digest_of, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
@@ -82,6 +83,7 @@ class NodeParts:
         self.settings, self.worker, self._reactions = settings, worker, reactions
         self.identity = blame("cluster", lambda: Identity.load(*cluster_files(settings)))
         self.counters = Counters()
+        self.problems = Problems()
         self.addresses: dict[str, str] = {}
         """Where the node listens for peers, metrics and admin calls: name -> host:port. Filled as it starts."""
         self.events = EventFeed(lambda node: self.gossip.name_of(node), lambda: datetime.now(UTC))

@@ -21,6 +21,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.node.errors import NodeError
 from smtp_edge.node.running import Node
+from smtp_edge.runtime.background import BackgroundTasks
 from smtp_edge.runtime.descriptors import raise_limit
 from smtp_edge.runtime.logs import configure_logs, flush_logs
 from smtp_edge.runtime.python_build import NOT_OPTIMISED, has_slow_python
@@ -80,7 +81,8 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
     await node.start()
     _tune_garbage_collector()
     notify("READY=1")
-    alive = asyncio.create_task(report_alive(lambda: describe(node.view)))
+    background = BackgroundTasks()
+    background.start("watchdog", lambda: report_alive(lambda: describe(node.view)))
     if worker.retiring:
         await _wait_empty(node, stop)
     else:
@@ -88,7 +90,7 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
     notify("STOPPING=1")
     faulthandler.dump_traceback_later(STOP_MAX_S, exit=True)
     await node.stop()
-    alive.cancel()
+    await background.stop()
     return EXIT_DONE
 
 

@@ -31,6 +31,7 @@ from smtp_edge.node.second_copies import build_second_copies
 from smtp_edge.node.takeovers import Takeovers
 from smtp_edge.node.view import RunningNodeView
 from smtp_edge.queue.store import StoreError
+from smtp_edge.runtime.background import BackgroundTasks, handle_loop_errors
 from smtp_edge.runtime.clock_steps import watch_clock
 from smtp_edge.runtime.overload import Overload
 from smtp_edge.server.listeners.listen_address import ListenerError
@@ -72,7 +73,7 @@ class Node:
         self._renewal = CertificateRenewal(
             parts.identity, lambda: parts.settings.cluster, on_renewed=parts.gossip.renewed
         )
-        self._loops: list[asyncio.Task[None]] = []
+        self._background = BackgroundTasks()
         self._health_updates: set[asyncio.Task[None]] = set()
 
     def _build_metrics(self, listen: str) -> MetricsServer:
@@ -87,6 +88,7 @@ class Node:
         """
         parts = self._parts
         settings, addresses = parts.settings, parts.addresses
+        handle_loop_errors(parts.problems)
         await blame_async("queue.store" if settings.queue.store else "node.data_dir", parts.store.open())
         beginning = begin_run(settings.node.data_dir, parts.store, parts.gossip.recall, run=parts.queue_ids.run)
         await blame_async("node.data_dir", beginning)
@@ -104,18 +106,7 @@ class Node:
         parts.advertise()
         parts.gossip.publish_links(parts.engine.links(self.view.now()))
         parts.routing.on_snapshot(parts.gossip.snapshot())
-        work = (
-            parts.routing.run(),
-            self._prune_loop(),
-            parts.handover.run(),
-            parts.overrides.run(),
-            parts.overload.run(),
-            parts.reclassifier.run(),
-            self._renewal.run(),
-            watch_clock(self._on_clock_set_back),
-            parts.memos.run(),
-        )
-        self._loops = [asyncio.create_task(loop) for loop in work]
+        self._start_background()
         await parts.reclassifier.begin_if_changed()
         await parts.dispatcher.start()
         try:
@@ -129,6 +120,19 @@ class Node:
         identity = parts.identity
         log.info("node.ready", node_id=identity.node_id, cluster=identity.cluster, **self.view.addresses)
 
+    def _start_background(self) -> None:
+        parts, start = self._parts, self._background.start
+        start("routing", parts.routing.run)
+        start("prune", self._prune_loop)
+        start("drain", parts.handover.run)
+        start("pins", parts.overrides.run)
+        start("overload", parts.overload.run)
+        start("reclassify", parts.reclassifier.run)
+        start("certificate renewal", self._renewal.run)
+        start("clock", lambda: watch_clock(self._on_clock_set_back))
+        if not parts.settings.queue.store:  # a queue in PostgreSQL has no memos
+            start("memos", parts.memos.run)
+
     async def stop(self) -> None:
         """Accept no more mail; transactions under way get some time to finish, the rest stays in the queue."""
         parts = self._parts
@@ -136,9 +140,7 @@ class Node:
         await self.reloader.stop()
         await asyncio.gather(parts.inbound.stop(STOP_GRACE_S / 2), parts.inbound.stop_mesh(STOP_GRACE_S / 2))
         await self._finish_deliveries()
-        for loop in self._loops:
-            loop.cancel()
-        await asyncio.gather(*self._loops, return_exceptions=True)
+        await self._background.stop()
         await parts.outbound.close()
         await parts.memos.write()
         await self._copies.stop()

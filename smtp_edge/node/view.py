@@ -28,7 +28,7 @@ class RunningNodeView:
         self._started_at = time.monotonic()
         self.identity, self.engine, self.store = parts.identity, parts.engine, parts.store
         self.counters, self.events, self.overload = parts.counters, parts.events, parts.overload
-        self.queue_commands, self.overrides = parts.queue_commands, parts.overrides
+        self.queue_commands, self.overrides, self.problems = parts.queue_commands, parts.overrides, parts.problems
 
     @property
     def settings(self) -> Settings:

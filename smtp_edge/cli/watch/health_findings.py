@@ -90,6 +90,8 @@ def _describe_away(node: Any) -> str:
 
 
 def _judge_node(status: Any) -> Iterator[Finding]:
+    for problem in status.problems:
+        yield Finding(CRITICAL if problem.critical else WARNING, problem.text)
     room = status.room
     if room.trouble:
         yield Finding(CRITICAL, room.trouble)

@@ -28,6 +28,7 @@ def show_status(answer: Any) -> str:
         ("capacity", _capacity(answer.room)),
         *_copies_rows(answer.copies),
         *_configuration_rows(answer.configuration),
+        *(("problem", problem.text) for problem in answer.problems),
         *(("warning", end.text) for end in answer.ending),
         *_order_rows(answer.orders),
     ]

@@ -55,6 +55,7 @@ class GetStatusResponse(_message.Message):
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     ENDING_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
     cluster_id: _builtins.str
@@ -86,6 +87,8 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def copies(self) -> Global___SecondCopies: ...
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]: ...
     def __init__(
         self,
         *,
@@ -105,14 +108,44 @@ class GetStatusResponse(_message.Message):
         attempts: _abc.Iterable[Global___AttemptCount] | None = ...,
         ending: _abc.Iterable[Global___EndingCertificate] | None = ...,
         copies: Global___SecondCopies | None = ...,
+        problems: _abc.Iterable[Global___Problem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "copies", b"copies", "orders", b"orders", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "attempts", b"attempts", "cluster_id", b"cluster_id", "configuration", b"configuration", "copies", b"copies", "database_root", b"database_root", "duplicates_dropped", b"duplicates_dropped", "ending", b"ending", "listeners", b"listeners", "name", b"name", "node_id", b"node_id", "orders", b"orders", "relayed", b"relayed", "room", b"room", "uptime_s", b"uptime_s", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "attempts", b"attempts", "cluster_id", b"cluster_id", "configuration", b"configuration", "copies", b"copies", "database_root", b"database_root", "duplicates_dropped", b"duplicates_dropped", "ending", b"ending", "listeners", b"listeners", "name", b"name", "node_id", b"node_id", "orders", b"orders", "problems", b"problems", "relayed", b"relayed", "room", b"room", "uptime_s", b"uptime_s", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """Something that a part of the node cannot do, such as a background task that failed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    CRITICAL_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """identifies the problem, such as "task:routing" """
+    text: _builtins.str
+    critical: _builtins.bool
+    """mail is stuck or at risk; otherwise it is a warning"""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        text: _builtins.str = ...,
+        critical: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["critical", b"critical", "key", b"key", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
 
 @_typing.final
 class SecondCopies(_message.Message):

@@ -52,6 +52,7 @@ from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
+from smtp_edge.runtime.problems import Problems
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
@@ -139,6 +140,7 @@ class FakeView:
         self.drains: list[bool] = []
         """Orders about the node that were carried out."""
         self.open_clients = 0
+        self.problems = Problems()
         self.ends: tuple[CertificateEnd, ...] = ()
         self.forgotten: list[str] = []
         self.expanders: tuple[str, ...] = ("lists",)

@@ -64,6 +64,16 @@ def test_a_node_that_is_well_is_ok_with_performance_data(well: Served) -> None:
     assert data == ("waiting=0 deferred=0 held=0 damaged=0 oldest=0s headroom=100% accepted=7c relayed=1c members=3")
 
 
+@pytest.mark.parametrize(("critical", "code", "word"), [(True, 2, "CRITICAL"), (False, 1, "WARNING")])
+def test_a_problem_that_a_part_reports_is_shown_until_it_is_cleared(well: Served, critical, code, word) -> None:
+    well.view.problems.report("takeover:b", "cannot take over the mail of b", critical=critical)
+    found, line = check(well)
+    assert (found, line.partition(" | ")[0]) == (code, f"SMTPMESH {word} - relay-a: cannot take over the mail of b")
+    assert "problem    cannot take over the mail of b" in ask(well, "status").stdout
+    well.view.problems.clear("takeover:b")
+    assert check(well)[0] == 0
+
+
 def test_an_exit_that_is_down_is_a_warning(well: Served) -> None:
     fail(well, "host:a")
     code, line = check(well)
