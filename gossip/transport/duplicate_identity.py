@@ -33,8 +33,8 @@ UNKNOWN_WINDOW_S = 10.0
 
 def read_instance(metadata: Iterable[Any] | None) -> int:
     """The instance that a peer names in its metadata; 0 if there is none, or no number."""
-    values = dict(metadata or ())
-    text = str(values.get(INSTANCE_KEY, ""))
+    # Not dict(metadata): in grpcio 1.76 the keys() of grpc.aio.Metadata are pairs, so dict() raises KeyError.
+    text = next((str(value) for key, value in metadata or () if key == INSTANCE_KEY), "")
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= INSTANCE_DIGITS_MAX else 0
 
 

@@ -10,6 +10,14 @@ NODE = NodeId("ab" * 16)
 OLDER, NEWER = 10, 20
 
 
+def test_the_instance_is_read_from_metadata_whose_keys_are_pairs() -> None:
+    class MetadataOfGrpcio176(list[tuple[str, str]]):
+        def keys(self) -> list[tuple[str, str]]:
+            return list(self)
+
+    assert read_instance(MetadataOfGrpcio176([("other", "x"), ("smtpmesh-instance", "17")])) == 17
+
+
 def test_a_restarted_node_replaces_its_dead_session() -> None:
     found = DuplicateIdentities()
     assert found.keeps_session(NODE, OLDER, NEWER, ALIVE_S + 0.1, 5.0) is None
