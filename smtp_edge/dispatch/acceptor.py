@@ -23,7 +23,6 @@ from smtp_edge.dispatch.new_entry import build_entry
 from smtp_edge.dispatch.originator import group
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
 from smtp_edge.queue.classify import EXPANSION, OWN_CLASSES, REFUSED, Classifier, Groups, routed_bytes
-from smtp_edge.queue.cut_through import CutThroughMessage
 from smtp_edge.queue.entry import IS_CLAIMED, Claim, DeliveryState, NewEntry, Stored, utc_now
 from smtp_edge.queue.errors import NextHopRefusal
 from smtp_edge.queue.spool import Spool, SpoolWriter
@@ -80,6 +79,8 @@ class QueueAcceptor:
         self._on_late = on_late
         self.draining = False
         """Peers' mail is refused. Most peers know it from gossip and send none."""
+        self._answering: set[asyncio.Task[Reply]] = set()
+        """The event loop holds only weak references to tasks."""
         self._largest: list[str] = []
         self._largest_at = float("-inf")
         self._told: dict[tuple[str, ...], str] = {}
@@ -124,62 +125,63 @@ class QueueAcceptor:
         return self._spool.begin()
 
     async def accept(self, message: ReceivedMessage) -> Reply:
-        """Store a message; the reply to its final dot."""
+        """Call `receive` and wait for the reply."""
         answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        return await (self.receive(message, answer.set_result) or answer)
+        self.receive(message, answer.set_result)
+        return await asyncio.shield(answer)
 
-    def receive(
-        self, message: ReceivedMessage, on_reply: Callable[[Reply], None]
-    ) -> Coroutine[None, None, Reply] | None:
-        """The same without a task, if the message passes on before it is stored: then `on_reply` gets the reply.
+    def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
+        """Take a complete message, and call `on_reply` with the reply to its final dot. Never blocks and never raises.
 
-        Else the reply is the result of what this returns, which has to be awaited.
+        `on_reply` is called exactly once, and never from inside this call. If our own code fails, the client gets 451.
         """
+        try:
+            self._receive(message, on_reply)
+        except Exception as error:
+            self._answer_later(self._refuse_for(error, message), on_reply)
+
+    def _receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
         sorter, groups = self.sorter, self._group(message)
         refusal = self._check_size(message, groups)
         if refusal is not None:
-            return self._give_up(message, refusal)
+            self._answer_later(self._give_up(message, refusal), on_reply)
+            return
         at_once = self._may_be_claimed(message, groups)
         new = self._build(message, groups, claimed=at_once)
         passage = None
         if at_once and self._may_pass(new, message):
             passage = self._store.begin(new, self._token(message.transfer))
         if passage is None:
-            return self._keep(message, new, sorter, claim=at_once)
-        passage.answers_refusals = message.stranger
-        if message.transfer is None:
-            self._observer.arrived(new.deliveries[0].class_id)
-        self._dispatcher.submit_soon(passage.claims[0])
-        if message.data.path is not None:  # a refusal has to remove the file
-            return self._await_passage(message, new, sorter, passage)
+            self._answer_later(self._keep(message, new, sorter, claim=at_once), on_reply)
+            return
 
         def answer(outcome: bool | StoreError) -> None:
             if self.sorter is not sorter:
                 self._on_late()
             if isinstance(outcome, StoreError):
-                on_reply(_explain(outcome))
-            else:
-                on_reply(self._reply_passed(message, new, relayed=outcome))
+                self._answer_later(self._refuse_for(outcome, message), on_reply)
+                return
+            self._counters.accepted += 1
+            self._counters.passed += outcome
+            on_reply(self._reply(message, new, "queued as", new.entry.queue_id))
 
-        passage.on_answer = answer
-        return None
+        passage.on_answer, passage.answers_refusals = answer, message.stranger
+        if message.transfer is None:
+            self._observer.arrived(new.deliveries[0].class_id)
+        self._dispatcher.submit_soon(passage.claims[0])
 
-    async def _await_passage(
-        self, message: ReceivedMessage, new: NewEntry, sorter: Classifier, passage: CutThroughMessage
-    ) -> Reply:
-        try:
-            return self._reply_passed(message, new, relayed=await passage.wait())
-        except StoreError as error:
-            return await self._refuse_for(error, message)
-        finally:
-            if self.sorter is not sorter:
-                self._on_late()
+    def _answer_later(self, work: Coroutine[None, None, Reply], on_reply: Callable[[Reply], None]) -> None:
+        """Run work that waits for the disk in a task, and pass its reply to `on_reply`."""
 
-    def _reply_passed(self, message: ReceivedMessage, new: NewEntry, *, relayed: bool) -> Reply:
-        """`relayed`: by the next hop, without being stored."""
-        self._counters.accepted += 1
-        self._counters.passed += relayed
-        return self._reply(message, new, "queued as", new.entry.queue_id)
+        def answer(task: asyncio.Task[Reply]) -> None:
+            self._answering.discard(task)
+            if not task.cancelled():  # otherwise the event loop is closing
+                error = task.exception()
+                on_reply(task.result() if error is None else _explain(error))
+
+        task = asyncio.get_running_loop().create_task(work)
+        self._answering.add(task)
+        task.add_done_callback(answer)
 
     async def _keep(self, message: ReceivedMessage, new: NewEntry, sorter: Classifier, *, claim: bool) -> Reply:
         """Store a message before it is attempted."""
@@ -206,7 +208,7 @@ class QueueAcceptor:
         await self._spool.discard(message.data)
         return refusal
 
-    async def _refuse_for(self, error: StoreError, message: ReceivedMessage) -> Reply:
+    async def _refuse_for(self, error: Exception, message: ReceivedMessage) -> Reply:
         """The message is not here. Its file is removed, unless the disk may have an entry that names it."""
         if not isinstance(error, StoreDoubt):
             await self._spool.discard(message.data)
@@ -361,8 +363,11 @@ class PeerAcceptor:
         return None
 
 
-def _explain(error: StoreError) -> Reply:
+def _explain(error: BaseException) -> Reply:
     """What the client hears, and the log."""
+    if not isinstance(error, StoreError):
+        log.error("session.bug", exc_info=error)
+        return LOCAL_ERROR
     if isinstance(error, NextHopRefusal):
         return error.reply
     if isinstance(error, StoreFull):
