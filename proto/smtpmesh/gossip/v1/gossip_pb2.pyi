@@ -479,7 +479,7 @@ class Revocation(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
-    """text, see gossip/revocation.py"""
+    """text, see gossip/pki/revocation.py"""
     signature: _builtins.bytes
     def __init__(
         self,
@@ -506,7 +506,7 @@ class Memo(_message.Message):
     body: _builtins.bytes
     """only its author reads it"""
     signature: _builtins.bytes
-    """of the body after the word that gossip/memos.py puts before it"""
+    """of the body after the word that gossip/transport/memos.py puts before it"""
     def __init__(
         self,
         *,
@@ -523,7 +523,7 @@ Global___Memo: _TypeAlias = Memo  # noqa: Y015
 
 @_typing.final
 class QueueMemo(_message.Message):
-    """The body of a memo: the mail that waits in the author's queue. See smtp_edge/queue/queue_memo.py."""
+    """The body of a memo: the mail that waits in the author's queue. See smtp_edge/queue/sql/queue_memo.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
