@@ -26,6 +26,15 @@ if TYPE_CHECKING:
 
 SIBLING_PACKAGES = ("gossip", "router")
 """Packages that smtpmesh installs beside `smtp_edge`, under names that a project may use for its own modules."""
+NAMES = ("smtpmesh", __name__)
+"""The names under which pytest may load this module: that of the entry point, and that of `-p` or `pytest_plugins`."""
+
+
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """Stop pytest from loading this module again under its other name, which pytest would treat as an error."""
+    for name in NAMES:
+        if not pluginmanager.has_plugin(name):
+            pluginmanager.set_blocked(name)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -35,7 +44,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
-    """A simulated mesh, closed after the test: empty, or that of a file."""
+    """Provide a simulated mesh, empty or read from a file, and close it after the test."""
     if hiding := [f"{name!r}, which {file} hides" for name in SIBLING_PACKAGES if (file := find_hiding_file(name))]:
         pytest.fail(f"the fixture mesh needs smtpmesh's own package {' and '.join(hiding)}", pytrace=False)
     from smtp_edge.simulation import Mesh, read_mesh
@@ -53,7 +62,7 @@ def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
 
 
 def find_hiding_file(package: str) -> Path | None:
-    """The file that Python imports instead of a package of smtpmesh; None if it imports the right one."""
+    """Return the file that Python imports instead of a package of smtpmesh, or None if it imports the right one."""
     loaded = sys.modules.get(package)
     spec = find_spec(package) if loaded is None else None
     file = getattr(loaded, "__file__", None) or (spec.origin if spec is not None else None)

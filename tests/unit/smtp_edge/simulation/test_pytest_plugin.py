@@ -7,19 +7,14 @@ from pathlib import Path
 
 import pytest
 
-import smtp_edge
+import smtp_edge.simulation  # pytester would forget it after each run, and import it again
 
 pytest_plugins = ["pytester"]
 TESTING = Path(smtp_edge.__file__).parents[1] / "docs" / "testing-failover.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", TESTING.read_text("utf-8"), re.DOTALL | re.MULTILINE)
 QUIET = ("-p", "no:cacheprovider", "-p", "no:asyncio")
 PLUGIN = "smtp_edge.pytest_plugin"
-
-
-def plugged(pytester: pytest.Pytester) -> list[str]:
-    """Words that load the plugin where the installed entry point does not."""
-    listed = pytester.runpytest_inprocess("--trace-config", "--collect-only", *QUIET)
-    return [] if PLUGIN in listed.stdout.str() else ["-p", PLUGIN]
+OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 
 def test_there_are_four_examples() -> None:
@@ -28,13 +23,28 @@ def test_there_are_four_examples() -> None:
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda text: re.findall(r"def (\w+)", text)[0])
 def test_the_examples_of_the_documentation_pass(pytester: pytest.Pytester, example: str) -> None:
-    words = plugged(pytester)
     pytester.makepyfile(test_example=example)
-    pytester.runpytest_inprocess(*words, *QUIET, "--strict-markers").assert_outcomes(passed=1)
+    pytester.runpytest_inprocess("-p", PLUGIN, *QUIET, "--strict-markers").assert_outcomes(passed=1)
+
+
+@pytest.mark.parametrize("entry_point", [True, False], ids=["with the entry point", "alone"])
+@pytest.mark.parametrize("by_option", [True, False], ids=["option", "conftest"])
+@pytest.mark.parametrize("names", [[PLUGIN], [OTHER_NAME], [PLUGIN, OTHER_NAME]], ids=" ".join)
+def test_the_plugin_loads_under_each_of_its_names(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, names: list[str], by_option: bool, entry_point: bool
+) -> None:
+    installed = pytester.mkdir("smtpmesh.dist-info")
+    (installed / "METADATA").write_text("Name: smtpmesh\n")
+    (installed / "entry_points.txt").write_text(f"[pytest11]\nsmtpmesh = {PLUGIN}\n")
+    pytester.syspathinsert()
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "" if entry_point else "1")
+    pytester.makeconftest("" if by_option else f"pytest_plugins = {names}")
+    pytester.makepyfile(test_example="import pytest\n@pytest.mark.mesh(seed=7)\ndef test_it(mesh): mesh.host('s1', 40)")
+    options = [f"-p{name}" for name in names] if by_option else []
+    pytester.runpytest_inprocess(*options, *QUIET, "-q", "--strict-markers").assert_outcomes(passed=1)
 
 
 def test_a_failure_shows_the_timeline(pytester: pytest.Pytester) -> None:
-    words = plugged(pytester)
     pytester.makepyfile(
         test_example="""
         def test_hope(mesh):
@@ -46,11 +56,12 @@ def test_a_failure_shows_the_timeline(pytester: pytest.Pytester) -> None:
             assert mesh.queued == 0
         """
     )
-    result = pytester.runpytest_inprocess(*words, *QUIET)
+    result = pytester.runpytest_inprocess("-p", PLUGIN, *QUIET)
     result.assert_outcomes(failed=1)
     result.stdout.fnmatch_lines(["*simulated mesh*", "*2.0 s kill s1*", "lost      0"])
 
 
+@pytest.mark.slow
 def test_a_project_with_modules_of_the_same_names_is_not_disturbed(pytester: pytest.Pytester) -> None:
     (pytester.mkpydir("gossip") / "chat.py").write_text("WORD = 'hello'\n")
     pytester.makepyfile(
@@ -68,7 +79,7 @@ def test_a_project_with_modules_of_the_same_names_is_not_disturbed(pytester: pyt
         """,
         test_mesh="def test_that_needs_the_simulator(mesh): mesh.host('s1')",
     )
-    result = pytester.runpytest_subprocess(*plugged(pytester), *QUIET)
+    result = pytester.runpytest_subprocess("-p", PLUGIN, *QUIET)
     result.assert_outcomes(passed=1, errors=1)
     gossip, router = pytester.path / "gossip" / "__init__.py", pytester.path / "router.py"
     hidden = f"'gossip', which {gossip} hides and 'router', which {router} hides"
