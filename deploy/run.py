@@ -3,16 +3,18 @@
 
     python3 deploy/run.py demo [--keep] [--json]    three relays and three smart hosts with real mail; some are killed
     python3 deploy/run.py demo --scene replication  a database table that is replicated by mail
-    python3 deploy/run.py test [PYTEST ARGUMENTS]   lint, types, import contracts, every test; or pytest alone
+    python3 deploy/run.py test                      lint, types, import contracts and the quick tests
+    python3 deploy/run.py test --slow               all other tests; installs the programs that they need
+    python3 deploy/run.py test PYTEST-ARGUMENTS     pytest alone; put --slow first to install those programs
     python3 deploy/run.py lint                      ruff, mypy, import contracts
     python3 deploy/run.py protos                    regenerate the code under proto/
     python3 deploy/run.py requirements              write docs/rfc.md from the tests
     python3 deploy/run.py bench NAME                a benchmark of tests/bench
     python3 deploy/run.py setup                     only set up .venv
 
-Uses the standard library only, runs from any folder, and reads as Python 3.9, so that an older Python can say what is
-wrong. Dependencies come from the lock files beside this file, with hashes; once they are installed, a command starts at
-once. As root on Debian it installs missing packages with apt-get and names them; otherwise it prints the line to run.
+This script uses only the standard library and runs from any folder. Its syntax is that of Python 3.9, so that an older
+Python can say what is wrong. Dependencies come from the lock files beside this file, with hashes. As root on Debian,
+`test --slow` installs missing packages with apt-get and names them; otherwise it prints the command to run.
 """
 
 import glob
@@ -25,7 +27,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 ROOT = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 VENV = os.path.join(ROOT, ".venv")
@@ -93,9 +94,9 @@ POLICY = "/usr/sbin/policy-rc.d"
 """Asked by Debian's packages whether they may start services."""
 WORKERS_MAX = 4
 WORKERS_PER_CORE = 2
-"""Processes that run the tests side by side; many tests wait more than they compute."""
-TESTS_FAILED = 1
-"""Exit code of pytest. Others mean that it could not do its work."""
+"""Processes that run the slow tests side by side. Many of these tests wait more than they compute."""
+SLOW_FOLDERS = ("tests/e2e", "tests/faults")
+"""Folders that hold only slow tests. tests/conftest.py marks them."""
 PROTOS = [f"smtpmesh/{name}/v1/{name}.proto" for name in ("admin", "copies", "gossip")]
 CONSOLE_SCRIPT = """#!/bin/sh
 '''exec' "{python}" "$0" "$@"
@@ -107,7 +108,7 @@ sys.exit(main())
 
 
 def main(arguments):
-    """Dispatch; the exit code."""
+    """Run the command that the arguments name, and return its exit code."""
     if sys.version_info < PYTHON_MIN:
         wanted = ".".join(map(str, PYTHON_MIN))
         return fail(f"smtpmesh needs Python {wanted} or newer, this is {sys.version.split()[0]}")
@@ -127,51 +128,57 @@ def main(arguments):
 
 
 def demo(arguments):
-    """The demo."""
+    """Run `smtpmesh demo`."""
     prepare([RUN_LOCK])
     return call([PYTHON, "-m", "smtp_edge.cli", "demo", *arguments])
 
 
 def test(arguments):
-    """Everything; with arguments only pytest with these."""
+    """Run the quick tier, the slow tier (`--slow`), or pytest with the given arguments."""
     prepare([RUN_LOCK, DEV_LOCK])
-    if arguments:
+    slow = arguments[:1] == ["--slow"]
+    if slow:
         install_peers()
-        return call([PYTHON, "-m", "pytest", *arguments])
-    with ThreadPoolExecutor() as beside:
-        peers = beside.submit(install_peers)
-        code = check()
-    peers.result()
-    if code:
-        return code
-    pytest = [PYTHON, "-m", "pytest"]
-    workers = str(min(WORKERS_MAX, WORKERS_PER_CORE * (os.cpu_count() or 1)))
-    together = [os.path.join("tests", name) for name in ("unit", "dialogs", "repository")]
-    code = call_twice([*pytest, "-n", workers, "--dist", "worksteal", *together])
-    if code:
-        return code
-    real = [*pytest, *(word for folder in together for word in ("--ignore", folder))]
-    beside = [*real, "-m", "not alone", "-n", workers, "--dist", "loadfile", "--no-loadscope-reorder"]
-    return call_twice(beside) or call_twice([*real, "-m", "alone"])
+        arguments = arguments[1:]
+    if arguments:
+        return pytest(*arguments)
+    return test_slow() if slow else check() or test_quick()
 
 
-def call_twice(pytest):
-    """Run tests; those that fail run once more, one at a time, and the first that fails again ends it."""
-    code = call(pytest)
-    if code != TESTS_FAILED:
-        return code
-    say("the tests above failed; they run again, alone, to tell what is broken from what ran out of time")
-    return call([*pytest, "-n", "0", "--last-failed", "--maxfail", "1"])
+def test_quick():
+    """Run the tests that are not marked `slow`, and print the ten that took longest."""
+    others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
+    return pytest(*others, "-m", "not slow", *parallel(1, "worksteal"), "--durations=10")
+
+
+def test_slow():
+    """Run the tests that are marked `slow`. Those marked `alone` come last, one at a time."""
+    others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
+    return (
+        pytest(*others, "-m", "slow", *parallel(WORKERS_PER_CORE, "worksteal"))
+        or pytest(*SLOW_FOLDERS, "-m", "not alone", *parallel(WORKERS_PER_CORE, "loadfile"), "--no-loadscope-reorder")
+        or pytest(*SLOW_FOLDERS, "-m", "alone")
+    )
+
+
+def parallel(workers_per_core, distribution):
+    """Return the options that make pytest run tests in several processes."""
+    return ["-n", str(min(WORKERS_MAX, workers_per_core * (os.cpu_count() or 1))), "--dist", distribution]
+
+
+def pytest(*arguments):
+    """Run pytest and return its exit code."""
+    return call([PYTHON, "-m", "pytest", *arguments])
 
 
 def lint(_arguments):
-    """Ruff, mypy, import contracts."""
+    """Run ruff, mypy and the import contracts."""
     prepare([RUN_LOCK, DEV_LOCK])
     return check()
 
 
 def check():
-    """The four checks; stops at the first that fails."""
+    """Run the linters, and stop at the first that fails."""
     for words in (
         [tool("ruff"), "check", "."],
         [tool("ruff"), "format", "--check", "."],
@@ -210,7 +217,7 @@ def bench(arguments):
 
 
 def setup_only(_arguments):
-    """Only the set-up."""
+    """Set up .venv and do nothing else."""
     prepare([RUN_LOCK, DEV_LOCK])
     return 0
 
@@ -219,29 +226,32 @@ def setup_only(_arguments):
 
 
 def prepare(locks):
-    """Make .venv hold what the locks name; immediate when a stamp says that it does."""
+    """Make .venv hold the packages of these lock files, and the checkout."""
     wanted = {lock: stamp_of(lock) for lock in locks}
-    if os.path.exists(PYTHON) and all(read(stamp_path(lock)) == stamp for lock, stamp in wanted.items()):
-        return
+    if not os.path.exists(PYTHON) or any(read(stamp_path(lock)) != stamp for lock, stamp in wanted.items()):
+        install_locks(wanted)
+    add_checkout()
+
+
+def install_locks(stamps):
+    """Install the packages of lock files into .venv. `stamps` maps each lock file to the stamp to leave."""
     began = time.monotonic()
-    say("setting up .venv from {} ...".format(" and ".join(os.path.basename(lock) for lock in locks)))
+    say("setting up .venv from {} ...".format(" and ".join(os.path.basename(lock) for lock in stamps)))
     uv = shutil.which("uv")
     if not is_usable(uv):
         make_environment(uv)
     install = [uv, "pip", "install", "--quiet", "--python", PYTHON] if uv else pip_install()
-    for lock in locks:
+    for lock in stamps:
         names = re.findall(r"^[\w.-]+", read(lock), re.MULTILINE)
         built = [word for name in SOURCES if name in names for word in ("--no-binary", name)]
         run([*install, "--require-hashes", "--only-binary", ":all:", *built, "-r", lock])
-    add_checkout()
-    for lock, stamp in wanted.items():
-        with open(stamp_path(lock), "w") as file:
-            file.write(stamp)
+    for lock, stamp in stamps.items():
+        write(stamp_path(lock), stamp)
     say(f"set up in {time.monotonic() - began:.0f} s")
 
 
 def is_usable(uv):
-    """The environment has its interpreter and was made for this folder, which its commands name."""
+    """Return True if .venv has an interpreter and an installer, and was made for this folder."""
     if not os.path.exists(PYTHON) or not (uv or has_pip()):
         return False
     noted = glob.glob(os.path.join(VENV, "lib", "python*", "site-packages", "smtpmesh.pth"))
@@ -249,7 +259,7 @@ def is_usable(uv):
 
 
 def has_pip():
-    """The environment was made with pip in it."""
+    """Return True if .venv has pip."""
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     return subprocess.call([PYTHON, "-m", "pip", "--version"], **quiet) == 0
 
@@ -272,7 +282,7 @@ def make_environment(uv):
 
 
 def choose_python():
-    """This Python; if it was built without optimisation, the system's of the same version, where that can serve."""
+    """Return this Python or, if it was built without optimisation, the system's Python of the same version."""
     build = runpy.run_path(os.path.join(ROOT, "smtp_edge", "runtime", "python_build.py"))
     system = f"/usr/bin/python3.{sys.version_info[1]}"
     if not (build["has_slow_python"]() and os.path.exists(system)):
@@ -284,29 +294,40 @@ def choose_python():
 
 
 def pip_install():
-    """The words of a quiet pip."""
+    """Return the command that installs packages into .venv with pip."""
     return [PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-input"]
 
 
 def add_checkout():
-    """The checkout itself is what runs: a path file instead of an installation, and the console script."""
-    code = "import sysconfig; print(sysconfig.get_path('purelib'))"
-    site = subprocess.check_output([PYTHON, "-c", code], text=True).strip()
-    with open(os.path.join(site, "smtpmesh.pth"), "w") as file:
-        file.write("{}\n{}\n".format(ROOT, os.path.join(ROOT, "proto")))
-    script = tool("smtpmesh")
-    with open(script, "w") as file:
-        file.write(CONSOLE_SCRIPT.format(python=PYTHON))
-    os.chmod(script, 0o755)
+    """Install the checkout in place, with its command and its pytest plugin, as `pip install --editable` would."""
+    import tomllib
+
+    (site,) = glob.glob(os.path.join(VENV, "lib", "python*", "site-packages"))
+    groups = tomllib.loads(read(os.path.join(ROOT, "pyproject.toml")))["project"]["entry-points"]
+    entry_points = [
+        f"[{group}]\n{name} = {target}\n" for group, entries in groups.items() for name, target in entries.items()
+    ]
+    version = runpy.run_path(os.path.join(ROOT, "smtp_edge", "__init__.py"))["__version__"]
+    files = {
+        "smtpmesh.pth": "{}\n{}\n".format(ROOT, os.path.join(ROOT, "proto")),
+        "smtpmesh.dist-info/METADATA": f"Metadata-Version: 2.1\nName: smtpmesh\nVersion: {version}\n",
+        "smtpmesh.dist-info/entry_points.txt": "".join(entry_points),
+    }
+    record = "smtpmesh.dist-info/RECORD"  # lets pip replace this installation
+    files[record] = "".join(f"{name},,\n" for name in [*files, record])
+    for name, text in files.items():
+        write(os.path.join(site, name), text)
+    write(tool("smtpmesh"), CONSOLE_SCRIPT.format(python=PYTHON))
+    os.chmod(tool("smtpmesh"), 0o755)
 
 
 def stamp_path(lock):
-    """Where it is noted that a lock's packages are installed."""
+    """Return the file that records that the packages of a lock file are installed."""
     return os.path.join(VENV, os.path.basename(lock) + ".stamp")
 
 
 def stamp_of(lock):
-    """What an environment that is up to date was made from."""
+    """Return a hash of everything that an installation of this lock file depends on."""
     with open(lock, "rb") as file:
         return hashlib.sha256(f"{sys.version} {ROOT} ".encode() + file.read()).hexdigest()
 
@@ -315,7 +336,7 @@ def stamp_of(lock):
 
 
 def install_peers():
-    """Real peers for the tests, where this may be done; what is missing is skipped, visibly, by the tests."""
+    """Install the programs that slow tests use. Tests whose program cannot be installed are skipped."""
     path = os.environ.get("PATH", "") + ":/usr/sbin:/sbin:/usr/lib/dovecot"
     missing = [package for command, package in APT_PEERS.items() if shutil.which(command, path=path) is None]
     if shutil.which("dpkg-query"):
@@ -328,7 +349,7 @@ def install_peers():
 
 
 def unpack_peers():
-    """Download packages and unpack them; libraries that their commands need are installed, which hurts nobody."""
+    """Download and unpack the packages in APT_UNPACKED, and install the libraries that they need."""
     missing = [name for name, found in APT_UNPACKED.items() if not os.path.exists(os.path.join(PEERS, name, found))]
     if not missing or not all(map(shutil.which, ("apt-get", "dpkg-deb", "dpkg-query"))):
         return
@@ -348,7 +369,7 @@ def unpack_peers():
 
 
 def download(packages, folder):
-    """Debian's packages into a folder; a second time one by one with a fresh list: a release may lack some."""
+    """Download Debian packages into a folder, one by one if that fails. Return True if all arrived."""
     words = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download"]
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     if subprocess.call([*words, *packages], cwd=folder, **quiet) == 0:
@@ -359,12 +380,12 @@ def download(packages, folder):
 
 
 def read_field(file, name):
-    """A field of a Debian package's description."""
+    """Return a control field of a Debian package file."""
     return subprocess.check_output(["dpkg-deb", "-f", file, name], text=True).strip()
 
 
 def unpack(file, target):
-    """Whole, or not at all."""
+    """Unpack a Debian package file into a folder, completely or not at all."""
     partial = target + ".partial"
     shutil.rmtree(partial, ignore_errors=True)
     os.makedirs(partial)
@@ -374,14 +395,14 @@ def unpack(file, target):
 
 
 def is_installed(package):
-    """Debian has it here."""
+    """Return True if the Debian package is installed."""
     words = ["dpkg-query", "-W", "-f", "${db:Status-Abbrev}", package]
     shown = subprocess.run(words, capture_output=True, text=True, check=False)
     return shown.stdout.startswith("ii")
 
 
 def install_pip(package, requirements):
-    """A program of the package index, in an environment of its own; `complete` in it says that it is."""
+    """Install a Python program into an environment of its own. The file `complete` marks success."""
     target = os.path.join(PEERS, package)
     complete = os.path.join(target, "complete")
     if os.path.exists(complete):
@@ -398,7 +419,7 @@ def install_pip(package, requirements):
 
 
 def install_packages(packages, purpose, optional=False):
-    """apt-get as root on Debian; otherwise the line to run."""
+    """Install Debian packages. Without root or apt-get, print the command to run instead."""
     line = "apt-get install -y --no-install-recommends {}".format(" ".join(packages))
     if os.geteuid() != 0 or shutil.which("apt-get") is None:
         say(f"missing {purpose}: as root, run: {line}")
@@ -421,7 +442,7 @@ def install_packages(packages, purpose, optional=False):
 
 
 def install_quietly(words, silent, services):
-    """apt-get; none of these services is started, now or with the machine."""
+    """Run apt-get so that none of these services starts, now or at boot."""
     forbid = bool(services) and not os.path.exists(POLICY)
     if forbid:
         with open(POLICY, "w") as file:
@@ -442,21 +463,18 @@ def install_quietly(words, silent, services):
 
 
 def tool(name):
-    """A command of the environment."""
+    """Return the path of a command in .venv."""
     return os.path.join(VENV, "bin", name)
 
 
 def environment():
-    """The environment's commands first, Debian's server commands last. Compiled modules are kept, whatever is set.
-
-    Tests start hundreds of nodes: without that, each would compile the whole source.
-    """
+    """Return the environment for commands: .venv first on the PATH, and bytecode caching on."""
     path = "{}:{}:/usr/sbin:/sbin".format(os.path.join(VENV, "bin"), os.environ.get("PATH", ""))
     return dict(os.environ, PATH=path, PYTHONDONTWRITEBYTECODE="")
 
 
 def call(words):
-    """Run a command in the checkout; its exit code."""
+    """Run a command in the checkout and return its exit code."""
     try:
         return subprocess.call(words, cwd=ROOT, env=environment())
     except KeyboardInterrupt:
@@ -471,7 +489,7 @@ def run(words):
 
 
 def read(path):
-    """A file's text, or nothing."""
+    """Return the text of a file, or an empty string if it cannot be read."""
     try:
         with open(path) as file:
             return file.read()
@@ -479,13 +497,21 @@ def read(path):
         return ""
 
 
+def write(path, text):
+    """Write a file, unless it has this text already: other commands may be reading it."""
+    if read(path) != text:
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "w") as file:
+            file.write(text)
+
+
 def say(text):
-    """A line for the person who waits."""
+    """Print a progress message."""
     print(f"smtpmesh: {text}", file=sys.stderr, flush=True)
 
 
 def fail(text):
-    """An error; exit code 1."""
+    """Print an error message and return the exit code 1."""
     say(text)
     return 1
 

@@ -1,4 +1,8 @@
-"""For all tests: what needs a foreign program is skipped where it is missing, and one list at the end says so."""
+"""Settings for all tests: which tier a test is in, and what happens when it needs a program that is missing.
+
+A test is `slow` if it starts a process, needs another program, or takes about half a second of processor time. Tests in
+`SLOW_FOLDERS` and tests marked `peer` are slow without saying so; others carry `@pytest.mark.slow`.
+"""
 
 from __future__ import annotations
 
@@ -6,37 +10,53 @@ import gc
 import glob
 import os
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+# Hypothesis would time each example, and fail on a busy machine.
 settings.register_profile("busy", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")
-"""A busy machine makes no test fail: hypothesis would time each example."""
+# Where `rich` is installed, each traceback would show all variables and take up to a second.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
-"""Where `rich` is installed, each traceback would show all variables and take up to a second."""
+# Without cached bytecode, each run rewrites the assertions of all tests, and each node compiles the whole source.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-"""Each node that a test starts would compile the whole source, which takes as long as its start."""
+sys.dont_write_bytecode = False
 
-PEERS = Path(__file__).resolve().parents[1] / ".venv" / "peers"
-"""Where `deploy/run.py test` unpacks what cannot be installed: `PACKAGE/usr/...`."""
+TESTS = Path(__file__).resolve().parent
+SLOW_FOLDERS = (TESTS / "e2e", TESTS / "faults")
+PEERS = TESTS.parent / ".venv" / "peers"
+"""Where `deploy/run.py test --slow` unpacks the packages that it cannot install: `PACKAGE/usr/...`."""
 SERVER_COMMANDS = ":".join(["/usr/sbin:/sbin:/usr/lib/dovecot", *sorted(glob.glob("/usr/lib/postgresql/*/bin"))])
-"""Debian keeps servers' commands here, outside the PATH of ordinary users."""
+"""Debian keeps the commands of servers here, outside the PATH of ordinary users."""
 
 
 def find_command(name: str) -> str | None:
-    """Path of a foreign program, or None."""
+    """Return the path of another program, or None if it is not installed."""
     unpacked = [str(folder) for folder in sorted(PEERS.glob("*/usr/*bin"))]
     return shutil.which(name, path=":".join([os.environ.get("PATH", ""), SERVER_COMMANDS, *unpacked]))
 
 
+def pytest_collection() -> None:
+    """Pause the garbage collector, which would scan the growing heap of modules again and again and free nothing."""
+    gc.disable()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark a test as slow if it is in a slow folder or needs another program."""
+    if item.path.parent in SLOW_FOLDERS or item.get_closest_marker("peer"):
+        item.add_marker("slow")
+
+
 def pytest_collection_finish() -> None:
-    """Thousands of tests and their modules stay to the end: the garbage collector need not look at them again."""
+    """Resume the garbage collector, and exempt the tests and their modules, which stay to the end."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000)
+    gc.enable()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -48,7 +68,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """One visible list of what did not run."""
+    """List the skipped tests with their reasons."""
     skipped = terminalreporter.stats.get("skipped", [])
     if skipped:
         terminalreporter.section("not tested here")
