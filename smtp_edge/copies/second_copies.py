@@ -160,10 +160,10 @@ class SecondCopies:
 
     async def _give_up(self, queue_ids: Sequence[str], relay: str) -> None:
         """Another relay had held this one for dead, and has delivered these messages or will."""
-        store, lost = self._store, frozenset(queue_ids)
+        store, lost = self._store, set[str]()
         note = HistoryNote(self._clock(), "moved", detail=f"{TAKEN_OVER}{relay}")
         for start in range(0, len(queue_ids), STEP_COUNT_MAX):
-            await store.give_up(queue_ids[start : start + STEP_COUNT_MAX], note)
+            lost |= await store.give_up(dict.fromkeys(queue_ids[start : start + STEP_COUNT_MAX], 1), note)
         self._observer.regained(store.entries_count, lambda claim: claim.entry.queue_id in lost)
 
 

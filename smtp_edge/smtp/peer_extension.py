@@ -31,6 +31,7 @@ TOKEN = rf"{NODE}/[0-9A-Za-z]{{1,32}}/[0-9A-Za-z.]{{1,120}}"
 NOTHING: Mapping[str, int] = MappingProxyType({})
 
 _TOKEN = re.compile(TOKEN)
+_MARK = re.compile(r"(?<!/)(?:\.h[0-9]+)+$")
 _NODE = re.compile(NODE)
 _NUMBER = re.compile(r"[0-9]{1,9}")
 _BACKLOG = re.compile(r"; backlog ([^;]*)$")
@@ -41,9 +42,24 @@ class TransferFault(ValueError):
     """A peer's parameters make no sense."""
 
 
+def mark_token(transfer: Transfer) -> str:
+    """Return the token as it is sent: from the second transfer on, `.h` and the length of the trace are appended.
+
+    A peer of an earlier release answers "already have it" to every token that it has seen, even if it has passed the
+    message on to this relay since. With the mark it recognises only transfers that came with a trace at least as long,
+    which is the rule of `smtp_edge.queue.sql.custody`.
+    """
+    return transfer.token if len(transfer.trace) < 2 else f"{transfer.token}.h{len(transfer.trace)}"
+
+
+def unmark_token(token: str) -> str:
+    """Return a received token without the marks of `mark_token`."""
+    return _MARK.sub("", token) if ".h" in token else token
+
+
 def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
     """Parameters of MAIL, in order. `features`: what stands behind the keyword in the peer's EHLO reply."""
-    words = [f"XTOKEN={transfer.token}"]
+    words = [f"XTOKEN={mark_token(transfer)}"]
     if transfer.trace:
         words.append(f"XTRACE={','.join(transfer.trace)}")
     words.append(f"XAGE={transfer.age_s}")
@@ -69,7 +85,7 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
         raise TransferFault("bad XTOKEN")
     if len(nodes) > TRACE_MAX or not all(map(_NODE.fullmatch, nodes)):
         raise TransferFault("bad XTRACE")
-    return Transfer(token, nodes, age, attempts, due, delayed)
+    return Transfer(unmark_token(token), nodes, age, attempts, due, delayed)
 
 
 def _pop_number(parameters: dict[str, str | None], name: str) -> int:

@@ -28,7 +28,16 @@ from msgspec import Meta
 from smtp_edge.envelope import NOTIFY_DEFAULT, SEVEN_BIT, BodyType, Envelope, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.address import ADDRESS_BYTES_MAX, ASCII_MAILBOX, ENVID_MAX, ORCPT_MAX, XTEXT
-from smtp_edge.smtp.peer_extension import KEYWORD, NODE, NUMBER_MAX, TOKEN, TOKEN_MAX, TRACE_MAX
+from smtp_edge.smtp.peer_extension import (
+    KEYWORD,
+    NODE,
+    NUMBER_MAX,
+    TOKEN,
+    TOKEN_MAX,
+    TRACE_MAX,
+    mark_token,
+    unmark_token,
+)
 
 STREAM = "STREAM"
 COMMAND = f"{KEYWORD} {STREAM}\r\n".encode()
@@ -109,7 +118,7 @@ def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
             envelope.body_type is not SEVEN_BIT,
             envelope.envid or None,
             envelope.ret or None,
-            transfer.token,
+            mark_token(transfer),
             transfer.trace,
             transfer.age_s,
             transfer.attempts,
@@ -148,7 +157,9 @@ def parse_frame(raw: bytes | bytearray) -> tuple[Envelope, Transfer, bytes] | No
     body_type = BodyType.EIGHT_BIT_MIME if frame.eight_bit else SEVEN_BIT
     return (
         Envelope(frame.sender or "", tuple(recipients), body_type, False, frame.envid or "", frame.ret or ""),
-        Transfer(frame.token, frame.trace, frame.age_s, frame.attempts, frame.due_s, frame.delay_notified),
+        Transfer(
+            unmark_token(frame.token), frame.trace, frame.age_s, frame.attempts, frame.due_s, frame.delay_notified
+        ),
         frame.data,
     )
 

@@ -46,7 +46,6 @@ def _select(columns: str, rows: str) -> str:
 _ENTRIES = f"INSERT INTO entry ({ENTRY_COLUMNS}) {_select(ENTRY_COLUMNS, 'entries')}"
 _DELIVERIES = f"INSERT INTO delivery ({DELIVERY_COLUMNS}) {_select(DELIVERY_COLUMNS, 'deliveries')}"
 _NOTES = f"INSERT INTO note ({NOTE_COLUMNS}) {_select(NOTE_COLUMNS, 'notes')}"
-_FIND_KNOWN = "SELECT accept_key, queue_id FROM entry WHERE accept_key = ANY(%s)"
 _RECORD = f"""WITH e AS (
   INSERT INTO entry ({sql_history.ENTRY_COLUMNS}) {_select(sql_history.ENTRY_COLUMNS, "entries")}
  ), d AS (
@@ -123,13 +122,13 @@ def _execute(connection: PostgresConnection, statement: str, **values: object) -
 
 def _record(connection: PostgresConnection, change: RecordHistory) -> TotalsChanges:
     totals = TotalsChanges()
-    entries, deliveries, notes = sql_history.build_history_rows(totals, change.relayed)
+    entries, deliveries, notes = sql_history.prepare_history(connection, totals, change.relayed)
     _execute(connection, _RECORD, entries=entries, deliveries=deliveries, notes=notes)
     return totals
 
 
 def _put(connection: PostgresConnection, puts: Puts) -> Done:
-    rows = PutSet(puts, lambda keys: psycopg.Cursor(connection.raw).execute(_FIND_KNOWN, [keys]).fetchall())
+    rows = PutSet(connection, puts)
     bodies, contents = [], bytearray()
     for queue_id, header_bytes, content in rows.bodies:
         bodies.append((queue_id, header_bytes, len(contents) + 1, len(content)))

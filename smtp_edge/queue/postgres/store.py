@@ -30,7 +30,7 @@ import structlog
 from psycopg import sql
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.entry import Claim, HistoryNote
 from smtp_edge.queue.errors import StoreError, StoreFaultKind, StoreInUse
 from smtp_edge.queue.folder.directory_lock import DirectoryLock
 from smtp_edge.queue.folder.layout import DATABASE
@@ -38,7 +38,7 @@ from smtp_edge.queue.folder.pending_count import count_local_mail
 from smtp_edge.queue.folder.remote import RemoteQueue
 from smtp_edge.queue.postgres.lease import PostgresLease, create_shared_tables, register
 from smtp_edge.queue.postgres.sets import PostgresSets
-from smtp_edge.queue.postgres.takeover import Remainder, TakeOver, find_owner, find_received, regain
+from smtp_edge.queue.postgres.takeover import HoldStopped, Remainder, TakeOver, find_owner, find_received, regain
 from smtp_edge.queue.postgres.writer import BY_INDEX, PostgresWriter
 from smtp_edge.queue.spool import INCOMING, create_directories, remove_orphans, translate_os_error
 from smtp_edge.queue.sql import claim as sql_claim
@@ -271,6 +271,9 @@ class PostgresStore(DatabaseStore):
         """See DatabaseStore. By any relay with this database."""
         return await self._ask(lambda connection: find_received(connection, transfers))
 
+    async def hold_stopped_relays(self, note: HistoryNote) -> int:
+        return await self._commit(HoldStopped(self._name, note))
+
     def _has_failed(self) -> bool:
         """The writer has ended: this process can deliver no stored mail any more."""
         writer = self._writer
@@ -294,6 +297,7 @@ class PostgresStore(DatabaseStore):
             while self._totals.entries < self._settings.entries_max and self.on_ownership.wants_mail():
                 step = await self._commit(TakeOver(relay, self._name, after, self._clock()))
                 if step.count:
+                    self._expect_repeats()
                     self.on_ownership.taken_over(relay, step.count, done=False)
                 elif not after:
                     break

@@ -22,6 +22,7 @@ from smtp_edge.queue.postgres.lease import register
 from smtp_edge.queue.sql import read as sql_read
 from smtp_edge.queue.sql.changes import Change
 from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.custody import read_custody
 from smtp_edge.queue.sql.insert import (
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
@@ -29,11 +30,20 @@ from smtp_edge.queue.sql.insert import (
     accept_key,
     add_note,
 )
-from smtp_edge.queue.sql.postgres_connection import PostgresConnection, quote
-from smtp_edge.queue.sql.rows import CLAIMED, DEFERRED, QUEUED, SCHEMA_VERSION, CorruptRow, decode_recipients
+from smtp_edge.queue.sql.postgres_connection import PostgresConnection, find_lock_key, quote
+from smtp_edge.queue.sql.rows import (
+    CLAIMED,
+    DEFERRED,
+    HELD,
+    QUEUED,
+    SCHEMA_VERSION,
+    CorruptRow,
+    decode_recipients,
+    split_rows,
+)
 from smtp_edge.queue.sql.settle import finish_if_done
+from smtp_edge.queue.sql.sql_prune import forget
 from smtp_edge.queue.sql.totals import TotalsChanges
-from smtp_edge.queue.sql.transfer import count_relays
 
 STEP_COUNT = 1000
 """Messages moved in one transaction; fresh mail is committed in between."""
@@ -80,6 +90,10 @@ class TakeOver(Change[TakenOver]):
         if dead is None or not sizes:
             return TakenOver()
         doubts = _find_doubts(cursor, source, list(sizes))
+        # The heir has the history of a message that it once exported. Only one relay can have the mail data.
+        history = cursor.execute("SELECT queue_id FROM entry WHERE queue_id = ANY(%s)", (list(sizes),)).fetchall()
+        for some in split_rows([queue_id for (queue_id,) in history]):
+            forget(connection, totals, some)
         self._move(cursor, source, list(sizes))
         for class_id, received_us, state in cursor:
             totals.add(class_id, received_us, "", state)
@@ -167,7 +181,7 @@ def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequenc
     found: dict[Key, str] = {}
     for name, queue_id, key, document in _find_accepted(cursor, relays, list(doubts)):
         own = cursor.execute("SELECT document FROM entry WHERE queue_id = %s", (doubts[key][0],)).fetchone()
-        if own is not None and count_relays(document) > count_relays(own[0]):
+        if own is not None and read_custody(document).relays > read_custody(own[0]).relays:
             found[doubts[key]] = f"{name} has it as {queue_id}"
     return found
 
@@ -182,7 +196,7 @@ def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[
     return {
         key: f"{queue_id} by {name}"
         for name, queue_id, key, document in rows
-        if count_relays(document) > transfers[key]
+        if read_custody(document).relays > transfers[key]
     }
 
 
@@ -217,6 +231,37 @@ def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, a
     totals.add(class_id, received_us, state, after)
     add_note(connection, key[0], HistoryNote(at, after, detail=reason))
     finish_if_done(connection, totals, key[0], at)
+
+
+# -- a restored database -----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class HoldStopped(Change[int]):
+    """Hold the mail of all relays but `name` that are not running. The result is the number of deliveries.
+
+    After a restore, the first relay that starts would otherwise take over the mail of the others and send it again.
+    """
+
+    name: str
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
+        names = connection.execute(QUEUES).fetchone()[0]
+        return sum(self._hold(connection, name) for name in names if name != self.name)
+
+    def _hold(self, connection: Connection, name: str) -> int:
+        if not connection.execute("SELECT pg_try_advisory_xact_lock(?)", (find_lock_key(name),)).fetchone()[0]:
+            return 0
+        schema = quote(name)
+        # If the relay has only lost its connection, this makes it read its queue again when it comes back.
+        connection.execute(f"UPDATE {schema}.writer SET ended_by = ? WHERE ended_by = ''", (self.name,))
+        return connection.execute(
+            f"""WITH held AS (UPDATE {schema}.delivery SET state = '{HELD}', token = token + 1, claimed_by = '',
+                due_at = NULL WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}') RETURNING queue_id)
+            INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
+            (to_us(self.note.at), self.note.event, self.note.detail),
+        ).rowcount
 
 
 # -- the relay that comes back -----------------------------------------------------------------------------------------

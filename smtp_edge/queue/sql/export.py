@@ -20,8 +20,9 @@ from typing import IO, Any
 from smtp_edge.queue.entry import HistoryNote
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.queue_ids import RUN_BITS
+from smtp_edge.queue.spool import sync_directory
 from smtp_edge.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
-from smtp_edge.queue.sql.transfer import EXPORTED
+from smtp_edge.queue.sql.transfer import EXPORTED, count_adoptions
 
 HEAD = {"format": "smtpmesh queue", "version": 1}
 PAGE_COUNT = 50
@@ -31,13 +32,14 @@ PAGE_COUNT = 50
 async def export_mail(store: DatabaseStore, path: Path, at: datetime) -> int:
     """Move all undelivered messages to a new file; how many. After an error all of them are still in the queue."""
     with _create(path) as file:
-        queue_ids = [queue_id async for queue_id in _write(store, file)]
+        written = [item async for item in _write(store, file)]
         file.flush()
         await asyncio.to_thread(os.fsync, file.fileno())
+        await asyncio.to_thread(sync_directory, path.parent)
     note = HistoryNote(at, "removed", detail=f"{EXPORTED}{path}")
-    for start in range(0, len(queue_ids), STEP_COUNT_MAX):
-        await store.give_up(queue_ids[start : start + STEP_COUNT_MAX], note)
-    return len(queue_ids)
+    for start in range(0, len(written), STEP_COUNT_MAX):
+        await store.give_up(dict(written[start : start + STEP_COUNT_MAX]), note)
+    return len(written)
 
 
 @contextlib.contextmanager
@@ -51,7 +53,8 @@ def _create(path: Path) -> Iterator[IO[str]]:
             raise
 
 
-async def _write(store: DatabaseStore, file: IO[str]) -> AsyncIterator[str]:
+async def _write(store: DatabaseStore, file: IO[str]) -> AsyncIterator[tuple[str, int]]:
+    """Write all messages. Yield the queue id of each, and the adoptions that it will have after its import."""
     count, after = 0, ""
     print(json.dumps(HEAD), file=file)
     while messages := await store.read_messages(after, PAGE_COUNT):
@@ -59,7 +62,7 @@ async def _write(store: DatabaseStore, file: IO[str]) -> AsyncIterator[str]:
             print(json.dumps(message), file=file)
             after = message["entry"]["queue_id"]
             count += 1
-            yield after
+            yield after, count_adoptions(message) + 1
     print(json.dumps({"messages": count}), file=file)
 
 

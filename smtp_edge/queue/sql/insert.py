@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from functools import reduce
 from operator import iadd
+from typing import NamedTuple
 
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.entry import (
@@ -23,6 +24,7 @@ from smtp_edge.queue.entry import (
     to_us,
 )
 from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.custody import read_custody
 from smtp_edge.queue.sql.rows import (
     CLAIMED,
     ROWS_TOGETHER,
@@ -31,10 +33,27 @@ from smtp_edge.queue.sql.rows import (
     encode_body,
     encode_entry,
     encode_recipients,
+    split_rows,
 )
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 NOTE_CHARACTERS_MAX = 1000
+
+
+class KnownTransfer(NamedTuple):
+    """The entry that this relay made of a transfer. The entry may be finished."""
+
+    queue_id: str
+    relays: int
+    """The length of the trace that came with the transfer."""
+
+    def covers(self, offered: QueueEntry) -> bool:
+        """Return True if the sender of `offered` may end its custody without this relay storing the message again.
+
+        A longer trace means that the sender's custody is no older than the known entry. The sender may be the very
+        relay to which this one has passed the message, so "I had it once" would destroy the last copy.
+        """
+        return self.relays >= len(offered.trace)
 
 
 def put(
@@ -42,10 +61,10 @@ def put(
 ) -> Stored:
     """Insert an entry, claimed if `incarnation` is given. A repeated transfer stores nothing."""
     key = accept_key(accept_token, new.entry.envelope.recipients) if accept_token else None
-    if key is not None:
-        row = connection.execute("SELECT queue_id FROM entry WHERE accept_key = ?", (key,)).fetchone()
-        if row is not None:
-            return Stored(duplicate_of=row[0])
+    if key is not None and (known := find_transfers(connection, [key]).get(key)):
+        if known.covers(new.entry):
+            return Stored(duplicate_of=known.queue_id)
+        release_keys(connection, [key])
     insert(connection, totals, new, key=key, incarnation=incarnation, at=at)
     return Stored(claim_fresh(new)) if incarnation else Stored()
 
@@ -59,6 +78,25 @@ def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
     addresses = sorted([recipient.address for recipient in recipients])
     digest = hashlib.sha256("\0".join(addresses).encode("utf-8", "surrogatepass")).hexdigest()
     return f"{accept_token} {digest[:16]}"
+
+
+def find_transfers(connection: Connection, keys: Sequence[str]) -> dict[str, KnownTransfer]:
+    """Return the transfers that this relay has received under these keys (`accept_key`)."""
+    return {
+        key: KnownTransfer(queue_id, read_custody(document).relays)
+        for some in split_rows(keys)
+        for key, queue_id, document in connection.execute(
+            f"SELECT accept_key, queue_id, document FROM entry WHERE accept_key IN ({', '.join('?' * len(some))})", some
+        )
+    }
+
+
+def release_keys(connection: Connection, keys: Sequence[str]) -> None:
+    """Take these keys from the entries that have them, so that newer entries of the same messages can have them."""
+    for some in split_rows(keys):
+        connection.execute(
+            f"UPDATE entry SET accept_key = NULL WHERE accept_key IN ({', '.join('?' * len(some))})", some
+        )
 
 
 def insert_all(connection: Connection, insert: str, rows: Sequence[Row], count_max: int = ROWS_TOGETHER) -> None:

@@ -13,7 +13,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote, Key, MessageHistory, NewEntry, as_sent
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.sql.connection import Connection
-from smtp_edge.queue.sql.insert import accept_key
+from smtp_edge.queue.sql.insert import accept_key, find_transfers
 from smtp_edge.queue.sql.rows import (
     BODY_COLUMNS,
     CORRUPT,
@@ -41,10 +41,10 @@ def next_due_at(connection: Connection) -> datetime | None:
 
 
 def find_accepted(connection: Connection, new: NewEntry, accept_token: str) -> str:
-    """Queue id of the entry that was transferred with this token and these recipients; empty if there is none."""
+    """Return the queue id of the entry that makes this transfer a repeat, or an empty string."""
     key = accept_key(accept_token, new.entry.envelope.recipients)
-    row = connection.execute("SELECT queue_id FROM entry WHERE accept_key = ?", (key,)).fetchone()
-    return "" if row is None else str(row[0])
+    known = find_transfers(connection, [key]).get(key)
+    return known.queue_id if known is not None and known.covers(new.entry) else ""
 
 
 def mail_data(connection: Connection, queue_id: str, find_file: FindFile) -> MailData:

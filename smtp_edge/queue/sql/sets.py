@@ -7,11 +7,12 @@ messages it has. The statements are in sqlite_sets.py and postgres_sets.py; thei
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from smtp_edge.queue.entry import FRESH_TOKEN, DeliveryState, Key, Settlement, Stored, claim_fresh, to_us
 from smtp_edge.queue.sql.changes import Put, Settle
+from smtp_edge.queue.sql.connection import Connection
 from smtp_edge.queue.sql.group_commit import Job, JobResult
 from smtp_edge.queue.sql.insert import (
     NOTE_CHARACTERS_MAX,
@@ -19,6 +20,7 @@ from smtp_edge.queue.sql.insert import (
     build_delivery_row,
     build_entry_row,
     build_note_row,
+    find_transfers,
 )
 from smtp_edge.queue.sql.rows import CLAIMED, Row, clean_text, encode_body
 from smtp_edge.queue.sql.settle import log_stale
@@ -38,24 +40,27 @@ def find_puts(batch: Sequence[Job[Any]]) -> Puts:
 
 
 class PutSet:
-    """The rows to insert, and what is `done` then. `find_known` returns key and queue id of stored transfers."""
+    """The rows to insert for several messages, and the jobs that are `done` once the rows are inserted.
 
-    def __init__(self, puts: Puts, find_known: Callable[[list[str]], Iterable[Row]]) -> None:
+    A transfer whose key is in use is left out: `insert.put` decides whether it is a repeat.
+    """
+
+    def __init__(self, connection: Connection, puts: Puts) -> None:
         self.entries, self.bodies, self.deliveries = list[Row](), list[Row](), list[Row]()
         self.done: Done = {}
         transfers = {job: put for job, put in puts.items() if put.accept_token}
         keys = {job: accept_key(put.accept_token, put.new.entry.envelope.recipients) for job, put in transfers.items()}
-        self._known = {row[0]: row[1] for row in find_known(list(keys.values()))} if keys else {}
+        in_use = set(find_transfers(connection, list(keys.values())))
         for job, put in puts.items():
-            totals = TotalsChanges()
-            self.done[job] = JobResult(job, self._add(put, keys.get(job), totals), totals)
+            key, totals = keys.get(job), TotalsChanges()
+            if key in in_use:
+                continue
+            if key is not None:
+                in_use.add(key)
+            self.done[job] = JobResult(job, self._add(put, key, totals), totals)
 
     def _add(self, put: Put, key: str | None, totals: TotalsChanges) -> Stored:
         entry = put.new.entry
-        if key in self._known:
-            return Stored(duplicate_of=self._known[key])
-        if key is not None:
-            self._known[key] = entry.queue_id
         self.entries.append(build_entry_row(entry, key=key, stored_us=to_us(put.at)))
         self.bodies.append((entry.queue_id, *encode_body(entry.data)))
         token = FRESH_TOKEN if put.incarnation else 0

@@ -18,6 +18,7 @@ from smtp_edge.queue.sql.insert import (
     build_note_row,
     insert_all,
     insert_into,
+    release_keys,
 )
 from smtp_edge.queue.sql.rows import RELAYED, Row, clean_text, encode_entry, encode_recipients
 from smtp_edge.queue.sql.totals import TotalsChanges
@@ -37,16 +38,20 @@ _INSERT_DELIVERY = (
 
 def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]) -> None:
     """Insert their history."""
-    entries, deliveries, notes = build_history_rows(totals, passed)
+    entries, deliveries, notes = prepare_history(connection, totals, passed)
     insert_all(connection, _INSERT_ENTRY, entries, HISTORY_COUNT_MAX)
     insert_all(connection, _INSERT_DELIVERY, deliveries, HISTORY_COUNT_MAX)
     insert_all(connection, INSERT_NOTE, notes, HISTORY_COUNT_MAX)
 
 
-def build_history_rows(
-    totals: TotalsChanges, passed: Sequence[CutThroughResult]
+def prepare_history(
+    connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]
 ) -> tuple[list[Row], list[Row], list[Row]]:
-    """Their entries, deliveries and notes, which are added to the totals."""
+    """Return the rows of entries, deliveries and notes for relayed messages, and add the messages to the totals.
+
+    The keys of their transfers are made free. A message passes without a look at the disk if its sender says that it is
+    young, and a sender with a wrong clock may say so of a message that was here before.
+    """
     entries, deliveries, notes = list[Row](), list[Row](), list[Row]()
     for item in passed:
         entry, delivery, end = item.new.entry, item.new.deliveries[0], item.settlement
@@ -82,5 +87,6 @@ def build_history_rows(
             notes.append(build_note_row(queue_id, note))
         if data.path is not None:
             totals.unlinked.append(data.path.name)
+    release_keys(connection, [key for _, _, key, *_ in entries if key])
     totals.add_relayed(len(passed))
     return entries, deliveries, notes

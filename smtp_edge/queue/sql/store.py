@@ -394,10 +394,15 @@ class DatabaseStore(MessageStore):
         """Add messages with their mail data; how many were not here. `received`: what other relays have of them."""
         stored = [(message, await self._spool_whole(data)) for message, data in messages]
         added = await self._commit(AddMessages(stored, note, received or {}))
+        self._expect_repeats()
         for message, data in stored:
             if message["entry"]["queue_id"] not in added:
                 await self._remove_soon(data)
         return len(added)
+
+    def _expect_repeats(self) -> None:
+        """Look at the disk for all transfers of earlier mail, since their senders may repeat them to the heir."""
+        self._recent = RecentTransfers(asyncio.get_running_loop().time())
 
     async def _spool_whole(self, data: MailData) -> MailData:
         """The same mail data, in a durable file if it is large."""
@@ -407,9 +412,13 @@ class DatabaseStore(MessageStore):
             await self._sync_file(data.path)
         return data
 
-    async def give_up(self, queue_ids: Sequence[str], note: HistoryNote) -> None:
-        """End messages that another store has now."""
-        await self._commit(GiveUp(queue_ids, note))
+    async def give_up(self, adoptions: Mapping[str, int], note: HistoryNote) -> frozenset[str]:
+        """End the messages that have a higher custody number elsewhere, and return their ids (see `GiveUp`)."""
+        return await self._commit(GiveUp(adoptions, note))
+
+    async def hold_stopped_relays(self, note: HistoryNote) -> int:
+        """Hold the mail of the relays that share this database and are not running. Return the number of deliveries."""
+        return 0
 
     # -- queries -------------------------------------------------------------------------------------------------------
 

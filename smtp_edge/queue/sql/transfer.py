@@ -1,13 +1,13 @@
-"""SQL that reads whole messages of a queue for a file, and adds them to another queue, whatever database each one has.
+"""SQL that moves whole messages from one queue to another, for takeovers from second copies and for export files.
 
-A message is a JSON object: the rows of its entry, its deliveries and its history by column, and its mail data in
-base64. State, age, attempts and the tokens of transfers stay as they are.
+A message is a JSON object with the rows of its entry, its deliveries and its history, each by column. In an export file
+it also has its mail data in base64. It keeps its queue id, state, age, attempts and transfer tokens. `custody` has the
+rule that decides which of two queues may give a message up.
 """
 
 from __future__ import annotations
 
 import base64
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, TypeAlias
@@ -16,6 +16,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.queue.entry import DeliveryState, HistoryNote
 from smtp_edge.queue.sql.changes import Change
 from smtp_edge.queue.sql.connection import Connection
+from smtp_edge.queue.sql.custody import read_custody, set_adoptions
 from smtp_edge.queue.sql.insert import (
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
@@ -23,6 +24,7 @@ from smtp_edge.queue.sql.insert import (
     accept_key,
     add_note,
     build_note_row,
+    find_transfers,
     insert_all,
     insert_into,
 )
@@ -43,12 +45,12 @@ from smtp_edge.queue.sql.totals import TotalsChanges
 
 Message: TypeAlias = "dict[str, Any]"
 EXPORTED, TAKEN_OVER = "exported to ", "taken over by "
-"""How the last line of history begins of a message that is in a file now."""
+"""The beginnings of `last_reply` in the deliveries that `GiveUp` has ended."""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
 def read_messages(connection: Connection, after: str, limit: int, find_file: FindFile) -> list[Message]:
-    """Undelivered messages after a queue id, in the order of their ids. OSError if mail data is missing."""
+    """Read undelivered messages after a queue id, in the order of their ids. Raises OSError if mail data is missing."""
     rows = connection.execute(
         f"SELECT {_prefix('e', ENTRY_COLUMNS)}, b.header_bytes, b.content FROM body b JOIN entry e USING (queue_id)"
         " WHERE b.queue_id > ? ORDER BY b.queue_id LIMIT ?",
@@ -76,41 +78,51 @@ def _prefix(table: str, columns: str) -> str:
 
 
 def decode_data(message: Mapping[str, Any]) -> MailData:
-    """The mail data of a message."""
+    """Decode the mail data of a message in an export file."""
     content = base64.b64decode(message["data"], validate=True)
     return MailData(len(content), content, header=content[: message["header_bytes"]])
 
 
+def count_adoptions(message: Mapping[str, Any]) -> int:
+    """Return the adoptions in the custody number of a message. The relay that adopts the message has one more."""
+    return read_custody(message["entry"]["document"]).adoptions
+
+
 @dataclass(frozen=True, slots=True)
 class AddMessages(Change[frozenset[str]]):
-    """Add messages of another queue. The result is the ids of those that this one did not know."""
+    """Take custody of messages of another queue. The result is the ids of those that were stored.
+
+        this queue has                                          what happens
+        no entry with the id                                    the message is stored
+        an entry that waits                                     the entry gets the new number, if that is higher
+        a finished entry that was given up, or a lower number   the message is stored in its place
+        another finished entry                                  nothing: this takeover or import is a repeat
+
+    In every case the other queue may give the message up afterwards.
+    """
 
     messages: Sequence[tuple[Message, MailData]]
-    """Each with its mail data as it is to be stored."""
+    """Each message with its mail data as it is to be stored."""
     note: HistoryNote
     received: Mapping[str, str] = field(default_factory=dict)
-    """Transfers by which other relays have received them (`list_transfers`), and how they call them."""
+    """The transfers of these messages that other relays have received (`list_transfers`), and their names there."""
     adds_mail: ClassVar[bool] = True
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
-        """A few statements for all: each one lets other threads run, and waits for its turn again."""
-        ids = [message["entry"]["queue_id"] for message, _ in self.messages]
-        known = set(_select(connection, "queue_id", ids))
-        if back := [queue_id for queue_id in known if _has_left(connection, queue_id)]:
-            forget(connection, totals, back)
-        new = [item for item in self.messages if item[0]["entry"]["queue_id"] not in known.difference(back)]
-        keys = set(
-            _select(connection, "accept_key", [m["entry"]["accept_key"] for m, _ in new if m["entry"]["accept_key"]])
-        )
+        """Use few statements for all messages, because each statement waits for the interpreter's lock again."""
+        new = self._make_room(connection, totals)
+        in_use = set(find_transfers(connection, [key for message, _ in new if (key := message["entry"]["accept_key"])]))
         transfers = {key: count for message, _ in new for key, count in list_transfers(message).items()}
         elsewhere = {**find_received(connection, transfers), **self.received}
         entries, bodies, deliveries, notes = list[Row](), list[Row](), list[Row](), list[Row]()
-        over = set[str]()
+        over = list[str]()
         for message, data in new:
             entry = dict(message["entry"])
-            queue_id = entry["queue_id"]
-            entry["accept_key"] = entry["accept_key"] if entry["accept_key"] not in keys else None
+            queue_id, key = entry["queue_id"], entry["accept_key"]
+            entry["accept_key"] = key if key not in in_use else None
+            in_use.add(key)
             entry["spool"] = data.path.name if data.path is not None else None
+            entry["document"] = set_adoptions(entry["document"], count_adoptions(message) + 1)
             entries.append([entry[name] for name in ENTRY_COLUMNS.split(", ")])
             bodies.append((queue_id, *encode_body(data)))
             totals.add_entry(data)
@@ -122,7 +134,7 @@ class AddMessages(Change[frozenset[str]]):
                     delivery |= {"state": DeliveryState.RELAYED.value, "due_at": None, "in_doubt_hop": ""}
                     text = f"was received before as {there}"
                     notes.append(build_note_row(queue_id, HistoryNote(self.note.at, "relayed", detail=text)))
-                    over.add(queue_id)
+                    over.append(queue_id)
                 deliveries.append([delivery[name] for name in DELIVERY_COLUMNS.split(", ")])
                 totals.add(delivery["class_id"], delivery["received_at"], "", delivery["state"])
         insert_all(connection, insert_into("entry", ENTRY_COLUMNS), entries)
@@ -133,36 +145,48 @@ class AddMessages(Change[frozenset[str]]):
             finish_if_done(connection, totals, queue_id, self.note.at)
         return frozenset(message["entry"]["queue_id"] for message, _ in new)
 
+    def _make_room(self, connection: Connection, totals: TotalsChanges) -> list[tuple[Message, MailData]]:
+        """Apply the table above to the entries that this queue has, and return the messages that are to be stored."""
+        ids = [message["entry"]["queue_id"] for message, _ in self.messages]
+        documents = dict(_select(connection, "queue_id, document FROM entry", ids))
+        waiting = {row[0] for row in _select(connection, "queue_id FROM body", ids)}  # in PostgreSQL: at any relay
+        new = []
+        for queue_id, (message, data) in zip(ids, self.messages, strict=True):
+            document, adoptions = documents.get(queue_id), count_adoptions(message) + 1
+            is_older = document is not None and read_custody(document).adoptions < adoptions
+            if queue_id in waiting:
+                if is_older:
+                    raised = set_adoptions(documents[queue_id], adoptions)
+                    connection.execute("UPDATE entry SET document = ? WHERE queue_id = ?", (raised, queue_id))
+            elif document is None:
+                new.append((message, data))
+            elif is_older or _was_given_up(connection, queue_id):
+                forget(connection, totals, [queue_id])
+                new.append((message, data))
+        return new
 
-def _select(connection: Connection, column: str, values: Sequence[str]) -> Iterator[str]:
-    """Those of these values that the column has."""
-    for part in split_rows(values):
-        marks = ", ".join("?" * len(part))
-        rows = connection.execute(f"SELECT {column} FROM entry WHERE {column} IN ({marks})", part)
-        yield from (row[0] for row in rows)
+
+def _select(connection: Connection, columns_from_table: str, queue_ids: Sequence[str]) -> Iterator[Any]:
+    for some in split_rows(queue_ids):
+        marks = ", ".join("?" * len(some))
+        yield from connection.execute(f"SELECT {columns_from_table} WHERE queue_id IN ({marks})", some).fetchall()
 
 
 def _give_back(delivery: Mapping[str, Any]) -> dict[str, Any]:
-    """The row without its claim, which ended with the other queue."""
+    """Return the row of a delivery without its claim, which has ended with the other queue."""
     state = QUEUED if delivery["state"] == CLAIMED else delivery["state"]
     notified = bool(delivery["delay_notified"])
     return {**delivery, "state": state, "claimed_by": "", "delay_notified": notified}
 
 
-def _has_left(connection: Connection, queue_id: str) -> bool:
-    """True if the message left this queue for a file, or for that of another relay."""
-    last = connection.execute(
-        "SELECT detail FROM note WHERE queue_id = ? ORDER BY at DESC, rowid DESC LIMIT 1", (queue_id,)
-    ).fetchone()
-    return last is not None and str(last[0]).startswith((EXPORTED, TAKEN_OVER))
+def _was_given_up(connection: Connection, queue_id: str) -> bool:
+    replies = connection.execute("SELECT last_reply FROM delivery WHERE queue_id = ?", (queue_id,)).fetchall()
+    return any(reply.startswith((EXPORTED, TAKEN_OVER)) for (reply,) in replies)
 
 
 def list_transfers(message: Mapping[str, Any]) -> dict[str, int]:
-    """The keys under which another relay would have the open deliveries of a message -> how many relays it has visited.
-
-    A message keeps its token from relay to relay. Only one with a longer trace has come from there.
-    """
-    relays, found = count_relays(message["entry"]["document"]), dict[str, int]()
+    """Map the keys under which a peer would have the open deliveries of a message to the length of its trace."""
+    relays, found = read_custody(message["entry"]["document"]).relays, dict[str, int]()
     for delivery in message["delivery"]:
         if delivery["transfer_token"] and delivery["state"] not in FINAL_STATES and (key := _find_key(delivery)):
             found[key] = relays
@@ -177,37 +201,30 @@ def _find_key(delivery: Mapping[str, Any]) -> str:
 
 
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
-    """Which transfers this relay has received, and under which queue ids. `transfers`: see `list_transfers`."""
-    found = dict[str, str]()
-    for keys in split_rows(list(transfers)):
-        marks = ", ".join("?" * len(keys))
-        for queue_id, key, document in connection.execute(
-            f"SELECT queue_id, accept_key, document FROM entry WHERE accept_key IN ({marks})", keys
-        ):
-            if count_relays(document) > transfers[key]:
-                found[key] = queue_id
-    return found
-
-
-def count_relays(document: str) -> int:
-    """How many relays an entry has visited; 0 if it cannot be read."""
-    try:
-        return len(json.loads(document)["trace"])
-    except (ValueError, KeyError, TypeError):
-        return 0
+    """Return the queue ids of those `transfers` (see `list_transfers`) that this relay received with a longer trace."""
+    known = find_transfers(connection, list(transfers))
+    return {key: item.queue_id for key, item in known.items() if item.relays > transfers[key]}
 
 
 @dataclass(frozen=True, slots=True)
-class GiveUp(Change[None]):
-    """End those of these messages that wait: they are elsewhere now. Their history stays."""
+class GiveUp(Change[frozenset[str]]):
+    """End the custody of waiting messages that have a higher number elsewhere. The result is the ids that have ended.
 
-    queue_ids: Sequence[str]
+    A message whose own number is as high stays: the other side may be about to give it up to this relay.
+    """
+
+    adoptions: Mapping[str, int]
+    """For each queue id, the adoptions in the custody number that the message has elsewhere."""
     note: HistoryNote
 
-    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
-        for queue_id in self.queue_ids:
-            if connection.execute("SELECT 1 FROM body WHERE queue_id = ?", (queue_id,)).fetchone() is None:
-                continue
+    def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
+        rows = _select(connection, "queue_id, document, finished_at FROM entry", list(self.adoptions))
+        outranked = [
+            queue_id
+            for queue_id, document, finished_us in rows
+            if finished_us is None and read_custody(document).adoptions < self.adoptions[queue_id]
+        ]
+        for queue_id in outranked:
             condition = f"queue_id = ? AND state NOT IN ({_FINAL})"
             for class_id, received_us, state in connection.execute(
                 f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", (queue_id,)
@@ -220,3 +237,4 @@ class GiveUp(Change[None]):
             )
             add_note(connection, queue_id, self.note)
             finish_if_done(connection, totals, queue_id, self.note.at)
+        return frozenset(outranked)

@@ -29,7 +29,6 @@ _IS_CURRENT = f"""d.queue_id = s.queue_id AND d.copy = s.copy
 _LISTED = "IN (SELECT value FROM json_each(?))"
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
-_FIND_KNOWN = f"SELECT accept_key, queue_id FROM entry WHERE accept_key {_LISTED}"
 _FIND_CURRENT = f"""SELECT json_group_array(json_array(d.queue_id, d.copy, d.class_id, d.received_at))
  FROM {_ENDS} CROSS JOIN delivery d WHERE {_IS_CURRENT}"""
 _SETTLE = f"""UPDATE delivery AS d SET state = s.state, claimed_by = '', due_at = s.due_at,
@@ -51,7 +50,7 @@ def apply_sets(connection: sqlite3.Connection, batch: Sequence[Job[Any]]) -> Don
 
 
 def _put(connection: sqlite3.Connection, puts: Puts) -> Done:
-    rows = PutSet(puts, lambda keys: connection.execute(_FIND_KNOWN, (to_json(keys),)))
+    rows = PutSet(connection, puts)
     insert_all(connection, INSERT_ENTRY, rows.entries)
     insert_all(connection, INSERT_BODY, rows.bodies)
     insert_all(connection, INSERT_DELIVERY, rows.deliveries)

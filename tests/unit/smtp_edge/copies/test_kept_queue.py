@@ -271,7 +271,7 @@ async def test_mail_that_another_relay_had_taken_over_can_come_back(
     new = build_new()
     await store.put(new)
     (copy,) = await keeper.read()
-    await store.give_up([copy.queue_id], HistoryNote(AT, "moved", detail=f"{TAKEN_OVER}relay-b"))
+    await store.give_up({copy.queue_id: 1}, HistoryNote(AT, "moved", detail=f"{TAKEN_OVER}relay-b"))
     assert not store.entries_count
     assert await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
     assert [claim.entry.queue_id for claim in await store.claim(100, AT)] == [new.entry.queue_id]

@@ -40,6 +40,7 @@ from tests.unit.smtp_edge.queue.builders import (
     hold,
     release,
 )
+from tests.unit.smtp_edge.queue.custody_contract import CustodyContract
 from tests.unit.smtp_edge.queue.store_contract import ENTRIES_MAX, HISTORY, MakeStore, StoreContract
 
 
@@ -52,7 +53,7 @@ def build_store(directory: Path, entries_max: int = 100_000) -> SQLiteStore:
     )
 
 
-class TestSQLiteStore(StoreContract):
+class TestSQLiteStore(StoreContract, CustodyContract):
     @pytest.fixture
     def make_store(self, tmp_path: Path) -> MakeStore:
         async def make() -> MessageStore:

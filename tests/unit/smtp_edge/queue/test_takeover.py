@@ -13,10 +13,11 @@ import pytest
 from msgspec import structs
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.entry import Claim, HistoryNote
 from smtp_edge.queue.ownership import OwnershipObserver
 from smtp_edge.queue.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from smtp_edge.queue.sql import read as sql_read
+from smtp_edge.queue.sql.export import export_mail, import_mail
 from smtp_edge.queue.sql.store import DatabaseStore
 from smtp_edge.queue.sql.totals import Totals
 from tests.e2e.postgresql import PostgreSQL, postgresql
@@ -131,6 +132,44 @@ async def test_mail_of_a_stopped_relay_is_shared_by_the_others(
     await until(lambda: others[0].heirs() == {"mx1": {"mx2": others[0].entries_count, "mx3": others[1].entries_count}})
     for name, store in zip(("mx2", "mx3"), others, strict=True):
         assert await store.summary() == count_rows(server, store, name).summary()
+
+
+@pytest.mark.peer("initdb")
+async def test_mail_that_the_heir_once_exported_is_taken_over(server: PostgreSQL, start: Start, tmp_path: Path) -> None:
+    dead, heir = await start("mx1"), await start("mx2")
+    await heir.put(build_new(), claim=False)
+    await export_mail(heir, tmp_path / "mail", AT)
+    assert await import_mail(dead, tmp_path / "mail", AT) == (1, 0)
+    assert await import_mail(heir, tmp_path / "mail", AT) == (0, 1), "the database has it already"
+    await dead.put(build_new(), claim=False)
+    await dead.close()
+    await until(lambda: heir.entries_count == 2)
+    assert await heir.summary() == count_rows(server, heir, "mx2").summary()
+    assert len(await heir.claim(10, AT)) == 2
+
+
+@pytest.mark.peer("initdb")
+async def test_a_hold_covers_the_relays_that_are_not_running(start: Start) -> None:
+    stopped, running, first = [await start(name) for name in ("mx1", "mx2", "mx3")]
+    running.on_ownership.wants_mail = first.on_ownership.wants_mail = lambda: False
+    await stopped.put(build_new("a", "b"))
+    await running.put(build_new(), claim=False)
+    await stopped.close()
+    await until_unlocked(first, "mx1")
+    assert await first.hold_stopped_relays(HistoryNote(AT, "held")) == 2
+    assert len(await running.claim(10, AT)) == 1
+    again = await start("mx1")
+    assert await again.claim(10, AT) == []
+    assert (await again.summary()).held == 2
+
+
+async def until_unlocked(store: DatabaseStore, name: str) -> None:
+    """Wait until the server has ended the sessions of a relay."""
+    from smtp_edge.queue.sql.postgres_connection import find_sessions
+
+    async with asyncio.timeout(LIMIT_S):
+        while await store._ask(lambda connection: find_sessions(connection, name)):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
 
 
 async def history_of(store: DatabaseStore, claim: Claim) -> str:

@@ -13,6 +13,7 @@ from smtp_edge.client.connection.reply_stream import build_reply
 from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.server.session.command_parser import parse_path_argument
+from smtp_edge.smtp.peer_extension import build_parameters, parse_transfer
 from smtp_edge.smtp.peer_stream import (
     FRAME_BYTES_MAX,
     LENGTH_BYTES,
@@ -126,3 +127,12 @@ def test_a_reply_is_one_line_that_begins_with_its_number():
     assert build_numbered(7, Reply(451, "a\nb")) == "451 4.0.0 #7 a b\r\n"
     assert parse_number(build_reply([(451, "4.0.0 #7 a b")])) == 7
     assert parse_number(Reply(421, "closing #7 ", "4.3.2")) is None
+
+
+@pytest.mark.parametrize(("relays", "sent"), [(1, f"{NODE}/Q1/0"), (2, f"{NODE}/Q1/0.h2"), (12, f"{NODE}/Q1/0.h12")])
+def test_an_earlier_release_sees_another_token_for_each_length_of_the_trace(relays: int, sent: str) -> None:
+    transfer = replace(TRANSFER, trace=(NODE,) * relays)
+    parameters = dict(word.split("=") for word in build_parameters(transfer))
+    assert parameters["XTOKEN"] == sent
+    assert sent.encode() in build_frame(ENVELOPE, transfer, b"")
+    assert parse_transfer(parameters) == transfer
