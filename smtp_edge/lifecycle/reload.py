@@ -24,7 +24,7 @@ from smtp_edge.config.diff import compare, find_files, hold_back
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.lifecycle.preflight import find_problems, find_warnings
-from smtp_edge.sinks.engine.source_code import SinkSources
+from smtp_edge.sinks.engine.bindings import SinkSources
 
 log = structlog.get_logger()
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from io import IncrementalNewlineDecoder
+from typing import Protocol
 
-from smtp_edge.smtp.dot_stuffing import DOT_LINE
+from smtp_edge.smtp.dot_stuffing import DOT_LINE, DotStuffing
 
 END = LONE_DOT = b"\r\n.\r\n"
 HELD_MAX = len(END) - 1
@@ -114,3 +115,66 @@ def find_end(joined: bytes) -> int:
 
 def _as_crlf(match: re.Match[bytes]) -> bytes:
     return b"\r\n.." if match.group(1) else b"\r\n"
+
+
+class BdatConversion(Protocol):
+    """Converts the octets of chunks."""
+
+    @property
+    def bare(self) -> bool:
+        """There was a bare CR or LF."""
+        ...
+
+    def feed(self, chunk: bytes) -> bytes:
+        """Add octets; returns those that can be stored now."""
+        ...
+
+    def finish(self) -> bytes:
+        """The message is complete; returns the rest."""
+        ...
+
+
+class TextChunks:
+    """Converts chunks of 7-bit and 8-bit text to stored mail data."""
+
+    def __init__(self, *, repair: bool) -> None:
+        self._ends, self._dots = LineEnds(repair=repair, stuffed=False), DotStuffing()
+        self._last = b""
+
+    @property
+    def bare(self) -> bool:
+        """There was a bare CR or LF."""
+        return self._ends.bare
+
+    def feed(self, chunk: bytes) -> bytes:
+        """The text that is certain so far, stuffed."""
+        return self._give(self._ends.feed(chunk))
+
+    def finish(self) -> bytes:
+        """The rest, with a line end if it lacks one."""
+        rest = self._give(self._ends.finish())
+        return rest if self._last in (b"", b"\r\n") else rest + b"\r\n"
+
+    def _give(self, text: bytes) -> bytes:
+        self._last = (self._last + text[-2:])[-2:]
+        return self._dots.feed(text)
+
+
+class BinaryChunks:
+    """BODY=BINARYMIME: anything at all."""
+
+    def __init__(self) -> None:
+        self._dots = DotStuffing()
+
+    @property
+    def bare(self) -> bool:
+        """Binary data has no lines, and so no bare line ends."""
+        return False
+
+    def feed(self, chunk: bytes) -> bytes:
+        """The octets, stuffed."""
+        return self._dots.feed(chunk)
+
+    def finish(self) -> bytes:
+        """Nothing is held back."""
+        return b""

@@ -19,9 +19,8 @@ import structlog
 from smtp_edge.envelope import MailData
 from smtp_edge.queue.store import StoreError, StoreFull
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
-from smtp_edge.server.data.bdat import BdatConversion
 from smtp_edge.server.data.header_scan import HeaderScan
-from smtp_edge.server.data.parser import LineEnds
+from smtp_edge.server.data.parser import BdatConversion, LineEnds
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.smtp.dot_stuffing import DotCount
 

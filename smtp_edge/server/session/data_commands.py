@@ -17,11 +17,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 import msgspec
 import structlog
 
-from smtp_edge.envelope import BodyType, MailData, ReceivedMessage
+from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage
 from smtp_edge.reply import Goodbye, Reply
-from smtp_edge.runtime.logs import record_writer
-from smtp_edge.server.data.bdat import BdatConversion, BinaryChunks, TextChunks
-from smtp_edge.server.data.parser import DataReader
+from smtp_edge.runtime.log_formats import Record
+from smtp_edge.runtime.logs import record_writer, round_s
+from smtp_edge.server.data.parser import BdatConversion, BinaryChunks, DataReader, TextChunks
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.data.whole_message import read_whole, read_whole_chunk
 from smtp_edge.server.data.writer import TOO_LARGE, MailDataWriter
@@ -29,7 +29,6 @@ from smtp_edge.server.session.options import Acceptor
 from smtp_edge.server.session.protocol import OK, InboundTransaction, ProtocolState
 from smtp_edge.server.session.read_buffer import ReadBuffer
 from smtp_edge.server.session.timeouts import SlowClientWatch
-from smtp_edge.server.session.transaction_record import describe_transaction
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 
 log = structlog.get_logger()
@@ -329,3 +328,36 @@ class DataReceiver:
 
 async def _fail(error: Exception) -> Reply:
     raise error
+
+
+class TransactionRecord(Record, frozen=True):
+    """A message has its final reply."""
+
+    event = "transaction"
+    listener: str
+    client: str
+    peer: str
+    user: str
+    sender: str
+    recipients: int
+    size_bytes: int
+    reply: str
+    duration_s: float
+    """From the beginning of the mail data."""
+
+
+def describe_transaction(
+    client: Client, sender: str, recipients_count: int, size_bytes: int, reply: Reply, duration_s: float
+) -> TransactionRecord:
+    """The record of a message."""
+    return TransactionRecord(
+        client.listener,
+        client.address,
+        client.peer_id,
+        client.user,
+        sender,
+        recipients_count,
+        size_bytes,
+        reply.line,
+        round_s(duration_s),
+    )

@@ -21,9 +21,9 @@ from smtp_edge.runtime.logs import record_writer
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.data.whole_message import read_stuffed
 from smtp_edge.server.data.writer import MailDataOptions
+from smtp_edge.server.session.data_commands import describe_transaction
 from smtp_edge.server.session.options import Acceptor
 from smtp_edge.server.session.read_buffer import ReadBuffer
-from smtp_edge.server.session.transaction_record import describe_transaction
 from smtp_edge.smtp.dot_stuffing import is_stuffed
 from smtp_edge.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
 

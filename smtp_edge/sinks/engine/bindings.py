@@ -8,7 +8,9 @@ from __future__ import annotations
 import hashlib
 import inspect
 import re
+import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
 from smtp_edge.runtime.late_import import import_named
@@ -167,3 +169,34 @@ def _parse_duration(where: str, text: str) -> float:
     if match is None:
         raise SinkError(f"{where}: timeout {text!r} is not a duration like 500ms, 20s or 2m")
     return float(match[1]) * _UNIT_S[match[2]]
+
+
+class SinkSources:
+    """Digests of the source files of sinks, taken when this process first saw each. Blocking: for a thread."""
+
+    def __init__(self) -> None:
+        self._digests: dict[str, str] = {}
+
+    def find_changed(self, sections: Sequence[SinkSettings]) -> tuple[str, ...]:
+        """Settings whose sink has other code on disk, as `sink[greeting] (code)`. SinkError."""
+        changed = []
+        for section, name in zip(sections, sink_names(sections), strict=True):
+            if section.use not in BUILT_IN:
+                digest = _digest_source(find_class(section.use).__module__)
+                if self._digests.setdefault(section.use, digest) != digest:
+                    changed.append(f"sink[{name}] (code)")
+        return tuple(changed)
+
+
+def _digest_source(module_name: str) -> str:
+    """The hash of a module's file, and of all loaded modules in the same package."""
+    package = module_name.partition(".")[0]
+    found = hashlib.sha256()
+    for name, module in sorted(sys.modules.items()):
+        path = getattr(module, "__file__", None)
+        if path is not None and (name == package or name.startswith(f"{package}.")):
+            try:
+                found.update(Path(path).read_bytes())
+            except OSError:
+                found.update(b"missing")
+    return found.hexdigest()

@@ -20,6 +20,7 @@ from smtp_edge.sinks.api import (
     EVENTS,
     PRIORITY_MAX,
     Avoid,
+    NextHop,
     NodeServices,
     RankedHop,
     Route,
@@ -29,9 +30,7 @@ from smtp_edge.sinks.api import (
     Verb,
 )
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
-from smtp_edge.sinks.engine.recipient_index import RecipientIndex
-from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, MessageFacts
-from smtp_edge.sinks.engine.weighted_order import order_hops
+from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, MessageFacts, RecipientIndex
 from smtp_edge.sinks.loop_watchdog import steps
 
 log = structlog.get_logger()
@@ -313,3 +312,17 @@ async def _stop(bindings: Sequence[Binding]) -> None:
                 await binding.sink.stop()
         except Exception:
             log.exception("sink.stop_failed", sink=binding.name)
+
+
+def order_hops(route: Route, rng: random.Random) -> Route:
+    """The hops of a weighted route, best first.
+
+    Each place is drawn in proportion to the weights of those that are left. Of exponentially distributed times, one for
+    each hop with its weight as rate, the shortest belongs to a hop with just that probability (Efraimidis and Spirakis,
+    2006). Hops of weight 0 come last, as they were given.
+    """
+
+    def draw(hop: NextHop) -> float:
+        return rng.expovariate(hop.weight) if hop.weight else float("inf")
+
+    return Route(tuple(sorted(route.hops, key=draw)))

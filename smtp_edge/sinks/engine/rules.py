@@ -20,7 +20,7 @@ Compiled once at start; a rule that an event cannot answer is an error at load, 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from smtp_edge.config.networks import Networks
@@ -186,3 +186,39 @@ def _of_size(texts: Sequence[str]) -> Test:
             raise RuleError(f"size wants bounds like <100K or >1M, not {text!r}")
         bounds.append((match[1], int(match[2]) * _SIZE_UNIT[match[3].upper()]))
     return lambda value: any(int(value) < bound if sign == "<" else int(value) > bound for sign, bound in bounds)
+
+
+_DOMAIN = re.compile(r"\*@([^*@]+)")
+
+
+class RecipientIndex:
+    """Finds quickly whether any rule of an event can match a recipient."""
+
+    def __init__(self, rules: Iterable[BindingRule]) -> None:
+        self._everybody = False
+        self._domains: set[str] = set()
+        patterns: list[str] = []
+        for rule in rules:
+            named = next((term.globs for term in rule.recipients if not term.negated), None)
+            if named is None:
+                self._everybody = True
+                continue
+            for glob in named:
+                domain = _DOMAIN.fullmatch(glob)
+                if domain is None:
+                    patterns.append(glob)
+                else:
+                    self._domains.add(domain[1])
+        self._pattern = compile_globs(patterns)
+
+    def may(self, recipients: Sequence[Recipient]) -> bool:
+        """False: no rule selects any of them. True: look."""
+        if self._everybody:
+            return True
+        domains, pattern = self._domains, self._pattern
+        for recipient in recipients:
+            if domains and recipient.domain in domains:
+                return True
+            if pattern is not None and pattern.fullmatch(recipient.address.lower()):
+                return True
+        return False

@@ -21,8 +21,7 @@ from smtp_edge.client.connection.reply_stream import ReplyStream
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.transaction.mail_data import send_stuffed
 from smtp_edge.envelope import MailData
-from smtp_edge.server.data.bdat import TextChunks
-from smtp_edge.server.data.parser import DataReader, LineEnds
+from smtp_edge.server.data.parser import DataReader, LineEnds, TextChunks
 from tests.unit.smtp_edge.client.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, PREFIX, codes, job, target
 

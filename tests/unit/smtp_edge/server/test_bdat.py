@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.server.data.bdat import BdatConversion, BinaryChunks, DotStuffing, TextChunks
+from smtp_edge.server.data.parser import BdatConversion, BinaryChunks, DotStuffing, TextChunks
 from tests.unit.smtp_edge.server.test_data_parser import PIECES, cut
 
 

@@ -11,7 +11,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.queue.spool import Spool, SpoolWriter
 from smtp_edge.queue.store import StoreError, StoreFull
 from smtp_edge.reply import Reply
-from smtp_edge.server.data.bdat import BinaryChunks
+from smtp_edge.server.data.parser import BinaryChunks
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.data.writer import PARTS_MAX, MailDataOptions, MailDataWriter
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.server.data.bdat import TextChunks
+from smtp_edge.server.data.parser import TextChunks
 from smtp_edge.server.data.whole_message import read_whole_chunk
 from smtp_edge.server.data.writer import MailDataOptions
 from smtp_edge.smtp.dot_stuffing import unstuff

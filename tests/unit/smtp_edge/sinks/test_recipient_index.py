@@ -5,8 +5,7 @@ from __future__ import annotations
 import random
 
 from smtp_edge.envelope import Recipient
-from smtp_edge.sinks.engine.recipient_index import RecipientIndex
-from smtp_edge.sinks.engine.rules import MessageFacts, parse_rule
+from smtp_edge.sinks.engine.rules import MessageFacts, RecipientIndex, parse_rule
 
 TERMS = ["*@a.test", "ann@a.test", "*@*.test", "ann*", "*", "*@B.test", "*@*", "x@y@z", "*+*@a.test"]
 ADDRESSES = ["ann@a.test", "bob@A.TEST", "ann@b.test", "ann+x@a.test", "postmaster", '"a@b"@a.test', "x@other"]
