@@ -51,7 +51,6 @@ from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import HEADROOM_FULL, MeasuredLink
 from router.links.refusals import Refusals
 from router.planning.plan_refresh import Planning
-from router.planning.topology import Digests
 from router.policy import DIRECT_PREFIX, RouteRule, RouteTable
 from router.settings import RouterSettings
 
@@ -73,8 +72,7 @@ class RoutingEngine:
     ) -> None:
         """`tags`: of this node."""
         self._node_id = NodeId(node_id)
-        self._digests = Digests()
-        self.planning = Planning(node_id, self._digests)
+        self.planning = Planning(node_id)
         self._adjacency = Adjacency(table, exits, settings, rng, now, tags=tags)
         self.limits = ClusterLimits(self._node_id, self._adjacency.get)
         self._backlogs = Backlogs(settings.backlog_fresh_s)
@@ -83,9 +81,7 @@ class RoutingEngine:
         self._forwarding = ForwardingRule(node_id, settings, self._backlogs)
         self.refusals = Refusals()
         """While this is true, queries must identify their mail."""
-        self._views = ClassViews(
-            self._node_id, table, self._adjacency, self._backlogs, self.refusals, digests=self._digests
-        )
+        self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals)
         self._replies = HostReplies(self._views, self._adjacency, self.refusals, self.limits)
         self._explanations = Explanations(
             self._node_id,
@@ -144,8 +140,7 @@ class RoutingEngine:
         left = {node.node_id for node in self._views.snapshot.nodes} - {node.node_id for node in snapshot.nodes}
         for node_id in left:
             self._backlogs.forget(node_id)
-            self._digests.forget(node_id)
-        self._views.take_database(snapshot)
+        reranked = self._views.update_topology(snapshot)
         self._forwarding.count_nodes(len(snapshot.nodes))
         others = [node for node in snapshot.nodes if node.node_id != self._node_id]
         met = self._adjacency.meet(self._node_id, snapshot, now)
@@ -155,7 +150,8 @@ class RoutingEngine:
         limited = self.limits.hear(self._adjacency.revealed, now) if self._adjacency.revealed else False
         self._replies.share_limits()
         woken: tuple[str, ...] = ()
-        if self._views.follow_database(met=met):
+        if reranked or met:
+            self._views.forget()
             woken = self._views.take_reached(now)
         elif transitions:
             self._views.reweigh(now, [change.hop for change in transitions])
@@ -342,7 +338,7 @@ class RoutingEngine:
 
     def begin_plan(self, now: float) -> bool:
         """True if a new plan is due or under way: call `plan_step` until it returns False."""
-        return self.planning.begin(self._views.snapshot, self._views.classes, now)
+        return self.planning.begin(self._views.topology, self._views.classes, now)
 
     def plan_step(self, now: float) -> bool:
         """A millisecond or so of work on the plan; True if there is more."""

@@ -17,9 +17,8 @@ from router.decision import Hop, HopKind, Pin
 from router.links.adjacency import PER_LINK_S, Adjacency
 from router.links.measured_link import MeasuredLink
 from router.links.refusals import Refusals
-from router.planning.ranks import compute_ranks, rank_beside
-from router.planning.topology import Arc, Digests, Topology, build_topology, by_ends, measured_arcs, rank_key
-from router.policy import DIRECT_PREFIX, DestinationClass, PolicyRefusal, RouteTable
+from router.planning.topology import Arc, Topology, by_ends, compute_own_rank, measured_arcs
+from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable
 
 CLOSED_WEIGHT = math.inf
 """What is known of a closed link fades, and changes no rank."""
@@ -39,20 +38,16 @@ class ClassViews:
         adjacency: Adjacency,
         backlogs: Backlogs,
         refusals: Refusals,
-        *,
-        digests: Digests,
     ) -> None:
-        self._node_id, self._adjacency, self._backlogs, self._digests = node_id, adjacency, backlogs, digests
-        self.refusals, self.snapshot = refusals, Snapshot("")
+        self._node_id, self._adjacency, self._backlogs = node_id, adjacency, backlogs
+        self.refusals, self.topology = refusals, Topology()
         self.pins: dict[str, Pin] = {}
         """One may be over and not yet forgotten."""
-        self._rank_key: tuple[object, ...] = ()
         self._weights: dict[Hop, float] = {}
         """Of this node's links; a closed one is in no path, and has `CLOSED_WEIGHT`."""
         self._reweigh_at = -math.inf
-        self._topology: Topology | None = None
-        self._peers: list[MeasuredLink] = []
-        """The links to other relays, as of the topology."""
+        self._peers: tuple[list[MeasuredLink], list[Arc]] | None = None
+        """This node's links to other relays, and the open ones as arcs; None if they must be read again."""
         self._views: dict[str, ClassView] = {}
         self._leaving_by: dict[Hop, set[str]] = {}
         """Exit -> classes with a view that depends on it."""
@@ -66,29 +61,26 @@ class ClassViews:
     def take_routes(self, table: RouteTable) -> None:
         """Replace the routes and their classes."""
         self._table = table
-        self._digests.compare_with(table.digest())
+        self.topology.routes_digest = table.digest()
         self._delivers_direct = any(rule.direct for rule in table.rules)
         self.classes = {wanted.class_id: wanted for wanted in table.classes()}
-        self._rank_key, self._weights = (), {}
+        self._weights = {}
         self._stranded.clear()
         self.forget()
 
-    def take_database(self, snapshot: Snapshot) -> None:
-        """Replace the link-state database. The views stand until `follow_database` or `forget`."""
-        self.snapshot, self._topology = snapshot, None
+    @property
+    def snapshot(self) -> Snapshot:
+        """The link-state database that the graph shows."""
+        return self.topology.snapshot
 
-    def follow_database(self, *, met: bool) -> bool:
-        """True if ranks may be others with the new database: the views are forgotten. `met`: it has other members."""
-        key = rank_key(self.snapshot, self._digests, without=self._node_id)
-        if key == self._rank_key and not met:
-            return False
-        self._rank_key = key
-        self.forget()
-        return True
+    def update_topology(self, snapshot: Snapshot) -> bool:
+        """Apply a new database to the graph. Return True if ranks may have changed; the caller must then `forget`."""
+        self._peers = None
+        return bool(self.topology.update(snapshot) - {self._node_id})
 
     def forget(self) -> None:
         """All ranks may be others now."""
-        self._topology = None
+        self._peers = None
         self._views.clear()
         self._leaving_by.clear()
 
@@ -129,7 +121,7 @@ class ClassViews:
 
     def take_reached(self, now: float) -> tuple[str, ...]:
         """Stranded classes that another relay can take by now."""
-        if not self._stranded or not self.topology(now).own_peers:
+        if not self._stranded or not self._read_peers(now)[1]:
             return ()
         reached = [name for name in self._stranded if self._is_reached(name, now)]
         self._stranded.difference_update(reached)
@@ -137,7 +129,7 @@ class ClassViews:
 
     def _is_reached(self, class_id: str, now: float) -> bool:
         """The first question is cheap, and answers for nearly all of thousands."""
-        elsewhere = self.topology(now).exits_of(self.find_class(class_id))
+        elsewhere = self._exits_elsewhere(self.find_class(class_id))
         return bool(elsewhere) and any(edge.usable for edge, _ in self.of(class_id, now).peers)
 
     # -- weights -------------------------------------------------------------------------------------------------------
@@ -173,22 +165,29 @@ class ClassViews:
 
     # -- the graph -----------------------------------------------------------------------------------------------------
 
-    def topology(self, now: float) -> Topology:
-        """The mesh as the database and this node's links to other relays show it: without its own exits."""
-        if self._topology is None:
-            self._peers = [edge for edge in self._adjacency.all() if not edge.exit]
-            self._topology = build_topology(self._node_id, self.snapshot, self._peers, now, self._digests)
-        return self._topology
+    def peers(self, now: float) -> Sequence[MeasuredLink]:
+        """Return this node's links to other relays."""
+        return self._read_peers(now)[0]
 
-    def peers(self) -> Sequence[MeasuredLink]:
-        """The links to other relays, as of the topology."""
+    def _read_peers(self, now: float) -> tuple[list[MeasuredLink], list[Arc]]:
+        if self._peers is None:
+            links = [edge for edge in self._adjacency.all() if not edge.exit]
+            self._peers = links, measured_arcs(self._node_id, links, now)
         return self._peers
 
+    def closed_to(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
+        """Return the other relays that take no mail with this policy from their peers."""
+        return self.topology.closed_to(policy) - {self._node_id}
+
+    def _exits_elsewhere(self, wanted: DestinationClass) -> list[Arc]:
+        return [arc for arc in self.topology.exits_of(wanted) if arc.origin != self._node_id]
+
     def arcs(self, wanted: DestinationClass, now: float) -> Sequence[Arc]:
-        """What may carry mail of the class. Exits of other nodes that refuse it are not advertised for it."""
+        """Return the links that may carry mail of a class: this node's as measured, the others as advertised."""
         exits, _ = self._exits(wanted, now)
-        own = measured_arcs(self._node_id, exits, now)
-        both = sorted([*self.topology(now).of_class(wanted), *own], key=by_ends)
+        own = [*measured_arcs(self._node_id, exits, now), *self._read_peers(now)[1]]
+        advertised = self.topology.arcs_of(wanted, self.closed_to(wanted.policy))
+        both = sorted([*(arc for arc in advertised if arc.origin != self._node_id), *own], key=by_ends)
         arcs = self._pinned(both, wanted.class_id, now)
         if not self.refusals:
             return arcs
@@ -214,21 +213,20 @@ class ClassViews:
             self._views.clear()
             self._leaving_by.clear()
         exits, refused = self._exits(wanted, now)
-        topology = self.topology(now)
-        arcs, closed = topology.exits_of(wanted), topology.closed_to(wanted.policy)
-        there = compute_ranks(arcs, topology.senders, without=self._node_id, no_transit=closed)
-        there = {node: rank for node, rank in there.items() if node not in closed}
-        peers = self._peers
+        topology, closed = self.topology, self.closed_to(wanted.policy)
+        peers, peer_arcs = self._read_peers(now)
+        ranks = topology.compute_ranks(wanted, without=self._node_id, closed=closed)
+        there = {node: rank for node, rank in ranks.items() if node not in closed}
         refusing = self._refusing(exits, [edge for edge in peers if edge.hop.name in there], class_id)
         exits = [edge for edge in exits if edge.hop not in refusing]
-        own = self._pinned([*measured_arcs(self._node_id, exits, now), *topology.own_peers], class_id, now)
-        here = rank_beside(own, there)
+        own = self._pinned([*measured_arcs(self._node_id, exits, now), *peer_arcs], class_id, now)
+        here = compute_own_rank(own, there)
         blocked = ""
         if wanted.policy.judges_relays:
             relays = topology.refused_relays(wanted.policy)
             refused |= {edge.hop: relays[edge.hop.name] for edge in peers if edge.hop.name in relays}
         if refused and not any(edge.open for edge in exits) and not any(edge.hop.name in there for edge in peers):
-            lifted = compute_ranks(arcs, topology.senders, without=self._node_id, no_transit=topology.no_transit)
+            lifted = topology.compute_ranks(wanted, without=self._node_id, closed=self.closed_to())
             blocked = self._blocked(refused, lifted)
         view = self._views[class_id] = build_view(
             wanted,
@@ -240,7 +238,7 @@ class ClassViews:
             blocked=blocked,
             pin=self.pins.get(class_id),
             refusing=refusing,
-            beyond=_exits_by_relay(arc for arc in arcs if arc.origin != self._node_id),
+            beyond=_exits_by_relay(self._exits_elsewhere(wanted)),
         )
         return view
 

@@ -18,6 +18,7 @@ from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, for
 from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
+from router.planning.flow import compute_bound, find_paths
 from router.planning.plan_refresh import Planning
 from router.planning.topology import without_backups
 from router.policy import DIRECT_PREFIX
@@ -43,7 +44,7 @@ class Explanations:
     def describe(self, query: RouteQuery, chosen: MeasuredLink | None, rule: str, now: float) -> Decision:
         """A choice, with every link of this node as a candidate and its verdict."""
         view, forwarding = self.views.of(query.class_id, now), self.forwarding
-        no_transit = self.views.topology(now).no_transit
+        no_transit = self.views.closed_to()
         pin = view.pin if view.pin is not None and now < view.pin.until else None
         tags: dict[str, tuple[str, ...]] = {node.node_id: node.info.tags for node in self.views.snapshot.nodes}
         case = Case(
@@ -59,7 +60,7 @@ class Explanations:
             pin,
             tags,
         )
-        candidates = explain_candidates(case, self._edges_for(view), forwarding, self.backlogs)
+        candidates = explain_candidates(case, self._edges_for(view, now), forwarding, self.backlogs)
         if self.views.refusals:
             candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
         return Decision(
@@ -78,12 +79,12 @@ class Explanations:
             pin,
         )
 
-    def _edges_for(self, view: ClassView) -> Iterable[MeasuredLink]:
+    def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:
         """All links, or if there are very many those of other routes are left out."""
         if len(self.adjacency) <= EDGES_SHOWN_MAX:
             return self.adjacency.all()
         exits = (self.adjacency.get(Hop.parse(name)) for name in view.wanted.exits)
-        return [*self.views.peers(), *(edge for edge in exits if edge is not None)]
+        return [*self.views.peers(now), *(edge for edge in exits if edge is not None)]
 
     def _name_refusal(self, candidate: Candidate, class_id: str, now: float) -> Candidate:
         """Mark an exit that refuses the class, also if it is the only one and is still tried."""
@@ -99,13 +100,11 @@ class Explanations:
 
     def explain(self, decision: Decision, now: float) -> Explanation:
         """The decision with bound, bottleneck and alternatives."""
-        from router.planning.flow import compute_bound, find_paths  # the first time it takes 0.2 s: see there
-
-        topology, wanted = self.views.topology(now), self.views.find_class(decision.class_id)
-        arcs, closed = self.views.arcs(wanted, now), topology.closed_to(wanted.policy)
+        wanted = self.views.find_class(decision.class_id)
+        arcs, closed = self.views.arcs(wanted, now), self.views.closed_to(wanted.policy)
         bound = compute_bound(without_backups(arcs), self.node_id, no_transit=closed)
         paths = find_paths(arcs, self.node_id, no_transit=closed)
-        names = {**topology.names, self.node_id: self.node_name}
+        names = self._names()
         return Explanation(
             decision=decision,
             bound_mps=bound.flow_mmps / 1000,
@@ -123,13 +122,13 @@ class Explanations:
         offered_mps: Mapping[str, Mapping[str, float]] | None,
     ) -> tuple[WhatIfAnswer, ...]:
         """`RoutingEngine.what_if`."""
-        topology, draining = self.views.topology(now), self.forwarding.draining
-        relays = sorted(at) or sorted({self.node_id, *topology.names} - self._leaving())
+        draining = self.forwarding.draining
+        relays = sorted(at) or sorted(self._names().keys() - self._leaving())
         found = []
         for class_id, wanted in sorted(self.views.classes.items()):
             if class_id.startswith(DIRECT_PREFIX):
                 continue
-            arcs, closed = self.views.arcs(wanted, now), topology.closed_to(wanted.policy)
+            arcs, closed = self.views.arcs(wanted, now), self.views.closed_to(wanted.policy)
             closed |= {self.node_id} if draining else set()
             load = sum(exit_capacities(arcs).values()) if load_mps is None else load_mps
             demand: Mapping[str, float] = {relay: load / len(relays) for relay in relays}
@@ -138,6 +137,10 @@ class Explanations:
             today, then = (forecast(arcs, demand, changes, no_transit=closed) for changes in (Hypothesis(), hypothesis))
             found.append(WhatIfAnswer(class_id, today, then))
         return tuple(found)
+
+    def _names(self) -> dict[str, str]:
+        """Return the names of all relays by node id."""
+        return {**{node.node_id: node.info.name for node in self.views.snapshot.nodes}, self.node_id: self.node_name}
 
     def _leaving(self) -> set[str]:
         """Draining relays: clients use others."""

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from router.decision import Hop, HopKind
+from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
 
 UNLIMITED_MMPS = 10**9
@@ -130,8 +131,6 @@ def _bound(
     arcs: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float], no_transit: frozenset[str]
 ) -> float:
     """The maximum flow, with each exit's limit applied to all relays together."""
-    from router.planning.flow import compute_joint_bound  # the first time it takes 0.2 s: see there
-
     open_arcs = [
         Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS, arc.classes)
         for arc in arcs

@@ -17,10 +17,11 @@ in between.
 
 from __future__ import annotations
 
-import heapq
-import math
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping
 from dataclasses import dataclass
+from typing import Any
+
+import networkx as nx
 
 from router.planning.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink
 
@@ -55,7 +56,10 @@ class JointPlan:
 
 def solve(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> Generator[None, None, JointPlan]:
     """The plan, as the generator's return value; it yields after each class."""
-    work = [_Flow(problem, commodity) for commodity in problem.commodities]
+    backward: nx.DiGraph[str] = nx.DiGraph()
+    backward.add_node(SINK)
+    backward.add_edges_from((link.head, link.tail, {"number": number}) for number, link in enumerate(problem.links))
+    work = [_Flow(problem, commodity, backward) for commodity in problem.commodities]
     load = [0.0] * len(problem.links)
     total = sum(mps for item in problem.commodities for _, mps in item.demand)
     for _ in range(sweeps):
@@ -86,16 +90,14 @@ def complete(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> JointPlan:
 class _Flow:
     """The mail of one class on its paths, while the plan is made. `load` is the flow of all classes, by link."""
 
-    def __init__(self, problem: PlanInput, commodity: Commodity) -> None:
+    def __init__(self, problem: PlanInput, commodity: Commodity, backward: nx.DiGraph[str]) -> None:
         self.class_id = commodity.class_id
         self._links, self._demand = problem.links, commodity.demand
         self._paths: dict[str, dict[Path, float]] = {vertex: {} for vertex, _ in commodity.demand}
         """Relay where the mail enters -> path -> messages per second."""
-        self._arriving: dict[str, list[tuple[str, int]]] = {}
-        self._usable = [number for number in commodity.links if problem.links[number].capacity_mps > 0]
-        for number in self._usable:
-            link = problem.links[number]
-            self._arriving.setdefault(link.head, []).append((link.tail, number))
+        self._backward = backward
+        """The links of all classes with their direction reversed. Each edge has the `number` of its link."""
+        self._usable = {number for number in commodity.links if problem.links[number].capacity_mps > 0}
 
     def improve(self, load: list[float]) -> float:
         """Find the paths that cost least at the margin now, and move mail there; how much, messages per second.
@@ -125,22 +127,19 @@ class _Flow:
         return sum(_slope(self._links[number], load[number]) for number in path)
 
     def _cheapest(self, load: list[float]) -> dict[str, int]:
-        """Dijkstra from the sink, over marginal costs: the link by which each vertex goes on."""
-        links = self._links
-        price = {number: _slope(links[number], load[number]) for number in self._usable}
-        far, onward = {SINK: 0.0}, dict[str, int]()
-        heap, settled = [(0.0, SINK)], set[str]()
-        while heap:
-            distance, vertex = heapq.heappop(heap)
-            if vertex in settled:
-                continue
-            settled.add(vertex)
-            for tail, number in self._arriving.get(vertex, ()):
-                through = distance + price[number]
-                if through < far.get(tail, math.inf):
-                    far[tail], onward[tail] = through, number
-                    heapq.heappush(heap, (through, tail))
-        return onward
+        """Return for each vertex the first link of its path to the sink with the lowest marginal cost."""
+        links, usable, backward = self._links, self._usable, self._backward
+
+        def price(_head: str, _tail: str, edge: dict[str, Any]) -> float | None:
+            number = edge["number"]
+            return _slope(links[number], load[number]) if number in usable else None
+
+        heads, distance = nx.dijkstra_predecessor_and_distance(backward, SINK, weight=price)
+        return {
+            tail: backward[min(equal, key=lambda head: (distance[head], head))][tail]["number"]
+            for tail, equal in heads.items()
+            if tail != SINK
+        }
 
     def _follow(self, vertex: str, onward: Mapping[str, int]) -> Path:
         path: list[int] = []
@@ -177,50 +176,27 @@ class _Flow:
             for path, mps in paths.items():
                 for number in path:
                     total[number] = total.get(number, 0.0) + mps
-        leaving: dict[str, dict[str, float]] = {}
-        for number, mps in sorted(total.items()):
-            link = self._links[number]
-            if mps >= TRIFLE_MPS and link.head != SINK:
-                leaving.setdefault(link.tail, {})[link.head] = mps
-        while (circle := _find_circle(leaving)) is not None:
-            _cancel(circle, leaving)
-        return {(tail, head): mps for tail, heads in leaving.items() for head, mps in heads.items()}
+        carrying = [
+            (self._links[number].tail, self._links[number].head, mps)
+            for number, mps in sorted(total.items())
+            if mps >= TRIFLE_MPS and self._links[number].head != SINK
+        ]
+        flow: nx.DiGraph[str] = nx.DiGraph()
+        flow.add_nodes_from(tail for tail, _, _ in carrying)
+        flow.add_weighted_edges_from(carrying, weight="mps")
+        while not nx.is_directed_acyclic_graph(flow):
+            _cancel_cycle(flow)
+        return {(tail, head): edge["mps"] for tail, head, edge in flow.edges(data=True)}
 
 
-def _cancel(circle: Sequence[str], leaving: Mapping[str, dict[str, float]]) -> None:
-    """Take the smallest flow of a circle out of all its links."""
-    steps = list(zip(circle, [*circle[1:], circle[0]], strict=True))
-    least = min(leaving[tail][head] for tail, head in steps)
-    for tail, head in steps:
-        leaving[tail][head] -= least
-        if leaving[tail][head] < TRIFLE_MPS:
-            del leaving[tail][head]
-
-
-def _find_circle(leaving: Mapping[str, Mapping[str, float]]) -> list[str] | None:
-    """Vertices of a circle in order, if there is one."""
-    done: set[str] = set()
-    for start in leaving:
-        path: list[str] = []
-        on_path: set[str] = set()
-        stack = [(start, iter(leaving[start]))] if start not in done else []
-        while stack:
-            vertex, heads = stack[-1]
-            if not path or path[-1] != vertex:
-                path.append(vertex)
-                on_path.add(vertex)
-            for head in heads:
-                if head in on_path:
-                    return path[path.index(head) :]
-                if head in leaving and head not in done:
-                    stack.append((head, iter(leaving[head])))
-                    break
-            else:
-                stack.pop()
-                done.add(vertex)
-                path.pop()
-                on_path.discard(vertex)
-    return None
+def _cancel_cycle(flow: nx.DiGraph[str]) -> None:
+    """Find a cycle, and subtract its smallest flow from all its links."""
+    cycle = nx.find_cycle(flow)
+    least = min(flow[tail][head]["mps"] for tail, head in cycle)
+    for tail, head in cycle:
+        flow[tail][head]["mps"] -= least
+        if flow[tail][head]["mps"] < TRIFLE_MPS:
+            flow.remove_edge(tail, head)
 
 
 def _slope(link: PlanLink, flow: float) -> float:

@@ -11,10 +11,9 @@ from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 
 from gossip.linkstate import Snapshot
-from router.decision import HopKind
 from router.planning.plan import JointPlan, solve
 from router.planning.plan_input import PlanInput, build_problem, has_demand
-from router.planning.topology import Arc, Digests, build_topology
+from router.planning.topology import Arc, Topology
 from router.policy import DIRECT_PREFIX, DestinationClass
 
 PLAN_S = 1.0
@@ -66,8 +65,8 @@ class ClassPlan:
 class Planning:
     """The current plan of one node."""
 
-    def __init__(self, node_id: str, digests: Digests | None = None) -> None:
-        self._node_id, self._digests = node_id, digests or Digests()
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
         self.relays_max = RELAYS_MAX
         """0 = no plan."""
         self.plan: JointPlan | None = None
@@ -87,17 +86,18 @@ class Planning:
         """What is planned for a class here; None = nothing."""
         return self._classes.get(class_id)
 
-    def begin(self, snapshot: Snapshot, classes: Mapping[str, DestinationClass], now: float) -> bool:
+    def begin(self, topology: Topology, classes: Mapping[str, DestinationClass], now: float) -> bool:
         """Begin a new plan if one is due; True if there is something to do (`step`)."""
         if self._steps is not None:
             return True
+        snapshot = topology.snapshot
         if snapshot is self._seen or now - self._began < PLAN_S:
             return False
         self._seen, self._began = snapshot, now
         if not 2 <= len(snapshot.nodes) <= self.relays_max:
             self.plan, self._classes = None, {}
             return False
-        self._steps = self._make(snapshot, classes)
+        self._steps = self._make(topology, classes)
         return True
 
     def step(self, now: float) -> bool:
@@ -112,24 +112,26 @@ class Planning:
             return False
         return True
 
-    def _make(self, snapshot: Snapshot, classes: Mapping[str, DestinationClass]) -> Generator[None, None, JointPlan]:
-        """Only from the database, in which this node's links are as advertised: so all relays get the same plan."""
+    def _make(self, topology: Topology, classes: Mapping[str, DestinationClass]) -> Generator[None, None, JointPlan]:
+        """Compute a plan in small steps.
+
+        Only advertised links are used, also of this node, so that all relays get the same plan. The first step reads
+        all that is needed from the graph, which may change before the next one.
+        """
+        snapshot = topology.snapshot
         if not has_demand(snapshot.nodes):
             return self.plan if self.plan is not None and not self.plan.flows else JointPlan(PlanInput(), {})
-        topology = build_topology("", snapshot, (), 0.0, self._digests)
+        loaded = {load.class_id for node in snapshot.nodes for load in node.load.classes}
+        peers = topology.peer_arcs()
+        allowed = {
+            class_id: (topology.exits_of(classes[class_id]), topology.closed_to(classes[class_id].policy))
+            for class_id in sorted(loaded & classes.keys())
+            if not class_id.startswith(DIRECT_PREFIX)  # every relay reaches a single domain by itself
+        }
         yield
-        wanted = {load.class_id for node in snapshot.nodes for load in node.load.classes}
         arcs: dict[str, list[Arc]] = {}
-        for class_id in sorted(wanted & classes.keys()):
-            if class_id.startswith(DIRECT_PREFIX):  # single domains: every relay reaches them by itself
-                continue
-            wanted_class = classes[class_id]
-            closed = topology.closed_to(wanted_class.policy)
-            arcs[class_id] = [
-                arc
-                for arc in topology.of_class(wanted_class)
-                if arc.hop.kind is not HopKind.PEER or arc.hop.name not in closed
-            ]
+        for class_id, (exits, closed) in allowed.items():
+            arcs[class_id] = [*exits, *(arc for arc in peers if arc.hop.name not in closed)]
             yield
         problem = build_problem(arcs, snapshot.nodes)
         if self.plan is not None and problem == self.plan.problem:

@@ -1,14 +1,24 @@
-"""The mesh as a graph: the links that others advertise, and those to other relays that this node measures. Pure.
+"""The cluster as one networkx graph, which is changed edge by edge as advertisements arrive. Pure.
 
-Arcs of this node come from its measurements, not from gossip; those to its exits are made for each class. Links that
-are DOWN, on trial or DRAINING are left out, and so are links to nodes that the database no longer holds. Everything is
-sorted: equal views give equal answers.
+    relay ──> relay ──> exit ──> class
+
+A relay's vertex is its node id, an exit's is its hop id. An edge from a relay is a link that the relay advertises, with
+its measurements and its `weight` as attributes. An edge to `class:NAME` says that some relay uses the exit for that
+route, so the exits of a class are found without a search. A relay that delivers to MX hosts has an edge to
+`ANY_DOMAIN`, which stands for every domain for which it advertises no link.
+
+The graph holds only the link-state database, so it is equal on all relays that have the same database. Its insertion
+order is not: it depends on the order in which news arrived, and networkx breaks ties by it. Therefore every list that
+leaves this module is sorted. Ranks are distances, which do not depend on ties.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import networkx as nx
 
 from gossip.linkstate import LinkState, LinkStatus, NodeInfo, NodeRecord, Snapshot
 from router.decision import BACKUP_COST, Hop, HopKind
@@ -24,170 +34,253 @@ from router.policy import (
     Terms,
 )
 
-DIRECT_CAPACITY_MMPS = 10_000
-"""Assumed capacity of deliveries to a domain's exchangers without measurements."""
+CLASS_PREFIX = "class:"
+ANY_DOMAIN = "mx:*"
+ASSUMED_DIRECT_LINK = LinkState(ANY_DOMAIN, LinkStatus.UNKNOWN, 1000, 1000, capacity_mmps=10_000, latency_us=0)
+"""What is assumed of a relay's link to a domain's MX hosts until the relay advertises measurements."""
 CLOSED = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN, LinkStatus.DRAINING})
-"""Links that carry no mail now. One on trial opens within a second if it works, and closes again if not."""
+"""States of links that carry no mail now. A link on trial opens within a second if it works."""
+RANKINGS_MAX = 64
+"""Most results of `compute_ranks` that are kept. All are dropped when there are more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arc:
-    """A directed link of the mesh that may carry mail."""
+    """An open link as a value, for computations that must not see the graph change under them."""
 
     origin: str
-    """Node id."""
+    """Node id of the sending relay."""
     hop: Hop
     weight: float
-    """Expected attempts for one delivery, in quarter steps, plus cost."""
+    """Expected attempts for one delivery, in quarter steps, plus the operator's cost."""
     capacity_mmps: int
     classes: tuple[str, ...]
     """Classes that an exit serves; empty for peers."""
-    terms: Terms = NO_TERMS
-    """Properties of an exit."""
     sustained_mmps: int = 0
-    """Measured rate; 0 = none yet."""
+    """Measured rate; 0 if there is none yet."""
+
+    @property
+    def head(self) -> str:
+        """The vertex at which the link ends."""
+        return vertex_of(self.hop)
 
 
-@dataclass(frozen=True, slots=True)
 class Topology:
-    """All arcs, and properties of the nodes."""
+    """The graph of a link-state database, and the ranks and policy views that are computed from it."""
 
-    self_id: str
-    arcs: tuple[Arc, ...]
-    names: dict[str, str]
-    no_transit: frozenset[str]
-    """Nodes that take no mail from others now: by policy, draining, or overloaded."""
-    direct_mx: frozenset[str]
-    """Nodes other than this that deliver to domains' own exchangers."""
-    closed: frozenset[tuple[str, str]]
-    """(node id, hop id) of links that their origin advertises as closed."""
-    tags: dict[str, tuple[str, ...]]
-    """Of the nodes other than this, by node id."""
-    same_routes: frozenset[str] = frozenset()
-    """Other nodes that have the same routes as this one."""
-    senders: dict[str, list[tuple[str, float]]] = field(default_factory=dict)
-    """Relay -> (relay that may send to it, weight of that arc)."""
-    own_peers: tuple[Arc, ...] = ()
-    """Arcs of this node to other relays."""
-    _exits: dict[str, list[Arc]] = field(default_factory=dict)
-    """Arcs to exits of other relays, by the classes that they serve and by hop id."""
+    def __init__(self, snapshot: Snapshot | None = None) -> None:
+        self.graph: nx.DiGraph[str] = nx.DiGraph()
+        """Only `update` may change the graph. A relay without attributes is the end of a link, but not a member."""
+        self._reversed = self.graph.reverse(copy=False)
+        self.snapshot = Snapshot("")
+        self.routes_digest = ""
+        """Digest of this node's routes. A relay with an equal digest enforces the same `tls_min` towards MX hosts."""
+        self._rankings: dict[tuple[object, ...], dict[str, float]] = {}
+        """Classes that leave from the same relays share their ranks, as thousands of directly served domains do."""
+        if snapshot is not None:
+            self.update(snapshot)
 
-    def of_class(self, wanted: DestinationClass) -> tuple[Arc, ...]:
-        """Arcs between relays, and those to the exits that the policy of the class allows."""
-        peers = [arc for arc in self.arcs if arc.hop.kind is HopKind.PEER]
-        return tuple(sorted([*peers, *self.exits_of(wanted)], key=by_ends))
+    # -- changes -------------------------------------------------------------------------------------------------------
 
-    def exits_of(self, wanted: DestinationClass) -> list[Arc]:
-        """Arcs of other relays to the exits that the policy of a class allows."""
-        name = wanted.served_as
-        arcs = list(self._exits.get(name, ()))
-        if name.startswith(DIRECT_PREFIX):
-            arcs += self._direct_arcs(wanted, arcs)
-        if wanted.policy == ANY_WAY:
-            return arcs
-        return [arc for arc in arcs if wanted.policy.refuse_exit(arc.terms) is None]
+    def update(self, snapshot: Snapshot) -> set[str]:
+        """Apply the differences from the previous database, and return the relays whose changes may move a rank.
 
-    def closed_to(self, policy: RoutePolicy) -> frozenset[str]:
-        """Nodes that take no mail of a class with this policy from others."""
-        if not policy.judges_relays:
-            return self.no_transit
-        return self.no_transit | self.refused_relays(policy).keys()
+        Membership, policy, the state of a link and its weight can move a rank. Load, latency and capacity cannot.
+        """
+        before: dict[str, NodeRecord] = {node.node_id: node for node in self.snapshot.nodes}
+        self.snapshot = snapshot
+        changed, touched = set[str](), set[str]()
+        for node in snapshot.nodes:
+            old = before.pop(node.node_id, None)
+            if old is not None and old.info is node.info and old.links is node.links:
+                continue  # most advertisements change only the load
+            self.graph.add_node(node.node_id, info=node.info)
+            links = [link for link in node.links if link.hop != ANY_DOMAIN]
+            links += [ASSUMED_DIRECT_LINK] if node.info.direct_mx else []
+            links_changed = self._set_links(node.node_id, links, touched)
+            if links_changed or old is None or _rank_terms_of_relay(old.info) != _rank_terms_of_relay(node.info):
+                changed.add(node.node_id)
+        for relay in before:
+            self._set_links(relay, (), touched)
+            self.graph.nodes[relay].clear()
+            touched.add(relay)
+        for vertex in touched:
+            self._tidy(vertex)
+        changed.update(before)
+        if changed:
+            self._rankings.clear()
+        return changed
+
+    def _set_links(self, relay: str, links: Iterable[LinkState], touched: set[str]) -> bool:
+        """Replace the edges that leave a relay, and return True if that may move a rank.
+
+        The vertices that need `_tidy` afterwards are added to `touched`.
+        """
+        graph, changed = self.graph, False
+        old_links: dict[str, LinkState] = {head: edge["link"] for head, edge in graph.succ[relay].items()}
+        for link in links:
+            hop = Hop.parse(link.hop)
+            head = vertex_of(hop)
+            old = old_links.pop(head, None)
+            if old is link or old == link:
+                continue
+            weight = weight_of(link)
+            arc = Arc(relay, hop, weight, link.capacity_mmps, link.classes, link.sustained_mmps)
+            graph.add_edge(
+                relay,
+                head,
+                weight=weight,
+                availability=link.availability_permille / 1000,
+                reliability=link.reliability_permille / 1000,
+                capacity_mps=link.capacity_mmps / 1000,
+                latency_s=link.latency_us / 1e6,
+                link=link,
+                arc=None if link.status in CLOSED else arc,
+            )
+            changed = changed or old is None or _rank_terms_of_link(old) != _rank_terms_of_link(link)
+            if hop.kind is HopKind.SMART_HOST and (old is None or old.classes != link.classes):
+                touched.add(head)
+        graph.remove_edges_from((relay, head) for head in old_links)
+        touched.update(old_links)
+        return changed or bool(old_links)
+
+    def _tidy(self, vertex: str) -> None:
+        """Connect an exit with the classes that it serves now, and remove vertices that nothing refers to."""
+        graph = self.graph
+        if is_exit(vertex) and not vertex.startswith(DIRECT_PREFIX):
+            served = {CLASS_PREFIX + name for edge in graph.pred[vertex].values() for name in edge["link"].classes}
+            for unserved in set(graph.succ[vertex]) - served:
+                graph.remove_edge(vertex, unserved)
+                if not graph.pred[unserved]:
+                    graph.remove_node(unserved)
+            graph.add_edges_from((vertex, name) for name in served)
+        if not graph.pred[vertex] and not graph.nodes[vertex]:
+            graph.remove_node(vertex)
+
+    # -- policies ------------------------------------------------------------------------------------------------------
+
+    def closed_to(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
+        """Return the relays that take no mail with this policy from other relays."""
+        busy = frozenset[str](node.node_id for node in self.snapshot.nodes if refuses_transit(node.info))
+        return busy.union(self.refused_relays(policy)) if policy.judges_relays else busy
 
     def refused_relays(self, policy: RoutePolicy) -> dict[str, PolicyRefusal]:
-        """Other nodes that a policy excludes, and why."""
-        found = {node: policy.refuse_relay(tags) for node, tags in self.tags.items()}
-        return {node: refusal for node, refusal in found.items() if refusal is not None}
+        """Return the relays that a policy excludes, with the reason for each."""
+        found = {node.node_id: policy.refuse_relay(node.info.tags) for node in self.snapshot.nodes}
+        return {relay: refusal for relay, refusal in found.items() if refusal is not None}
 
-    def _direct_arcs(self, wanted: DestinationClass, known: Iterable[Arc]) -> list[Arc]:
-        """Nodes that deliver to exchangers directly reach every domain for which they advertise no link."""
-        measured = {arc.origin for arc in known if arc.hop.id == wanted.class_id}
-        measured |= {origin for origin, hop_id in self.closed if hop_id == wanted.class_id}
-        hop = Hop.parse(wanted.class_id)
-        return [
-            Arc(node, hop, 1.0, DIRECT_CAPACITY_MMPS, (wanted.class_id,), self._direct_terms(node))
-            for node in sorted(self.direct_mx - measured)
-        ]
+    def exits_of(self, wanted: DestinationClass) -> list[Arc]:
+        """Return the open links to the exits that the policy of a class allows, sorted."""
+        arcs: list[Arc] = []
+        for relay, head in self._exit_edges(wanted):
+            arc = self.graph[relay][head]["arc"]
+            arcs.append(replace(arc, hop=Hop.parse(wanted.class_id)) if head == ANY_DOMAIN else arc)
+        return sorted(arcs, key=by_ends)
 
-    def _direct_terms(self, node: str) -> Terms:
-        return direct_terms(self.tags.get(node, ()), same_routes=node in self.same_routes)
+    def peer_arcs(self) -> list[Arc]:
+        """Return the open links between members, sorted."""
+        members = {node.node_id for node in self.snapshot.nodes}
+        arcs = (edge["arc"] for _, head, edge in self.graph.out_edges(members, data=True) if head in members)
+        return sorted(filter(None, arcs), key=by_ends)
 
+    def view(self, wanted: DestinationClass | None, closed: Collection[str]) -> nx.DiGraph[str]:
+        """Return a filtered view with only the links that may carry mail of a class now; of any class if it is None.
 
-@dataclass(frozen=True, slots=True)
-class TopologyDigest:
-    """The arcs of one node, from its records."""
+        The links into the relays in `closed` are hidden. The view must not be kept beyond the next `update`.
+        """
+        graph = self.graph
+        exits = None if wanted is None else set(self._exit_edges(wanted))
 
-    info: NodeInfo
-    links: tuple[LinkState, ...]
-    key: tuple[object, ...]
-    """Changes when ranks may change."""
-    arcs: tuple[Arc, ...]
-    """Arcs of its links that are not closed, also to nodes that are not known here; by hop id."""
-    closed: tuple[tuple[str, str], ...]
+        def may_carry(relay: str, head: str) -> bool:
+            if graph[relay][head].get("arc") is None:
+                return False
+            if is_exit(head):
+                return exits is None or (relay, head) in exits
+            return head not in closed and "info" in graph.nodes[head]
 
+        view: nx.DiGraph[str] = nx.subgraph_view(graph, filter_edge=may_carry)
+        return view
 
-class Digests:
-    """The digest of each node, computed once for each record: most updates are loads, which do not change links."""
+    def arcs_of(self, wanted: DestinationClass, closed: Collection[str] = ()) -> list[Arc]:
+        """Return the links in the `view` of a class, sorted."""
+        peers = [edge["arc"] for _, head, edge in self.view(wanted, closed).edges(data=True) if not is_exit(head)]
+        return sorted([*peers, *self.exits_of(wanted)], key=by_ends)
 
-    def __init__(self) -> None:
-        self._routes_digest = ""
-        self._by_node: dict[str, TopologyDigest] = {}
-
-    def of(self, node: NodeRecord) -> TopologyDigest:
-        """Computed again when the record changes."""
-        found = self._by_node.get(node.node_id)
-        if found is None or found.links is not node.links or found.info is not node.info:
-            found = self._by_node[node.node_id] = _digest(node, same_routes=self.has_same_routes(node))
-        return found
-
-    def compare_with(self, routes_digest: str) -> None:
-        """Set the digest of this node's routes. Before the first call, no other node counts as having the same."""
-        self._routes_digest = routes_digest
-        self._by_node.clear()
-
-    def has_same_routes(self, node: NodeRecord) -> bool:
-        """Its routes are those of this node."""
-        return bool(self._routes_digest) and node.info.routes_digest == self._routes_digest
-
-    def forget(self, node_id: str) -> None:
-        """The node left."""
-        self._by_node.pop(node_id, None)
-
-
-def build_topology(
-    self_id: str, snapshot: Snapshot, own: Iterable[MeasuredLink], now: float, digests: Digests | None = None
-) -> Topology:
-    """The topology of a database, with this node's links to other relays (`own`) as measured."""
-    digests = digests or Digests()
-    others = [node for node in snapshot.nodes if node.node_id != self_id]
-    known = {node.node_id for node in snapshot.nodes} | {self_id}
-    arcs = measured_arcs(self_id, own, now)
-    for node in others:
-        arcs += [a for a in digests.of(node).arcs if a.hop.kind is not HopKind.PEER or a.hop.name in known]
-    senders, exits = dict[str, list[tuple[str, float]]](), dict[str, list[Arc]]()
-    arcs.sort(key=by_ends)
-    for arc in arcs:
-        if arc.hop.kind is HopKind.PEER:
-            senders.setdefault(arc.hop.name, []).append((arc.origin, arc.weight))
+    def _exit_edges(self, wanted: DestinationClass) -> list[tuple[str, str]]:
+        """Return (relay, exit) for each open link to an exit that the policy of a class allows."""
+        graph, name = self.graph, wanted.served_as
+        if name.startswith(DIRECT_PREFIX):
+            edges = [(relay, name) for relay in graph.pred.get(name, ())]
+            edges += [(relay, ANY_DOMAIN) for relay in graph.pred.get(ANY_DOMAIN, ()) if name not in graph[relay]]
         else:
-            for name in {arc.hop.id, *arc.classes}:
-                exits.setdefault(name, []).append(arc)
-    return Topology(
-        self_id=self_id,
-        arcs=tuple(arcs),
-        names={node.node_id: node.info.name for node in snapshot.nodes},
-        no_transit=frozenset(node.node_id for node in others if takes_nothing(node.info)),
-        direct_mx=frozenset(node.node_id for node in others if node.info.direct_mx),
-        closed=frozenset(pair for node in others for pair in digests.of(node).closed),
-        tags={node.node_id: node.info.tags for node in others},
-        same_routes=frozenset(node.node_id for node in others if digests.has_same_routes(node)),
-        senders=senders,
-        own_peers=tuple(arc for arc in arcs if arc.origin == self_id),
-        _exits=exits,
-    )
+            edges = [
+                (relay, head)
+                for head in graph.pred.get(CLASS_PREFIX + name, ())
+                for relay, edge in graph.pred[head].items()
+                if name in edge["link"].classes
+            ]
+        edges = [(relay, head) for relay, head in edges if graph[relay][head]["arc"] is not None]
+        if wanted.policy == ANY_WAY:
+            return edges
+        return [edge for edge in edges if wanted.policy.refuse_exit(self._terms_of(*edge)) is None]
+
+    def _terms_of(self, relay: str, head: str) -> Terms:
+        """Return the properties of an exit. MX hosts have the tags of the relay that delivers to them."""
+        if head.startswith(DIRECT_PREFIX):
+            info: NodeInfo = self.graph.nodes[relay]["info"]
+            same_routes = bool(self.routes_digest) and info.routes_digest == self.routes_digest
+            return Terms(info.tags, KEEPS_ANY_FLOOR if same_routes else NO_TERMS.tls)
+        link: LinkState = self.graph[relay][head]["link"]
+        return Terms(link.tags, link.tls, link.size_bytes_max)
+
+    # -- ranks ---------------------------------------------------------------------------------------------------------
+
+    def compute_ranks(
+        self, wanted: DestinationClass, *, without: str = "", closed: frozenset[str] = frozenset()
+    ) -> Mapping[str, float]:
+        """Return the distance of each relay from the nearest exit of a class. Relays that reach none are left out.
+
+        No path leads through the relay `without`. A relay in `closed` takes no mail from others, but has a distance.
+        """
+        allowed = set(self._exit_edges(wanted))
+        if not allowed:
+            return {}
+        key = without, closed, frozenset((relay, self.graph[relay][head]["weight"]) for relay, head in allowed)
+        if key not in self._rankings:
+            if len(self._rankings) >= RANKINGS_MAX:
+                self._rankings.clear()
+            self._rankings[key] = self._search(allowed, without, closed)
+        return self._rankings[key]
+
+    def _search(self, allowed: set[tuple[str, str]], without: str, closed: frozenset[str]) -> dict[str, float]:
+        """Run Dijkstra's algorithm backwards from the exits, which are entered only by the `allowed` edges."""
+        exits = {head for _, head in allowed}
+
+        # This hides the same edges as `view`, by the weight None. A search through the view is many times slower.
+        def weigh(head: str, relay: str, edge: dict[str, Any]) -> float | None:
+            if edge["arc"] is None or relay == without or head in closed:
+                return None
+            return None if head in exits and (relay, head) not in allowed else edge["weight"]
+
+        distances = nx.multi_source_dijkstra_path_length(self._reversed, exits, weight=weigh)
+        return {vertex: distance for vertex, distance in distances.items() if vertex not in exits}
+
+
+def compute_own_rank(own: Iterable[Arc], ranks: Mapping[str, float]) -> float | None:
+    """Return a relay's distance from the nearest exit, or None if it reaches none.
+
+    `own` are the relay's links. `ranks` are those of the relays that take its mail, computed without it.
+    """
+    distances = [
+        arc.weight if arc.hop.kind is not HopKind.PEER else arc.weight + ranks[arc.hop.name]
+        for arc in own
+        if arc.hop.kind is not HopKind.PEER or arc.hop.name in ranks
+    ]
+    return min(distances, default=None)
 
 
 def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list[Arc]:
-    """The arcs of this node, from its open links."""
+    """Return this node's open links as it measures them now, which is more recent than what it has advertised."""
     return [
         Arc(
             self_id,
@@ -195,7 +288,6 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
             edge.weight(now),
             round(1000 * edge.effective_capacity(now)),
             (),
-            edge.terms,
             round(1000 * edge.capacity.sustained(now)),
         )
         for edge in own
@@ -203,65 +295,41 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
     ]
 
 
-def by_ends(arc: Arc) -> tuple[str, str]:
-    """The order of arcs."""
-    return arc.origin, arc.hop.id
-
-
 def without_backups(arcs: Sequence[Arc]) -> Sequence[Arc]:
-    """The arcs that carry mail now: those to backups only if they lead to all exits that there are."""
+    """Leave out the links to backups, unless there is no other exit."""
     regular = [arc for arc in arcs if arc.weight < BACKUP_COST]
     return regular if any(arc.hop.kind is not HopKind.PEER for arc in regular) else arcs
 
 
-def takes_nothing(info: NodeInfo) -> bool:
-    """A node that takes no mail from other relays now."""
+def by_ends(arc: Arc) -> tuple[str, str]:
+    """Return the key by which arcs are sorted."""
+    return arc.origin, arc.hop.id
+
+
+def vertex_of(hop: Hop) -> str:
+    """Return the node id of a peer, or the hop id of an exit."""
+    return hop.name if hop.kind is HopKind.PEER else hop.id
+
+
+def is_exit(vertex: str) -> bool:
+    """Return True if the end of a link is an exit. Only node ids have no colon."""
+    return ":" in vertex
+
+
+def refuses_transit(info: NodeInfo) -> bool:
+    """Return True if a node takes no mail from other relays now."""
     return info.no_transit or info.draining or info.overloaded
 
 
-def rank_key(snapshot: Snapshot, digests: Digests | None = None, *, without: str = "") -> tuple[object, ...]:
-    """Changes when ranks may change: with membership, policy, state, weight; never load, latency or capacity.
-
-    `without`: a node whose advertisements do not matter.
-    """
-    digests = digests or Digests()
-    return tuple(digests.of(node).key for node in snapshot.nodes if node.node_id != without)
-
-
-def _digest(node: NodeRecord, *, same_routes: bool) -> TopologyDigest:
-    links = tuple(
-        (link.hop, link.status in CLOSED, _weight(link), link.classes, link.tags, link.tls, link.size_bytes_max)
-        for link in node.links
-    )
-    return TopologyDigest(
-        info=node.info,
-        links=node.links,
-        key=(node.node_id, takes_nothing(node.info), node.info.direct_mx, node.info.tags, same_routes, links),
-        arcs=tuple(sorted(_advertised(node, same_routes=same_routes), key=by_ends)),
-        closed=tuple((node.node_id, link.hop) for link in node.links if link.status in CLOSED),
-    )
-
-
-def _advertised(node: NodeRecord, *, same_routes: bool) -> Iterable[Arc]:
-    for link in node.links:
-        if link.status in CLOSED:
-            continue
-        hop = Hop.parse(link.hop)
-        direct = hop.kind is HopKind.MX
-        terms = direct_terms(node.info.tags, same_routes=same_routes) if direct else _terms(link)
-        yield Arc(node.node_id, hop, _weight(link), link.capacity_mmps, link.classes, terms, link.sustained_mmps)
-
-
-def direct_terms(tags: tuple[str, ...], *, same_routes: bool) -> Terms:
-    """The terms of a domain's exchangers when another node delivers to them."""
-    return Terms(tags, KEEPS_ANY_FLOOR if same_routes else NO_TERMS.tls)
-
-
-def _terms(link: LinkState) -> Terms:
-    return Terms(link.tags, link.tls, link.size_bytes_max)
-
-
-def _weight(link: LinkState) -> float:
-    """The weight of `MeasuredLink.weight`, from the bounded integers of an advertisement."""
+def weight_of(link: LinkState) -> float:
+    """Compute `MeasuredLink.weight` from the bounded integers of an advertisement."""
     attempts = min(ATTEMPTS_MAX, 1e6 / max(1, link.availability_permille * link.reliability_permille))
     return max(1.0, round(attempts / WEIGHT_STEP) * WEIGHT_STEP) + link.cost
+
+
+def _rank_terms_of_relay(info: NodeInfo) -> tuple[object, ...]:
+    return refuses_transit(info), info.tags, info.routes_digest
+
+
+def _rank_terms_of_link(link: LinkState) -> tuple[object, ...]:
+    return link.status in CLOSED, weight_of(link), link.classes, link.tags, link.tls, link.size_bytes_max

@@ -27,7 +27,6 @@ from smtp_edge.admin.roles import Roles
 from smtp_edge.admin.what_if import HypothesisError, NameLookup, convert_answer, read_hypothesis, read_load
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.classify import EXPANSION
-from smtp_edge.runtime.late_import import import_late
 from smtp_edge.sinks.engine.bindings import digest_of
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
@@ -109,7 +108,6 @@ class AdminService(QueueService):
             text = f"no [[route]] accepts {what}: clients get 550 for {request.address}"
             await fail(context, grpc.StatusCode.NOT_FOUND, text)
         trace = [await self._find_node(step, context) for step in request.trace]
-        await import_late("router.planning.flow")
         explanation = view.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), view.now())
         answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
         answer.route.backlog = view.store.backlog_counts().get(wanted.class_id, 0)
@@ -129,7 +127,6 @@ class AdminService(QueueService):
         except HypothesisError as error:
             await fail(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         offered = read_load(snapshot, at) if request.current_load and not request.load_mps else {}
-        await import_late("router.planning.flow")
         answers = view.engine.what_if(
             hypothesis, view.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered or None
         )

@@ -22,8 +22,7 @@ from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, Nod
 from router.planning.plan import complete
 from router.planning.plan_input import HOP_S, SINK, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
 from router.planning.plan_refresh import Planning
-from router.planning.ranks import compute_ranks, rank_beside
-from router.planning.topology import build_topology
+from router.planning.topology import Topology
 from router.policy import DestinationClass
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.recording import replay
@@ -148,14 +147,12 @@ def _timed_plan(relays: int, classes: int, seed: int) -> float:
 
 
 def _timed_ranks(relays: int, classes: int, seed: int) -> float:
-    """As after a change of the mesh: the topology, and the ranks of every class."""
+    """Return the milliseconds that a new node takes to build the graph and compute the ranks of every class."""
     snapshot, wanted = cluster(relays, classes, seed)
     began = time.process_time()
-    topology = build_topology(snapshot.nodes[0].node_id, snapshot, (), 0.0)
+    topology = Topology(snapshot)
     for item in wanted.values():
-        closed = topology.no_transit
-        there = compute_ranks(topology.exits_of(item), topology.senders, without=topology.self_id, no_transit=closed)
-        rank_beside(topology.own_peers, there)
+        topology.compute_ranks(item, without=snapshot.nodes[0].node_id, closed=topology.closed_to())
     return 1000 * (time.process_time() - began)
 
 
@@ -163,7 +160,7 @@ def _steps(relays: int, classes: int, seed: int) -> list[float]:
     """Milliseconds of each step of a plan."""
     snapshot, wanted = cluster(relays, classes, seed)
     planning, found = Planning(snapshot.nodes[0].node_id), list[float]()
-    planning.begin(snapshot, wanted, 0.0)
+    planning.begin(Topology(snapshot), wanted, 0.0)
     more = True
     while more:
         began = time.process_time()
@@ -338,8 +335,8 @@ def cluster(relays: int, classes: int, seed: int) -> tuple[Snapshot, dict[str, D
 def random_problem(relays: int, classes: int, seed: int) -> PlanInput:
     """The problem of such a database."""
     snapshot, wanted = cluster(relays, classes, seed)
-    topology = build_topology("", snapshot, (), 0.0)
-    return build_problem({name: topology.of_class(item) for name, item in wanted.items()}, snapshot.nodes)
+    topology = Topology(snapshot)
+    return build_problem({name: topology.arcs_of(item) for name, item in wanted.items()}, snapshot.nodes)
 
 
 def _random_mmps(rng: random.Random, least: float, times: float) -> int:

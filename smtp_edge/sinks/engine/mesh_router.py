@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
+from typing import TYPE_CHECKING
 
 from router.decision import Candidate, CandidateVerdict, Hop, MailFacts, RouteQuery
-from router.engine import RoutingEngine
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable
+
+if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start faster without networkx
+    from router.engine import RoutingEngine
 
 TOO_LARGE, TOO_LARGE_STATUS = "no exit takes a message of this size", "5.3.4"
 """Enhanced status code: message too big for system (RFC 3463)."""

@@ -70,7 +70,8 @@ def test_a_dead_exit_that_is_tried_in_vain_is_no_reason_for_new_ranks(monkeypatc
     fail(engine, host("a"))
     engine.decide(RouteQuery(CLASS), 0.1)
     made = []
-    monkeypatch.setattr("router.choice.class_views.compute_ranks", lambda *_, **__: made.append(1) or {node_id(2): 1.0})
+    ranks = "router.planning.topology.Topology.compute_ranks"
+    monkeypatch.setattr(ranks, lambda *_, **__: made.append(1) or {node_id(2): 1.0})
     for now in (10.0, 20.0, 30.0):
         assert engine.on_timer(now).transitions, "it is on trial"
         fail(engine, host("a"), now)

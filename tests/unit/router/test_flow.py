@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import replace
 from typing import Any
 
-import networkx as nx
 import pytest
 
-from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, Snapshot
+from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, NodeInfo, NodeRecord, Snapshot
 from router.decision import Hop, HopKind
 from router.planning.flow import Bound, compute_bound, compute_joint_bound, find_paths
-from router.planning.ranks import compute_ranks, rank_beside
-from router.planning.topology import Arc, Digests, Topology, build_topology, rank_key
+from router.planning.topology import Arc, Topology, compute_own_rank
 from router.policy import DestinationClass
 from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
 
@@ -27,16 +26,18 @@ def arc(origin: str, hop: str, weight: float = 1, capacity_mmps: int = 10_000) -
 CHAIN = [arc("r", "peer:s"), arc("s", "host:a", 2), arc("s", "peer:r"), arc("t", "peer:r")]
 
 
-def seen_from(number: int, *records: object) -> Topology:
-    return build_topology(node_id(number), Snapshot("r", tuple(records)), (), 0.0)  # type: ignore[arg-type]
+def graph_of(*records: NodeRecord) -> Topology:
+    return Topology(Snapshot("r", records))
 
 
 def ranks(arcs: list[Arc], **named: Any) -> dict[str, float]:
-    senders: dict[str, list[tuple[str, float]]] = {}
-    for item in arcs:
-        if item.hop.kind is HopKind.PEER:
-            senders.setdefault(item.hop.name, []).append((item.origin, item.weight))
-    return compute_ranks([item for item in arcs if item.hop.kind is not HopKind.PEER], senders, **named)
+    """Return the ranks in a cluster that advertises these arcs. Of parallel arcs the lightest is advertised."""
+    links: dict[str, dict[Hop, LinkState]] = {item.origin: {} for item in arcs}
+    for item in sorted(arcs, key=lambda item: -item.weight):
+        availability = round(1000 / item.weight)
+        links[item.origin][item.hop] = replace(link(item.hop), availability_permille=availability)
+    records = [NodeRecord(NodeId(name), NodeInfo(name, "g", "m"), tuple(own.values())) for name, own in links.items()]
+    return graph_of(*records).compute_ranks(A, **named)
 
 
 def test_ranks_are_expected_attempts_to_the_nearest_exit() -> None:
@@ -48,7 +49,7 @@ def test_without_a_relay_nobody_goes_through_it() -> None:
 
 
 def test_a_relay_without_transit_still_has_its_own_way() -> None:
-    assert ranks(CHAIN, no_transit=frozenset({"r"})) == {"s": 2, "r": 3}
+    assert ranks(CHAIN, closed=frozenset({"r"})) == {"s": 2, "r": 3}
 
 
 def test_the_lighter_of_two_exits_counts_and_no_exit_is_no_rank() -> None:
@@ -57,21 +58,19 @@ def test_the_lighter_of_two_exits_counts_and_no_exit_is_no_rank() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_ranks_are_those_of_networkx(seed: int) -> None:
+def test_ranks_are_those_of_bellman_ford(seed: int) -> None:
     rng = random.Random(seed)
     relays = [f"r{number}" for number in range(rng.randint(2, 30))]
     arcs = [arc(one, f"peer:{rng.choice(relays)}", rng.randint(4, 20) / 4) for one in relays for _ in range(4)]
     arcs += [arc(relay, f"host:{rng.choice('ab')}", rng.randint(4, 20) / 4) for relay in relays if rng.random() < 0.3]
     closed = frozenset(relay for relay in relays if rng.random() < 0.1)
     without = rng.choice(["", *relays])
-    graph: nx.DiGraph[str] = nx.DiGraph()
-    for item in sorted(arcs, key=lambda item: -item.weight):  # the lightest of parallel arcs stays
-        exit_ = item.hop.kind is HopKind.SMART_HOST
-        if without not in (item.origin, item.hop.name) and (exit_ or item.hop.name not in closed):
-            graph.add_edge("*" if exit_ else item.hop.name, item.origin, weight=item.weight)
-    wanted = nx.single_source_dijkstra_path_length(graph, "*") if "*" in graph else {}
-    wanted.pop("*", None)
-    assert ranks(arcs, without=without, no_transit=closed) == wanted
+    wanted: dict[str, float] = {}
+    for item in arcs * len(relays):
+        beyond = 0 if item.hop.kind is HopKind.SMART_HOST else wanted.get(item.hop.name)
+        if beyond is not None and item.origin != without and item.hop.name not in closed:
+            wanted[item.origin] = min(wanted.get(item.origin, math.inf), item.weight + beyond)
+    assert ranks(arcs, without=without, closed=closed) == wanted
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -81,7 +80,7 @@ def test_a_relays_own_rank_follows_from_those_of_the_others(seed: int) -> None:
     arcs = [arc(one, f"peer:{rng.choice(relays)}", rng.randint(4, 20) / 4) for one in relays for _ in range(3)]
     arcs += [arc(relay, "host:a", rng.randint(4, 20) / 4) for relay in relays if rng.random() < 0.3]
     there = ranks(arcs, without="r0")
-    assert rank_beside([item for item in arcs if item.origin == "r0"], there) == ranks(arcs).get("r0")
+    assert compute_own_rank([item for item in arcs if item.origin == "r0"], there) == ranks(arcs).get("r0")
 
 
 def test_the_bound_is_the_narrowest_cut() -> None:
@@ -104,42 +103,75 @@ def test_at_most_four_paths_the_best_first() -> None:
 def test_closed_links_and_links_to_strangers_are_no_arcs() -> None:
     closed = (LinkStatus.DOWN, LinkStatus.HALF_OPEN, LinkStatus.DRAINING)
     links: list[LinkState] = [link(host(status.name), status) for status in LinkStatus] + [link(peer(9))]
-    topology = seen_from(1, record(1), record(2, links))
-    assert {arc.hop.name for arc in topology.arcs} == {status.name for status in LinkStatus if status not in closed}
+    topology = graph_of(record(1), record(2, links))
+    opened = {status.name for status in LinkStatus if status not in closed}
+    assert {arc.hop.name for arc in topology.arcs_of(A)} == opened
 
 
 def test_a_relay_that_reports_a_domain_down_is_no_way_to_it() -> None:
     wanted = DestinationClass("mx:example.org", ("mx:example.org",))
     down = link(Hop.parse("mx:example.org"), LinkStatus.DOWN)
-    topology = seen_from(1, record(1), record(2, [down], direct_mx=True), record(3, direct_mx=True))
-    assert [arc.origin for arc in topology.of_class(wanted)] == [node_id(3)]
+    topology = graph_of(record(1), record(2, [down], direct_mx=True), record(3, direct_mx=True))
+    assert [arc.origin for arc in topology.arcs_of(wanted)] == [node_id(3)]
 
 
 def test_capacity_and_latency_never_move_a_rank() -> None:
-    view = [Snapshot("r", (record(1, [link(host("a"), capacity_mmps=mmps)]),)) for mmps in (1000, 90_000)]
-    assert rank_key(view[0]) == rank_key(view[1])
-    worse = Snapshot("r", (record(1, [link(host("a"), LinkStatus.DOWN)]),))
-    assert rank_key(worse) != rank_key(view[0])
+    topology = graph_of(record(1, [link(host("a"), capacity_mmps=1000)]))
+    faster = replace(link(host("a"), capacity_mmps=90_000), latency_us=2000)
+    assert topology.update(Snapshot("r", (record(1, [faster]),))) == set()
+    edge = topology.graph[node_id(1)]["host:a"]
+    assert (edge["capacity_mps"], edge["latency_s"], edge["availability"], edge["reliability"]) == (90, 0.002, 1, 1)
+    assert topology.update(Snapshot("r", (record(1, [link(host("a"), LinkStatus.DOWN)]),))) == {node_id(1)}
 
 
-def test_a_digest_is_worked_out_once_for_each_record_and_follows_the_next_one() -> None:
-    digests = Digests()
-    first = record(2, [link(host("a")), link(peer(9))])
-    loaded = replace(first, load=Load(classes=(ClassLoad(CLASS, 7, 1),)))
-    assert digests.of(loaded) is digests.of(first), "a load leaves the links as they were"
-    worse = record(2, [link(host("a"), LinkStatus.DOWN)])
-    for view in (
-        Snapshot("r", (record(1), first)),
-        Snapshot("r", (record(1), worse)),
-        Snapshot("r", (record(9), first)),
-    ):
-        assert build_topology(node_id(1), view, (), 0.0, digests) == build_topology(node_id(1), view, (), 0.0)
-        assert rank_key(view, digests) == rank_key(view)
+def test_an_advertisement_changes_only_the_edges_that_differ() -> None:
+    first = record(2, [link(host("a")), link(host("b"))])
+    topology = graph_of(first)
+    kept = topology.graph[node_id(2)]["host:a"]["arc"]
+    assert topology.update(Snapshot("r", (replace(first, load=Load(classes=(ClassLoad(CLASS, 7, 1),))),))) == set()
+    topology.update(Snapshot("r", (record(2, [link(host("a")), link(host("b"), LinkStatus.DOWN)]),)))
+    assert topology.graph[node_id(2)]["host:a"]["arc"] is kept
+    assert topology.arcs_of(A) == [kept]
+
+
+def test_domains_that_leave_from_the_same_relays_need_one_search() -> None:
+    topology = graph_of(record(1, [link(peer(2))]), record(2, direct_mx=True))
+    one, other = (DestinationClass(name, (name,)) for name in ("mx:example.org", "mx:example.net"))
+    assert topology.compute_ranks(one) == {node_id(2): 1, node_id(1): 2}
+    assert topology.compute_ranks(other) is topology.compute_ranks(one)
+    topology.update(Snapshot("r", (record(1), record(2, direct_mx=True))))
+    assert topology.compute_ranks(one) == {node_id(2): 1}
+
+
+def random_database(rng: random.Random) -> Snapshot:
+    hops = [*map(peer, range(1, 7)), host("a"), host("b"), Hop.parse("mx:example.org")]
+    records = []
+    for number in sorted(rng.sample(range(1, 7), rng.randint(0, 6))):
+        links = [link(hop, rng.choice(list(LinkStatus))) for hop in hops if rng.random() < 0.5]
+        links = [replace(item, classes=("other",)) if item.classes and rng.random() < 0.3 else item for item in links]
+        records.append(record(number, links, no_transit=rng.random() < 0.2, direct_mx=rng.random() < 0.3))
+    return Snapshot("r", tuple(records))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_graph_depends_on_the_database_and_not_on_its_history(seed: int) -> None:
+    rng, topology = random.Random(seed), Topology()
+    for _ in range(40):
+        snapshot = random_database(rng)
+        topology.update(snapshot)
+        fresh = Topology(snapshot)
+        assert topology.graph.adj == fresh.graph.adj
+        assert topology.graph.nodes == fresh.graph.nodes
+        for wanted in (A, DestinationClass("mx:example.org", ("mx:example.org",))):
+            assert topology.arcs_of(wanted) == fresh.arcs_of(wanted)
+            assert topology.compute_ranks(wanted) == fresh.compute_ranks(wanted)
+    topology.update(Snapshot("empty"))
+    assert len(topology.graph) == 0
 
 
 def test_a_link_that_never_works_has_a_finite_weight() -> None:
     hopeless = LinkState("host:a", LinkStatus.UP, 0, 0, 0, 0, 0, 2, (CLASS,))
-    (only,) = seen_from(1, record(2, [hopeless])).of_class(A)
+    (only,) = graph_of(record(2, [hopeless])).arcs_of(A)
     assert only.weight == 22
 
 

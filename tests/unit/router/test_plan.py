@@ -16,7 +16,7 @@ from router.engine import RoutingEngine
 from router.planning.plan import KNEE, JointPlan, complete, solve
 from router.planning.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink, build_problem
 from router.planning.plan_refresh import ClassPlan, Planning
-from router.planning.topology import Arc
+from router.planning.topology import Arc, Topology
 from router.policy import DestinationClass, RoutePolicy
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 from tests.unit.router.test_engine import succeed
@@ -204,8 +204,8 @@ def view(ingress_mmps: int = 20_000) -> Snapshot:
 
 def finish(planning: Planning, snapshot: Snapshot, now: float) -> int:
     """Steps that a plan took."""
-    steps = 0
-    while planning.begin(snapshot, CLASSES, now):
+    steps, topology = 0, Topology(snapshot)
+    while planning.begin(topology, CLASSES, now):
         planning.step(now)
         steps += 1
     return steps
@@ -246,7 +246,7 @@ def test_single_domains_are_not_planned() -> None:
     planning, node = Planning(node_id(1)), loaded(1, ClassLoad("mx:example.org", 900, 0, 9_000), links=[link(peer(2))])
     classes = {"mx:example.org": DestinationClass("mx:example.org", ("mx:example.org",))}
     snapshot = Snapshot("direct", (node, record(2)))
-    while planning.begin(snapshot, classes, 0.0):
+    while planning.begin(Topology(snapshot), classes, 0.0):
         planning.step(0.0)
     assert planning.of_class("mx:example.org") is None
 
@@ -266,7 +266,7 @@ def test_a_plan_keeps_to_the_policy_of_the_class(policy: RoutePolicy, expected: 
     third = replace(third, info=replace(third.info, tags=("eu",)), links=links)
     planning = Planning(node_id(1))
     snapshot = Snapshot("tagged", (first, second, third))
-    while planning.begin(snapshot, {CLASS: DestinationClass(CLASS, ("host:a",), policy)}, 0.0):
+    while planning.begin(Topology(snapshot), {CLASS: DestinationClass(CLASS, ("host:a",), policy)}, 0.0):
         planning.step(0.0)
     found = planning.of_class(CLASS)
     assert (set(found.peers) if found is not None else set()) == expected
