@@ -25,7 +25,8 @@ SENDER_FIELDS = {
     "from", "sender", "reply-to", "resent-from", "resent-sender", "resent-reply-to", "errors-to", "mail-followup-to",
     "return-path", "return-receipt-to", "disposition-notification-to",
 }  # fmt: skip
-_ADDRESS = re.compile(r"""(?:"[^"\r\n]*"|[^\s<>,;:()"@]+)@[^\s<>,;:()"@]+""")
+_ADDRESS = re.compile(r"""(?:"[^"\r\n]*"|(?<![^\s<>,;:()"@])[^\s<>,;:()"@]+)@[^\s<>,;:()"@]+""")
+"""The lookbehind tries each word once, not once for each of its characters."""
 
 
 class RewriteTable:

@@ -26,5 +26,6 @@ def covers(pattern: str, other: str) -> bool:
 
 
 def _translate(pattern: str) -> str:
-    """Stars side by side are one: nothing may take a pattern's own length in steps for each character."""
-    return ".*".join(re.escape(piece) for piece in re.split(r"\*+", pattern))
+    """Return a regular expression for a glob. Atomic groups, as in `fnmatch`, keep several stars from backtracking."""
+    first, *rest = map(re.escape, re.split(r"\*+", pattern))
+    return first + "".join(f"(?>.*?{piece})" for piece in rest[:-1]) + (f".*{rest[-1]}" if rest else "")

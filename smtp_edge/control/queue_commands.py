@@ -21,7 +21,8 @@ from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTr
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.queue.entry import Claim, DeliveryState, Key, utc_now
+from smtp_edge.dsn import complete_bounces
+from smtp_edge.queue.entry import Claim, DeliveryState, Key, OperatorDecision, utc_now
 from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.queue.store import MessageStore
 
@@ -130,7 +131,9 @@ class QueueCommands:
                 if (claim.delivery.state is not DeliveryState.CLAIMED or _key(claim) in taken)
                 and (decision := decide(transition, claim, reporting)) is not None
             ]
-            outcomes = await self._store.change([decision for _, decision in decided]) if decided else []
+            outcomes = (
+                await self._store.change([await _complete(decision) for _, decision in decided]) if decided else []
+            )
         except BaseException:
             self._dispatcher.take_back(taken.values())
             raise
@@ -201,6 +204,11 @@ class QueueCommands:
             under_way=done.under_way,
             queue_ids=[queue_id for queue_id, _ in done.changed[:20]],
         )
+
+
+async def _complete(decision: OperatorDecision) -> OperatorDecision:
+    reports = await complete_bounces(decision.settlement.reports)
+    return replace(decision, settlement=replace(decision.settlement, reports=reports))
 
 
 def _key(claim: Claim) -> Key:

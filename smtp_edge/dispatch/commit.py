@@ -17,7 +17,7 @@ from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.settlement import UNTOLD, Reporting, plan_parking
 from smtp_edge.dispatch.tasks import Tasks
-from smtp_edge.dsn import is_report
+from smtp_edge.dsn import complete_bounces, is_report
 from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, NewEntry, Reclassification, Settlement
 from smtp_edge.queue.store import MessageStore, StoreError
 from smtp_edge.runtime.counters import Counters
@@ -237,7 +237,7 @@ def _outcome(waiting: WaitingDelivery, settlement: Settlement) -> DeliveryOutcom
 async def _edit_reports(reports: Sequence[NewEntry], chain: SinkChain) -> tuple[NewEntry, ...]:
     """Delivery reports after the `originate` sinks. If a sink fails they are sent as they are."""
     edited = []
-    for new in reports:
+    for new in await complete_bounces(reports):
         entry = new.entry
         if is_report(entry):
             try:

@@ -33,9 +33,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from email.utils import format_datetime
+
+import structlog
 
 from smtp_edge.dsn.fields import build_message_fields, build_recipient_fields
 from smtp_edge.dsn.text import (
@@ -49,10 +51,21 @@ from smtp_edge.dsn.text import (
 from smtp_edge.dsn.words import build_subject, explain
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Envelope, MailData, Notify, Recipient
 from smtp_edge.queue.entry import NewEntry, QueuedDelivery, QueueEntry, RecipientAction, RecipientResult
+from smtp_edge.runtime.content_thread import run_in_content_thread
 from smtp_edge.smtp.conversion import SEVEN_BIT, CannotConvert, convert_message
-from smtp_edge.smtp.dot_stuffing import DotStuffing, unstuff
+from smtp_edge.smtp.dot_stuffing import stuff, unstuff
 
-__all__ = ["Reporter", "build_dsn", "decode_xtext", "encode_utf8_address", "is_report", "wants_report"]
+__all__ = [
+    "Reporter",
+    "build_dsn",
+    "complete_bounces",
+    "decode_xtext",
+    "encode_utf8_address",
+    "is_report",
+    "wants_report",
+]
+
+log = structlog.get_logger()
 
 BOUNDARY_CHARACTERS_MAX = 70
 """RFC 2046 section 5.1.1."""
@@ -106,8 +119,31 @@ def build_dsn(
     if not sender or not wanted:
         return None
     queue_id = reporter.new_queue_id(at)
-    content = _build_content(reporter, entry, wanted, sender, queue_id, at, double=double)
-    return _enclose(reporter, entry, content, sender, queue_id, at, double=double)
+
+    def build_content(*, whole: bool) -> bytes:
+        returned = reporter.read(entry.data) if whole else None
+        return _build_content(reporter.hostname, entry, wanted, sender, queue_id, at, returned=returned)
+
+    bounce = _enclose(reporter, entry, build_content(whole=False), sender, queue_id, at, double=double)
+    if not _returns_all(entry, wanted):
+        return bounce
+    return replace(bounce, complete=lambda: _with_content(bounce, build_content(whole=True)))
+
+
+async def complete_bounces(entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
+    """Put the whole message into the bounces that should return it. Other entries are returned unchanged.
+
+    Reading and converting a message can take seconds, so it happens in a thread. If it fails, the bounce keeps the
+    header that it has.
+    """
+    completed = []
+    for new in entries:
+        try:
+            completed.append(await run_in_content_thread(new.complete) if new.complete is not None else new)
+        except Exception:
+            log.exception("dsn.not_completed", queue_id=new.entry.queue_id)
+            completed.append(new)
+    return tuple(completed)
 
 
 def is_report(entry: QueueEntry) -> bool:
@@ -119,47 +155,48 @@ def _enclose(
     reporter: Reporter, entry: QueueEntry, content: bytes, sender: str, queue_id: str, at: datetime, *, double: bool
 ) -> NewEntry:
     """The entry that carries the content to the sender."""
-    header, _, _ = content.partition(b"\r\n\r\n")
     recipient = Recipient(sender, notify=Notify.NEVER)
-    envelope = Envelope(
-        sender="",
-        recipients=(recipient,),
-        body_type=BodyType.SEVEN_BIT if content.isascii() else BodyType.EIGHT_BIT_MIME,
-        smtputf8=not sender.isascii(),
-        requiretls=entry.envelope.requiretls,
-    )
+    envelope = Envelope("", (recipient,), smtputf8=not sender.isascii(), requiretls=entry.envelope.requiretls)
     origin = f"{reporter.node_id}/{queue_id}"
     report = QueueEntry(
         queue_id=queue_id,
         received_at=at,
         expires_at=at + reporter.lifetime,
         envelope=envelope,
-        data=MailData(len(content), inline=content, header=header + b"\r\n\r\n"),
+        data=MailData(0, inline=b""),
         origin=origin,
         client=f"{DOUBLE_BOUNCE if double else 'report on'} {entry.queue_id}",
     )
     class_id = reporter.class_of(recipient)
-    return NewEntry(report, (QueuedDelivery(queue_id, 0, class_id, (recipient,), transfer_token=f"{origin}/0"),))
+    delivery = QueuedDelivery(queue_id, 0, class_id, (recipient,), transfer_token=f"{origin}/0")
+    return _with_content(NewEntry(report, (delivery,)), content)
+
+
+def _with_content(bounce: NewEntry, content: bytes) -> NewEntry:
+    data = MailData(len(content), inline=content, header=content[: content.index(b"\r\n\r\n") + 4])
+    body_type = BodyType.SEVEN_BIT if content.isascii() else BodyType.EIGHT_BIT_MIME
+    envelope = replace(bounce.entry.envelope, body_type=body_type)
+    return replace(bounce, entry=replace(bounce.entry, envelope=envelope, data=data))
 
 
 def _build_content(
-    reporter: Reporter,
+    hostname: str,
     entry: QueueEntry,
     results: Sequence[RecipientResult],
     sender: str,
     queue_id: str,
     at: datetime,
     *,
-    double: bool,
+    returned: bytes | None,
 ) -> bytes:
-    hostname = reporter.hostname
+    double = not entry.envelope.sender
     # with the new queue id in it, it never occurs in the returned message
     boundary = f"={queue_id}/{hostname}"[:BOUNDARY_CHARACTERS_MAX]
     words = "\r\n".join([*explain(entry, results, hostname, double=double), ""]).encode("utf-8", "replace")
     body = encode_lines(["This is a delivery status report in MIME format.", "", f"--{boundary}"])
     body += encode_part("text/plain", words)
     body += encode_lines(_status_part(entry, results, hostname, at, boundary, utf8=not sender.isascii()))
-    body += _returned(reporter, entry, results, boundary, utf8=not sender.isascii())
+    body += _returned(entry, returned, boundary, utf8=not sender.isascii())
     body += f"--{boundary}--\r\n".encode()
     header = [
         f"From: Mail delivery <postmaster@{hostname}>",
@@ -188,12 +225,9 @@ def _status_part(
     return [*lines, ""]
 
 
-def _returned(
-    reporter: Reporter, entry: QueueEntry, results: Sequence[RecipientResult], boundary: str, *, utf8: bool
-) -> bytes:
+def _returned(entry: QueueEntry, content: bytes | None, boundary: str, *, utf8: bool) -> bytes:
     """The third part; see the second table. `utf8`: the sender understands headers beyond ASCII."""
     opening = encode_lines([f"--{boundary}"])
-    content = reporter.read(entry.data) if _returns_all(entry, results) else None
     if content is not None and utf8 and entry.envelope.smtputf8:
         return opening + encode_part("message/global", unstuff(content))
     message = _to_seven_bit(content) if content is not None else None
@@ -213,9 +247,10 @@ def _to_seven_bit(content: bytes) -> bytes | None:
     if SEVEN_BIT.take(content):
         return content
     try:
-        return DotStuffing().feed(convert_message(unstuff(content), SEVEN_BIT).content)
+        converted = convert_message(unstuff(content), SEVEN_BIT).content
     except CannotConvert:
         return None
+    return stuff(converted) if SEVEN_BIT.take(converted) else None
 
 
 def _returns_all(entry: QueueEntry, results: Sequence[RecipientResult]) -> bool:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from smtp_edge.smtp.conversion import Capabilities, encode_quoted_printable, guess_charset
+from smtp_edge.smtp.conversion import Capabilities, encode_quoted_printable
 from smtp_edge.smtp.dot_stuffing import DotStuffing
+from smtp_edge.smtp.header_encoding import guess_charset
 
 LINE_BYTES_MAX = 990
 """Keeps lines below the 998 octets of RFC 5322, also with long replies of a remote."""

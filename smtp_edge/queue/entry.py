@@ -248,6 +248,8 @@ class NewEntry:
 
     entry: QueueEntry
     deliveries: tuple[QueuedDelivery, ...]
+    complete: Callable[[], NewEntry] | None = None
+    """For a bounce: builds the version that returns the whole message. It blocks; see `dsn.complete_bounces`."""
 
 
 def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:

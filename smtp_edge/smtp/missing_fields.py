@@ -9,7 +9,7 @@ from email.utils import format_datetime
 MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
 _MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
-_EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>)?[ \t]*\r\n)(?![ \t])", re.IGNORECASE)
+_EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>[ \t]*)?\r\n)(?![ \t])", re.IGNORECASE)
 """For a header with LF put before it: a pattern that begins with `^` would be tried at every byte."""
 
 

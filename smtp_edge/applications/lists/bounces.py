@@ -6,12 +6,12 @@ one of the member's copies.
 
 from __future__ import annotations
 
-import email
 import email.message
 import hmac
 from collections.abc import Iterable, Iterator
 
 from smtp_edge.applications.lists.addresses import MailingList
+from smtp_edge.applications.lists.parsing import parse_message
 from smtp_edge.applications.lists.store import Effect, State
 from smtp_edge.sinks.api import verp_tag
 
@@ -27,7 +27,7 @@ def find_member(tag: str, key: str, members: Iterable[str]) -> str:
 
 def is_hard(report: bytes) -> bool:
     """A report of a permanent failure of the address. The end of the report may be missing."""
-    return any(_is_hard(fields) for fields in _delivery_fields(email.message_from_bytes(report)))
+    return any(_is_hard(fields) for fields in _delivery_fields(parse_message(report)))
 
 
 def _delivery_fields(report: email.message.Message) -> Iterator[email.message.Message]:

@@ -13,13 +13,13 @@ someone who can read the mail of its address, because From can be forged.
 
 from __future__ import annotations
 
-import email
 import email.message
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from smtp_edge.applications.lists.addresses import MailingList, Role
+from smtp_edge.applications.lists.parsing import parse_message
 from smtp_edge.applications.lists.store import Effect, State
 from smtp_edge.smtp.address import parse_mailbox
 
@@ -30,6 +30,8 @@ ANSWERS_MAX = 10
 """Answers to an address in a day, unless it is an owner's: From can be forged, and programs may answer, too."""
 WAITING_MAX = 10_000
 """Pending confirmations of a list; further requests get no answer."""
+TEXT_BYTES_MAX = 64 * 1024
+"""How much of a text is searched for commands. The sender chooses the charset, and some codecs are very slow."""
 _WORDS = {
     "help": "help", "info": "info", "join": "join", "subscribe": "join", "leave": "leave", "unsubscribe": "leave",
     "confirm": "confirm", "approve": "confirm", "refuse": "confirm", "add": "add", "remove": "remove",
@@ -72,7 +74,7 @@ def _parse_lines(lines: Sequence[str]) -> Iterator[ListCommand]:
 
 def _read_text(content: bytes) -> str:
     """The first part that is plain text."""
-    for part in email.message_from_bytes(content).walk():
+    for part in parse_message(content).walk():
         if part.get_content_type() == "text/plain":
             return _decode(part)
     return ""
@@ -82,8 +84,8 @@ def _decode(part: email.message.Message) -> str:
     text = part.get_payload(decode=True)
     assert isinstance(text, bytes)
     try:
-        return text.decode(part.get_content_charset("utf-8"), "replace")
-    except LookupError:
+        return text[:TEXT_BYTES_MAX].decode(part.get_content_charset("utf-8"), "replace")
+    except (LookupError, ValueError):
         return text.decode("utf-8", "replace")
 
 

@@ -8,12 +8,14 @@ that signatures remain valid.
 
 from __future__ import annotations
 
+import email.errors
 import email.header
 import email.utils
 import re
 from urllib.parse import quote
 
 from smtp_edge.applications.lists.addresses import MailingList, Role, fold
+from smtp_edge.applications.lists.parsing import VALUE_CHARACTERS_MAX
 from smtp_edge.sinks.message.fields import Field, make_field
 from smtp_edge.sinks.message.mailboxes import find_mailboxes
 from smtp_edge.sinks.message.message import Headers
@@ -110,10 +112,10 @@ def build_mailto(address: str) -> str:
 
 def read_subject(headers: Headers) -> str:
     """Decoded, one line, for people."""
-    raw = headers.get("subject")
+    raw = headers.get("subject")[:VALUE_CHARACTERS_MAX]
     try:
         text = str(email.header.make_header(email.header.decode_header(raw)))
-    except (ValueError, LookupError):
+    except (ValueError, LookupError, email.errors.MessageError):
         text = raw
     printable = "".join(character if character.isprintable() else " " for character in text)
     return printable.encode("utf-8", "replace").decode()[:SUBJECT_MAX].strip()

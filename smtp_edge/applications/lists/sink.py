@@ -16,6 +16,7 @@ Settings: docs/builtin-sinks.md.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import time
@@ -209,7 +210,7 @@ class Lists(Sink):
             return ENDED
         identity, content = await _read(message)
         author = find_author(headers, sender)
-        commands = read_commands(target.role, target.detail, content, read_subject(headers))
+        commands = await asyncio.to_thread(read_commands, target.role, target.detail, content, read_subject(headers))
         effects = await self._change(target.of, identity, lambda state: obey(state, target.of, author, commands))
         log.info("lists.commands", list=target.of.address, author=author, effects=[effect[0] for effect in effects])
         return await self._answer(target.of, effects, read_message_id(headers))
@@ -217,7 +218,7 @@ class Lists(Sink):
     async def _take_bounce(self, message: Message, target: ListAddress) -> Expansion:
         member = await offload(self._find_member, target)
         identity, content = await _read(message)
-        hard = not message.envelope.sender and bool(member) and is_hard(content)
+        hard = not message.envelope.sender and bool(member) and await asyncio.to_thread(is_hard, content)
         log.info("lists.bounce", list=target.of.address, member=member, hard=hard)
         if not hard:
             return ENDED

@@ -28,7 +28,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
-from email import message_from_bytes
+from email.parser import BytesHeaderParser
 from typing import Any
 
 CHANGES_MAX = 1000
@@ -104,7 +104,7 @@ def _parse_table(name: object, given: object) -> ReplicatedTable:
 
 def read_document(message: bytes, secret: bytes) -> bytes:
     """The JSON text that a message carries; `secret` empty = it need not be signed. Poisoned."""
-    parsed = message_from_bytes(message)
+    parsed = BytesHeaderParser().parsebytes(message)  # parts are not parsed: deep nesting would take very long
     if parsed.get_content_type() != "application/json":
         raise Poisoned(f"it is {parsed.get_content_type()[:80]}, not application/json")
     document = parsed.get_payload(decode=True)

@@ -38,7 +38,7 @@ ABSENT_S = 300.0
 
 _ID = re.compile(r"[A-Za-z0-9]{1,32}")
 _HOST = re.compile(r"(?:\*\.)?[a-z0-9_](?:[a-z0-9_-]*)(?:\.[a-z0-9_][a-z0-9_-]*)*")
-_FIELD = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,31}):[ \t]*(.*?)[ \t]*")
+_FIELD = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,31}):[ \t]*(.*)")
 
 
 class PolicyError(ValueError):
@@ -111,7 +111,7 @@ def parse_policy(body: bytes) -> MtaStsPolicy:
     for line in lines:
         if not line.strip():
             continue
-        match = _FIELD.fullmatch(line)
+        match = _FIELD.fullmatch(line.rstrip(" \t"))
         if match is None:
             raise PolicyError("a line of the policy is no field")
         if match[1] == "mx":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import email
 import email.policy
 import os
+import threading
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from email.message import EmailMessage, Message
@@ -15,7 +16,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.dsn import Reporter, build_dsn, decode_xtext, encode_utf8_address
+from smtp_edge.dsn import Reporter, build_dsn, complete_bounces, decode_xtext, encode_utf8_address
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
 from smtp_edge.queue.entry import DeliveryState, NewEntry, QueueEntry, RecipientAction, RecipientResult
 from smtp_edge.queue.spool import read_whole
@@ -58,7 +59,8 @@ def result(
 
 
 def report(entry: QueueEntry, *results: RecipientResult, reporter: Reporter = REPORTER) -> NewEntry | None:
-    return build_dsn(reporter, entry, results or (result(reply=UNKNOWN),), at=AT)
+    new = build_dsn(reporter, entry, results or (result(reply=UNKNOWN),), at=AT)
+    return new.complete() if new is not None and new.complete is not None else new
 
 
 def parse(new: NewEntry | None) -> EmailMessage:
@@ -411,3 +413,30 @@ def test_report_looks_as_it_did(action: RecipientAction) -> None:
 def test_a_relay_without_a_full_name_does_not_claim_to_stand_in_dns() -> None:
     message, _ = fields(report(build_entry(), reporter=replace(REPORTER, hostname="relay")))
     assert message["Reporting-MTA"] == "x-local-hostname; relay"
+
+
+def draft(read) -> NewEntry:
+    entry = build_entry(envelope=Envelope("anna@sender.example", (BERT,), ret="FULL"))
+    return build_dsn(replace(REPORTER, read=read), entry, [result(reply=UNKNOWN)], at=AT)
+
+
+async def test_returned_message_is_read_and_converted_off_the_event_loop() -> None:
+    threads = []
+    short = draft(lambda data: threads.append(threading.current_thread()) or data.inline)
+    assert threads == []
+    assert BODY not in short.entry.data.inline
+    (whole,) = await complete_bounces([short])
+    assert BODY in whole.entry.data.inline
+    assert len(threads) == 1
+    assert threads[0] is not threading.current_thread()
+
+
+async def test_bounce_returns_the_header_if_completing_it_fails() -> None:
+    (bounce,) = await complete_bounces([draft(lambda _: 1 / 0)])
+    assert b"Subject: Invoice" in bounce.entry.data.inline
+
+
+async def test_bounce_returns_the_header_of_a_message_that_is_nested_too_deeply() -> None:
+    nested = b"Content-Type: message/rfc822\r\n\r\n" * 600 + "gr\u00fcn\r\n".encode()
+    (bounce,) = await complete_bounces([draft(lambda _: nested)])
+    assert b"Content-Type: text/rfc822-headers" in bounce.entry.data.inline

@@ -1,0 +1,31 @@
+"""Parses mail from strangers with the `email` package, within bounds that keep the time linear in its size."""
+
+from __future__ import annotations
+
+import email
+from email.message import Message
+from typing import Any
+
+DEPTH_MAX = 10
+"""Deeper parts are not looked into: the parser recurses, and checks each line against every open boundary."""
+VALUE_CHARACTERS_MAX = 2000
+"""Longer header values are cut: parameters and encoded words are parsed in quadratic time."""
+
+
+class _BoundedMessage(Message):
+    depth = 0
+
+    def attach(self, payload: Any) -> None:
+        payload.depth = self.depth + 1
+        super().attach(payload)
+
+    def get_content_type(self) -> str:
+        return super().get_content_type() if self.depth < DEPTH_MAX else "application/octet-stream"
+
+    def set_raw(self, name: str, value: str) -> None:
+        super().set_raw(name, value[:VALUE_CHARACTERS_MAX])
+
+
+def parse_message(content: bytes) -> Message:
+    """Parse a message, which may be truncated. Call this in a thread."""
+    return email.message_from_bytes(content, _BoundedMessage)

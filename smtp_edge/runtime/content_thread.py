@@ -1,0 +1,26 @@
+"""One thread for work whose cost depends on the content of a message, such as converting it.
+
+On the event loop such work would stall every session. In asyncio's default pool, a burst of it would delay the disk
+writes that share that pool. More than one thread would gain nothing, because they would compete for the GIL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar, TypeVarTuple
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+
+async def run_in_content_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Call `work` in the thread, after the calls that wait already, and return its result."""
+    return await asyncio.get_running_loop().run_in_executor(_executor(), work, *arguments)
+
+
+@functools.cache
+def _executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, "content")
