@@ -45,11 +45,13 @@ from router.decision import (
     Standing,
 )
 from router.explain.explanations import Explanations
+from router.explain.user_graph import UserGraphs
 from router.explain.whatif import Hypothesis, WhatIfAnswer
 from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import HEADROOM_FULL, MeasuredLink
 from router.links.refusals import Refusals
+from router.planning.graph_copy import MeshGraph
 from router.planning.plan_refresh import Planning
 from router.policy import DIRECT_PREFIX, RouteRule, RouteTable
 from router.settings import RouterSettings
@@ -83,6 +85,7 @@ class RoutingEngine:
         """While this is true, queries must identify their mail."""
         self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals)
         self._replies = HostReplies(self._views, self._adjacency, self.refusals, self.limits)
+        self._graphs = UserGraphs(node_id, node_name, self._views, self._adjacency)
         self._explanations = Explanations(
             self._node_id,
             node_name,
@@ -393,6 +396,10 @@ class RoutingEngine:
     def explain(self, query: RouteQuery, now: float) -> Explanation:
         """The decision with bound, bottleneck and alternatives. Walks the graph: not for every message."""
         return self._explanations.explain(self.decide(query, now), now)
+
+    def graph(self, class_id: str, now: float) -> MeshGraph:
+        """Return a read-only graph of the links that may carry mail of a class; of any class if `class_id` is empty."""
+        return self._graphs.get(class_id, now)
 
     def what_if(
         self,

@@ -184,22 +184,23 @@ class ClassViews:
 
     def arcs(self, wanted: DestinationClass, now: float) -> Sequence[Arc]:
         """Return the links that may carry mail of a class: this node's as measured, the others as advertised."""
+        advertised = self.topology.arcs_of(wanted, self.closed_to(wanted.policy))
+        others = [arc for arc in advertised if arc.origin != self._node_id]
+        return sorted([*others, *self.own_arcs(wanted, now)], key=by_ends)
+
+    def own_arcs(self, wanted: DestinationClass, now: float) -> list[Arc]:
+        """Return this node's open links for a class, without those that a pin excludes or that refuse the class."""
         exits, _ = self._exits(wanted, now)
         own = [*measured_arcs(self._node_id, exits, now), *self._read_peers(now)[1]]
-        advertised = self.topology.arcs_of(wanted, self.closed_to(wanted.policy))
-        both = sorted([*(arc for arc in advertised if arc.origin != self._node_id), *own], key=by_ends)
-        arcs = self._pinned(both, wanted.class_id, now)
-        if not self.refusals:
-            return arcs
         refused = {hop for hop, class_id, _ in self.refusals.all() if class_id == wanted.class_id}
-        return [arc for arc in arcs if arc.origin != self._node_id or arc.hop not in refused]
+        return [arc for arc in self._pinned(own, wanted.class_id, now) if arc.hop not in refused]
 
     def _pinned(self, arcs: Sequence[Arc], class_id: str, now: float) -> Sequence[Arc]:
         """Only the arc to which the class is pinned, if there is a pin; else all."""
         pin = self.pins.get(class_id)
         if pin is None or now >= pin.until:
             return arcs
-        return [arc for arc in arcs if arc.origin != self._node_id or arc.hop == pin.hop]
+        return [arc for arc in arcs if arc.hop == pin.hop]
 
     # -- views ---------------------------------------------------------------------------------------------------------
 
