@@ -17,14 +17,15 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
 
+import msgspec
 import structlog
 
 from gossip.pki.identity import Identity
-from router.decision import Hop, HopKind, OutcomeKind
+from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.client.connection.access_tokens import AccessTokens
 from smtp_edge.client.connection.addresses import AddressFinder, Unresolved
@@ -34,12 +35,11 @@ from smtp_edge.client.connection.reply_stream import ConnectionLost
 from smtp_edge.client.dns.mx import NoExchanger
 from smtp_edge.client.dns.resolver import Resolver
 from smtp_edge.client.tls.policy import RequestedTls, TlsDemand, wish_of
-from smtp_edge.client.transaction.dialogue import OutboundTransaction, StaleConnection
 from smtp_edge.client.transaction.downgrade import FORMS_MAX, convert_job, needs_other_form
+from smtp_edge.client.transaction.driver import OutboundTransaction, StaleConnection
 from smtp_edge.client.transaction.parameters import NO_REQUIRETLS, NO_TLS
-from smtp_edge.client.transaction.quick_transaction import PATIENCE_S, QuickTransaction, is_usual
-from smtp_edge.client.transaction.result import merge
-from smtp_edge.client.transaction.stream_sender import LaterResult, PeerStreams
+from smtp_edge.client.transaction.result import TransactionProgress, merge
+from smtp_edge.client.transaction.stream_sender import JUST_ANSWERED_S, PeerStreams
 from smtp_edge.config.settings import OutboundSettings
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.conversion import CannotConvert
@@ -49,31 +49,43 @@ log = structlog.get_logger()
 ROUNDS_MAX = 1000
 """Transactions for one message in one attempt; each takes at least one recipient."""
 REASON_MAX = 1000
-Unfinished = OutboundTransaction | LaterResult
-"""An attempt that needs a task."""
+Unfinished = OutboundTransaction
+TICK_S = 0.1
+"""Interval of the one timer that checks all timeouts. A timer for each message would cost more than its dialogue."""
 Fault = tuple[ServerAddress | Unresolved, AttemptResult]
 NEXT_EXCHANGER = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.TIMEOUT})
 """Results of a transaction after which another exchanger may take the message."""
 
 
-class _Sending:
-    """The handle of an attempt that `DeliveryClient.send` has started."""
+class _Attempt(msgspec.Struct, eq=False):
+    """The handle that `DeliveryClient.send` returns."""
 
-    def __init__(self, on_result: OnResult) -> None:
-        self._on_result: OnResult | None = on_result
-        self._task: AttemptTask | None = None
+    client: DeliveryClient
+    target: DeliveryTarget
+    job: DeliveryJob
+    on_result: OnResult | None
+    """None after `cancel`."""
+    running: AttemptHandle | None = None
+    """The first transaction, or the task that follows it."""
 
-    def wait_for(self, attempt: Coroutine[None, None, AttemptResult]) -> None:
-        self._task = AttemptTask(attempt, self.report)
+    def proceed(self, first: AttemptResult | Exception | None) -> None:
+        """Report the outcome on an open connection if it is a full acceptance. Otherwise continue in a task.
 
-    def report(self, outcome: AttemptResult | Exception) -> None:
-        if self._on_result is not None:
-            self._on_result(outcome)
+        `first` is None if there was no open connection, or if a peer declined the frame.
+        """
+        self.running = None
+        if self.on_result is None:
+            return
+        if isinstance(first, AttemptResult) and first.kind is ACCEPTED and not first.left_out:
+            self.on_result(first)
+        else:
+            self.running = AttemptTask(self.client._complete(self.target, self.job, first), self.on_result)
 
     def cancel(self) -> None:
-        self._on_result = None
-        if self._task is not None:
-            self._task.cancel()
+        """Abandon the attempt without a result."""
+        self.on_result = None
+        if self.running is not None:
+            self.running.cancel()
 
 
 class DeliveryClient:
@@ -98,10 +110,9 @@ class DeliveryClient:
         self._pool = ConnectionPool(idle_s)
         self._streams = PeerStreams()
         self._tokens = AccessTokens()
-        self._busy: set[OutboundTransaction] = set()
-        self._quick: dict[QuickTransaction, Callable[[AttemptResult | Unfinished], None]] = {}
-        """Transactions without a task, oldest first, and who hears of their ends."""
-        self._patience: asyncio.TimerHandle | None = None
+        self._transactions: dict[OutboundTransaction, None] = {}
+        """The transactions under way, oldest first."""
+        self._timer: asyncio.TimerHandle | None = None
         self.configure(
             hostname=hostname,
             connect_timeout_s=connect_timeout_s,
@@ -139,7 +150,7 @@ class DeliveryClient:
         for hop in self._pool.hops():
             if hop.kind is not HopKind.PEER:
                 self._pool.drop(hop)
-        for transaction in self._under_way():
+        for transaction in self._transactions:
             transaction.connection.pooled &= transaction.connection.target.hop.kind is HopKind.PEER
 
     def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
@@ -148,83 +159,40 @@ class DeliveryClient:
         `on_result` is called exactly once and never from inside this call, unless the attempt is cancelled first: then
         it is not called. Refusals and network errors are results; an exception means that our own code failed.
         """
-        sending = _Sending(on_result)
-
-        def on_end(end: AttemptResult | Unfinished) -> None:
-            if isinstance(end, AttemptResult):
-                sending.report(end)
-            else:
-                sending.wait_for(self.go_on(target, job, end))
-
+        attempt = _Attempt(self, target, job, on_result)
         try:
-            if not self.begin(target, job, on_end):
-                sending.wait_for(self.attempt(target, job))
+            if job.transfer is not None and self._streams.send(target, job, attempt.proceed):
+                return attempt
+            connection = self._pool.take(target, job)
         except Exception as error:
-            asyncio.get_running_loop().call_soon(sending.report, error)
-        return sending
-
-    def begin(
-        self, target: DeliveryTarget, job: DeliveryJob, on_end: Callable[[AttemptResult | Unfinished], None]
-    ) -> bool:
-        """Try once without a task, if that is likely to do: `on_end` gets the result. False: call `attempt`.
-
-        Instead of a result it may get what needs a task: pass it to `go_on`.
-        """
-        if job.transfer is not None and self._streams.send(target, job, on_end):
-            return True
-        connection = self._pool.take(target, job)
+            attempt.proceed(error)
+            return attempt
         if connection is None:
-            return False
-        if not is_usual(connection, job):
-            self._pool.give_back(connection)
-            return False
-        try:
-            self._quick[QuickTransaction(connection, job, self._end_quick)] = on_end
-        except ConnectionLost:
-            return False
-        if self._patience is None:
-            self._patience = asyncio.get_running_loop().call_later(PATIENCE_S, self._lose_patience)
-        return True
-
-    def _end_quick(self, transaction: QuickTransaction, end: AttemptResult | OutboundTransaction) -> None:
-        on_end = self._quick.pop(transaction)
-        if not isinstance(end, AttemptResult):
-            self._busy.add(end)
-        elif transaction.job.transfer is None or not self._streams.adopt(
-            transaction.connection, busy=transaction.at_once, timeout_s=self._final_timeout_s
-        ):
-            self._pool.give_back(transaction.connection)
-        on_end(end)
-
-    def _lose_patience(self) -> None:
-        """Tasks go on with the transactions that take long."""
-        self._patience, oldest = None, time.monotonic() - PATIENCE_S
-        for transaction in [item for item in self._quick if item.began <= oldest]:
-            transaction.hand_over()
-        if self._quick:
-            self._patience = asyncio.get_running_loop().call_later(PATIENCE_S, self._lose_patience)
-
-    def hand_over(self) -> None:
-        """Tasks go on with all transactions that have none, so that they can be awaited."""
-        self._streams.hand_over()
-        for transaction in list(self._quick):
-            transaction.hand_over()
+            attempt.proceed(None)
+            return attempt
+        # A silent peer may be dead. It has to answer the envelope first, so that the message is not left in doubt.
+        eager = target.hop.kind is PEER and time.monotonic() - connection.idle_since < JUST_ANSWERED_S
+        attempt.running = transaction = self._register(connection, job, attempt.proceed)
+        transaction.start(eager)
+        return attempt
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        """Try once to hand a message to the target, in another form if it does not take this one."""
-        return await self._conclude(target, job, await self._attempt(target, job))
+        """Call `send` and wait for the result."""
+        ended: asyncio.Queue[AttemptResult | Exception] = asyncio.Queue()
+        handle = self.send(target, job, ended.put_nowait)
+        try:
+            outcome = await ended.get()
+        finally:
+            handle.cancel()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
-    async def go_on(self, target: DeliveryTarget, job: DeliveryJob, begun: Unfinished) -> AttemptResult:
-        """Finish the attempt that `begin` has begun."""
-        if not isinstance(begun, OutboundTransaction):
-            return await begun or await self.attempt(target, job)
-        return await self._conclude(target, job, await self._attempt(target, job, begun))
-
-    async def _conclude(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> AttemptResult:
-        """The result of an attempt from that of its first transaction."""
-        if result.kind is OutcomeKind.ACCEPTED and not result.left_out:
-            return result
-        result = await self._attempt_rest(target, job, result)
+    async def _complete(
+        self, target: DeliveryTarget, job: DeliveryJob, first: AttemptResult | Exception | None
+    ) -> AttemptResult:
+        """Finish an attempt: connect if necessary, serve recipients that were left out, and convert the message."""
+        result = await self._attempt_rest(target, job, await self._attempt(target, job, first))
         for _ in range(FORMS_MAX):
             if not needs_other_form(target, job, result):
                 break
@@ -276,22 +244,19 @@ class DeliveryClient:
         """
         self._pool.drop(hop)
         self._streams.break_off("the next hop is down", hop)
-        for transaction in [item for item in self._under_way() if item.connection.target.hop == hop]:
-            if hop.kind is HopKind.PEER or not transaction.dot_sent:
+        for transaction in [item for item in self._transactions if item.connection.target.hop == hop]:
+            if hop.kind is HopKind.PEER or not transaction.progress.dot_sent:
                 transaction.break_off("the next hop is down")
-
-    def _under_way(self) -> list[OutboundTransaction | QuickTransaction]:
-        return [*self._busy, *self._quick]
 
     @property
     def awaits_verdicts(self) -> bool:
         """True while a remote has a whole message and has not replied to it."""
-        return self._streams.awaits_replies or any(transaction.dot_sent for transaction in self._under_way())
+        return self._streams.awaits_replies or any(transaction.progress.dot_sent for transaction in self._transactions)
 
     def give_up_verdicts(self, reason: str) -> None:
         """End the transactions that wait for a final reply: their messages are in doubt."""
         self._streams.break_off(reason)
-        for transaction in [item for item in self._under_way() if item.dot_sent]:
+        for transaction in [item for item in self._transactions if item.progress.dot_sent]:
             transaction.break_off(reason)
 
     async def close(self) -> None:
@@ -302,17 +267,16 @@ class DeliveryClient:
     # -- one transaction -----------------------------------------------------------------------------------------------
 
     async def _attempt(
-        self, target: DeliveryTarget, job: DeliveryJob, begun: OutboundTransaction | None = None
+        self, target: DeliveryTarget, job: DeliveryJob, pooled: AttemptResult | Exception | None = None
     ) -> AttemptResult:
-        pooled = self._pool.take(target, job) if begun is None else begun.connection
-        if pooled is not None:
-            try:
-                result = await self._transact(begun or OutboundTransaction(pooled, job))
-                self._pool.give_back(pooled)
-                if not (_ends_session(result) or (result.unable and target.hop.kind is HopKind.MX)):
-                    return result
-            except StaleConnection:
-                pass
+        """Try a pooled connection, and then new ones. `pooled` is the outcome of the former if it is known already."""
+        if pooled is None and (connection := self._pool.take(target, job)) is not None:
+            pooled = await self._transact(connection, job)
+        if isinstance(pooled, AttemptResult):
+            if not (_ends_session(pooled) or (pooled.unable and target.hop.kind is HopKind.MX)):
+                return pooled
+        elif pooled is not None and not isinstance(pooled, StaleConnection):
+            raise pooled
         return await self._attempt_anew(target, job)
 
     async def _attempt_anew(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
@@ -329,7 +293,10 @@ class DeliveryClient:
                     found = await self._reach(target, place)
                     if isinstance(found, SmtpConnection):
                         found.pooled = wish is not RequestedTls.RELAX and connector is self._connector
-                        found, host = await self._transact_fresh(found, job), place.host
+                        outcome = await self._transact(found, job)
+                        if isinstance(outcome, Exception):
+                            raise outcome
+                        found, host = outcome, place.host
                         if not _may_go_elsewhere(target, found):
                             return found
                     faults.append((place, found))
@@ -359,17 +326,47 @@ class DeliveryClient:
         shunned.note_session(place.address)
         return connection
 
-    async def _transact_fresh(self, connection: SmtpConnection, job: DeliveryJob) -> AttemptResult:
+    async def _transact(self, connection: SmtpConnection, job: DeliveryJob) -> AttemptResult | Exception:
+        """Run one transaction and wait for its outcome."""
+        ended: asyncio.Queue[AttemptResult | Exception] = asyncio.Queue()
+        transaction = self._register(connection, job, ended.put_nowait)
         try:
-            result = await self._transact(OutboundTransaction(connection, job))
-            self._pool.give_back(connection)
-            return result
-        except StaleConnection as error:
-            return AttemptResult(OutcomeKind.DISCONNECTED, reason=f"MAIL: {error.__cause__}", remote=connection.remote)
+            transaction.start()
+            return await ended.get()
+        finally:
+            transaction.cancel()
 
-    def _transact(self, transaction: OutboundTransaction) -> Awaitable[AttemptResult]:
-        """One transaction; the caller gives the connection back to the pool."""
-        return transaction.run(self._busy, timeout_s=self._attempt_timeout_s, final_timeout_s=self._final_timeout_s)
+    def _register(self, connection: SmtpConnection, job: DeliveryJob, on_result: OnResult) -> OutboundTransaction:
+        """Create a transaction whose timeout is watched. The caller starts it."""
+        progress = TransactionProgress(job.envelope.recipients, time.monotonic())
+        transaction = OutboundTransaction(
+            connection, job, progress, self._attempt_timeout_s, self._final_timeout_s, self._release, on_result
+        )
+        self._transactions[transaction] = None
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._check_timeouts)
+        return transaction
+
+    def _release(self, transaction: OutboundTransaction, accepted: bool) -> None:
+        """Return the connection of a finished transaction to the pool, or turn it into a stream to its peer."""
+        del self._transactions[transaction]
+        if not (
+            accepted
+            and transaction.job.transfer is not None
+            and self._streams.adopt(
+                transaction.connection, busy=transaction.progress.at_once, timeout_s=self._final_timeout_s
+            )
+        ):
+            self._pool.give_back(transaction.connection)
+
+    def _check_timeouts(self) -> None:
+        """Check all transactions and streams. The timer runs for as long as there are any."""
+        self._timer, now = None, time.monotonic()
+        if self._transactions or self._streams.senders:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._check_timeouts)
+        for transaction in [item for item in self._transactions if item.deadline <= now]:
+            transaction.check_timeout(now)
+        self._streams.check_timeouts(now)
 
     async def _ask_noop(self, connection: SmtpConnection, began: float) -> AttemptResult:
         try:

@@ -41,6 +41,10 @@ class ConnectionLost(Exception):
     """The connection ended, or the remote sent an invalid reply; `str()` is for the log."""
 
 
+class Withheld(ConnectionLost):
+    """The end of the message was not sent, because another relay may have taken the message over."""
+
+
 class ReplyStream(asyncio.Protocol):
     """Parses replies as they arrive and hands them out in order."""
 
@@ -140,6 +144,8 @@ class ReplyStream(asyncio.Protocol):
         """The socket takes more."""
         self._moved_at = self._loop.time()
         self._resume_writers()
+        if self.replies:
+            self._loop.call_soon(self._wake)
 
     def _resume_writers(self) -> None:
         self.full = False
@@ -149,10 +155,9 @@ class ReplyStream(asyncio.Protocol):
 
     @property
     def usable(self) -> bool:
-        """True if the connection is open and no reply is unread or incomplete."""
-        return (
-            self.lost is None and not self._transport.is_closing() and not (self.replies or self._lines or self._buffer)
-        )
+        """True if the connection is open, no command is unsent, and no reply is unread or incomplete."""
+        pending = self.replies or self._lines or self._buffer or self._soon
+        return self.lost is None and not self._transport.is_closing() and not pending
 
     @property
     def is_open(self) -> bool:
@@ -166,13 +171,13 @@ class ReplyStream(asyncio.Protocol):
             self._moved_at, self._unsent = self._loop.time(), unsent
         return self._moved_at
 
-    def write(self, *parts: bytes | memoryview) -> None:
+    def write(self, data: bytes) -> None:
         """Send. ConnectionLost if the connection is known to be gone."""
         if self._soon:
             self.flush()
         if self.lost is not None or self._transport.is_closing():
             raise ConnectionLost(self.lost or "connection closed")
-        self._transport.writelines(parts)
+        self._transport.write(data)
 
     def write_soon(self, data: bytes, may_send: Callable[[], bool] | None = None) -> None:
         """The same at the end of this turn of the event loop, when the writes of all connections are made.
@@ -190,13 +195,13 @@ class ReplyStream(asyncio.Protocol):
     def flush(self) -> None:
         """Send now what `write_soon` has got."""
         parts, self._soon = self._soon, []
-        if self._may_send:
-            checks, self._may_send = self._may_send, []
-            if not all(map(call, checks)):
-                self.break_off(WITHHELD)
-                return
-        if parts and not self._transport.is_closing():
+        checks, self._may_send = self._may_send, []
+        if not parts or self._transport.is_closing():
+            return
+        if all(map(call, checks)):
             self._transport.write(b"".join(parts))
+        else:
+            self.break_off(WITHHELD)
 
     async def drain(self) -> None:
         """Wait until the socket takes more."""
@@ -204,10 +209,6 @@ class ReplyStream(asyncio.Protocol):
             await self._writable.wait()
         if self.lost is not None:
             raise ConnectionLost(self.lost)
-
-    def take_reply(self) -> Reply | None:
-        """The next reply, if it is there: those of a group come together."""
-        return self.replies.popleft() if self.replies else None
 
     async def read_reply(self) -> Reply:
         """The next reply. ConnectionLost if there will be none."""
@@ -238,11 +239,6 @@ class ReplyStream(asyncio.Protocol):
     def info(self, name: str) -> Any:
         """`get_extra_info` of the transport."""
         return self._transport.get_extra_info(name)
-
-    @property
-    def waiting(self) -> bool:
-        """A reply is there to be read."""
-        return bool(self.replies)
 
     def close(self) -> None:
         """Close the connection."""

@@ -87,17 +87,6 @@ def _chunks(data: MailData) -> Iterator[bytes]:
         raise MailDataLost(f"its mail data cannot be read: {data.path.name}: {error.strerror}") from error
 
 
-def uses_bdat(connection: SmtpConnection, job: DeliveryJob) -> bool:
-    """True if the data is sent by BDAT: where that is necessary, or saves the round trip of DATA.
-
-    With PIPELINING, DATA travels with the recipients and BDAT saves nothing, but must be unstuffed.
-    """
-    extensions = connection.extensions
-    if job.envelope.body_type is BodyType.BINARY_MIME:
-        return True
-    return "chunking" in extensions and "pipelining" not in extensions
-
-
 def build_mail(connection: SmtpConnection, job: DeliveryJob) -> str:
     """The MAIL command, with its CRLF, and with the parameters that the remote understands."""
     envelope, extensions = job.envelope, connection.extensions

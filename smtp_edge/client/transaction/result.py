@@ -2,75 +2,60 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+
+import msgspec
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.client.connection.connector import SmtpConnection
+from smtp_edge.client.connection.reply_stream import Withheld
 from smtp_edge.client.transaction.fault import find_fault
-from smtp_edge.client.transaction.mail_data import Withheld
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
-from smtp_edge.smtp.peer_extension import parse_backlogs
+from smtp_edge.smtp.peer_extension import NOTHING, parse_backlogs
 
 TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
 """Replies to recipients that need another transaction. 552 is from RFC 821, and counts as temporary (RFC 5321 section
 4.5.3.1.10). Without a status it may mean a full mailbox, which refuses again in a transaction of its own."""
 
 
-@dataclass(slots=True)
-class TransactionProgress:
-    """How far a transaction came."""
+class TransactionProgress(msgspec.Struct):
+    """The state of one transaction."""
 
+    recipients: Sequence[Recipient]
+    """The recipients that get a RCPT command."""
+    began: float
     stage: str = "MAIL"
-    began: float = field(default_factory=time.monotonic)
     chosen: list[int] | None = None
-    """Recipients (by index) that are named; None = all."""
+    """The indexes of `recipients` in the job's envelope, or None if they are all of its recipients."""
     refusal: Reply | None = None
-    """To MAIL."""
-    replies: list[Reply] = field(default_factory=list)
-    """To the RCPTs, in order."""
-    all_taken: bool = True
-    """MAIL and each RCPT so far were accepted."""
-    data_asked: bool = False
-    """DATA, or BDAT LAST with all mail data, was sent together with the recipients."""
-    finals: list[Reply] = field(default_factory=list)
-    """LMTP: after the dot, for each recipient that was accepted."""
+    """The negative reply to MAIL, if there was one."""
+    replies: list[Reply] = msgspec.field(default_factory=list)
+    """The replies to the RCPT commands, in order."""
+    finals: list[Reply] = msgspec.field(default_factory=list)
+    """LMTP only: the replies to the final dot, one for each accepted recipient."""
     answered: bool = False
+    """The remote has replied to at least one command."""
+    all_accepted: bool = True
+    """MAIL and every RCPT so far got a positive reply."""
+    at_once: bool = False
+    """The mail data is sent in one write with the envelope."""
+    chunk_sent: bool = False
+    """A BDAT chunk other than the last one is waiting for its reply."""
     dot_sent: bool = False
+    """The end of the message has been written, so the remote may have the message."""
     dot_at: float = 0.0
-    broken_off: bool = False
     final: bool = False
     """The remote has replied to the whole message."""
-    took_s: float = 0.0
-
-    def asked(self, job: DeliveryJob) -> Sequence[Recipient]:
-        """The recipients that are named."""
-        recipients = job.envelope.recipients
-        return recipients if self.chosen is None else [recipients[index] for index in self.chosen]
-
-    def note_mail(self, reply: Reply) -> None:
-        """The reply to MAIL."""
-        self.answered = True
-        if reply.positive:
-            self.stage = "RCPT"
-        else:
-            self.refusal, self.all_taken = reply, False
-
-    def note_rcpt(self, reply: Reply) -> None:
-        """The reply to the next RCPT."""
-        self.replies.append(reply)
-        if not reply.positive:
-            self.all_taken = False
-
-    def enter_doubt(self) -> None:
-        """The final dot is written."""
-        self.stage, self.dot_sent, self.dot_at = "final dot", True, time.monotonic()
+    broken_off: bool = False
+    """This node ended the transaction."""
+    out_of_step: bool = False
+    """The remote would read the next command as mail data, so the connection must be aborted."""
 
 
-def unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -> AttemptResult:
+def build_unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -> AttemptResult:
     """Nothing was sent: the remote does not offer what the message needs."""
     return AttemptResult(
         OutcomeKind.MESSAGE_REFUSED,
@@ -84,27 +69,26 @@ def unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -> Atte
     )
 
 
-def ended(connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, reply: Reply) -> AttemptResult:
-    """The result of a transaction that ended with a reply."""
-    connection.used_count += 1
-    if reply.code == 421:
-        connection.stream.close()
+def build_result(
+    connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, reply: Reply, now: float
+) -> AttemptResult:
+    """Build the result of a transaction that `reply` has ended."""
     lmtp, accepted = connection.target.protocol == "lmtp", progress.final and reply.positive
     replies: tuple[Reply | None, ...] = (reply,) * len(job.envelope.recipients)
     left_out: tuple[int, ...] = ()
-    if not (accepted and progress.all_taken) or progress.chosen is not None or lmtp:
-        replies, left_out = _spread(job, progress, _answers(job, progress, reply))
+    if not (accepted and progress.all_accepted) or progress.chosen is not None or lmtp:
+        replies, left_out = _spread(job, progress, _answers(progress, reply))
     fault = None if accepted else find_fault(connection.target.hop.kind, reply, replies, progress.stage)
     return AttemptResult(
         kind=OutcomeKind.ACCEPTED if fault is None else fault.kind,
         replies=replies,
         reply=reply,
         reason="" if accepted else f"{progress.stage}: {reply}",
-        latency_s=progress.took_s,
+        latency_s=now - progress.began if progress.final else 0.0,
         remote=connection.remote,
         tls=connection.tls,
         new_connection=connection.used_count == 1,
-        peer_backlogs=parse_backlogs(reply.text) if progress.final and job.transfer is not None else {},
+        peer_backlogs=parse_backlogs(reply.text) if progress.final and job.transfer is not None else NOTHING,
         left_out=left_out,
         recipients_max=find_recipients_max(progress.replies) if left_out else 0,
         takes_reports="dsn" in connection.extensions and not lmtp,
@@ -115,7 +99,7 @@ def ended(connection: SmtpConnection, job: DeliveryJob, progress: TransactionPro
     )
 
 
-def broken(
+def build_broken(
     connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, error: BaseException
 ) -> AttemptResult:
     """The result of a transaction whose connection was lost."""
@@ -162,11 +146,11 @@ def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -
     )
 
 
-def decided(job: DeliveryJob, progress: TransactionProgress) -> Reply | None:
+def find_refusal(progress: TransactionProgress) -> Reply | None:
     """The reply by which a transaction was over before its connection was: MAIL, or every RCPT, was refused."""
     if progress.refusal is not None:
         return progress.refusal
-    if len(progress.replies) < len(progress.asked(job)) or any(reply.positive for reply in progress.replies):
+    if len(progress.replies) < len(progress.recipients) or any(reply.positive for reply in progress.replies):
         return None
     return worst(progress.replies)
 
@@ -181,16 +165,16 @@ def worst(replies: Sequence[Reply]) -> Reply:
     return closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
 
 
-def best(replies: Sequence[Reply]) -> Reply:
+def choose_best(replies: Sequence[Reply]) -> Reply:
     """The reply that represents a group in which a recipient may have been accepted."""
     return next((reply for reply in replies if reply.positive), None) or worst(replies)
 
 
-def _answers(job: DeliveryJob, progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
+def _answers(progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
     """One for each recipient that was named."""
     if progress.final and progress.finals:
         return _final_answers(progress)
-    named = len(progress.asked(job))
+    named = len(progress.recipients)
     rcpts: list[Reply | None] = [
         *progress.replies,
         *([reply if reply.code == 421 else None] * (named - len(progress.replies))),

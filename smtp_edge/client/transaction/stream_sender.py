@@ -12,7 +12,6 @@ accepted one gets frames; a silent one, which may be dead, has to answer an enve
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 
@@ -22,42 +21,25 @@ from router.decision import ACCEPTED, Hop, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.connection.connector import SmtpConnection
 from smtp_edge.client.connection.reply_stream import OUT_OF_TURN
-from smtp_edge.client.transaction.quick_transaction import JUST_ANSWERED_S
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import parse_backlogs
 from smtp_edge.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
 
 LIFETIME_S = 30.0
 """A stream then gets no more frames. No connection lasts for ever: certificates are checked when one begins."""
-LOOK_S = 1.0
-"""Between two looks at the age of a stream and of its frames."""
+JUST_ANSWERED_S = 0.02
+"""A peer that accepted a message less than this long ago is assumed to be alive."""
 
-LaterResult = asyncio.Future[AttemptResult | None]
-"""For a task to await; None = the peer has not taken the message."""
-OnEnd = Callable[[AttemptResult | LaterResult], None]
+OnEnd = Callable[[AttemptResult | None], None]
+"""Receives the result for a frame, or None if the peer did not take the message and a transaction must send it."""
 
 
 class StreamedJob(msgspec.Struct, eq=False):
-    """A message without a reply."""
+    """A message whose frame is waiting for its reply."""
 
     job: DeliveryJob
     on_end: OnEnd
     began: float
-    later: LaterResult | None = None
-
-    def hand_over(self) -> LaterResult:
-        """Let a task wait for the end."""
-        if self.later is None:
-            self.later = asyncio.get_running_loop().create_future()
-            self.on_end(self.later)
-        return self.later
-
-    def end(self, result: AttemptResult | None) -> None:
-        """Only an acceptance needs no task."""
-        if self.later is None and result is not None and result.kind is ACCEPTED:
-            self.on_end(result)
-        elif not (later := self.hand_over()).cancelled():
-            later.set_result(result)
 
 
 class StreamSender:
@@ -67,7 +49,6 @@ class StreamSender:
         connection.stream.write(COMMAND)
         connection.stream.follower, connection.stream.writes_first = self._follow, True
         self.connection, self._timeout_s, self._on_closed = connection, timeout_s, on_closed
-        self._loop = asyncio.get_running_loop()
         self._began = self.accepted_at = time.monotonic()
         """When the peer last accepted a message, here or in a transaction."""
         self._bytes_max = parse_offer(connection.extensions["xsmtpmesh"])
@@ -75,7 +56,6 @@ class StreamSender:
         self.open: dict[int, StreamedJob] = {}
         """Messages without a reply, by the numbers of their frames."""
         self._count = 0
-        self._timer = self._loop.call_later(LOOK_S, self._look)
 
     def send(self, job: DeliveryJob, on_end: OnEnd) -> bool:
         """False if the message has to go another way."""
@@ -90,11 +70,6 @@ class StreamSender:
         self.open[self._count] = StreamedJob(job, on_end, now)
         self._count += 1
         return True
-
-    def hand_over(self) -> None:
-        """Let tasks wait for the ends of all messages."""
-        for streamed in list(self.open.values()):
-            streamed.hand_over()
 
     def retire(self) -> None:
         """Take no more messages, and close when all have their replies."""
@@ -118,7 +93,7 @@ class StreamSender:
             elif (streamed := self.open.pop(number, None)) is None:
                 self.break_off(OUT_OF_TURN)
             else:
-                streamed.end(self._accepted(streamed, reply) if reply.positive else None)
+                streamed.on_end(self._accepted(streamed, reply) if reply.positive else None)
         if stream.lost is not None:
             self.break_off(stream.lost)
         elif self.retired:
@@ -146,8 +121,8 @@ class StreamSender:
             after_dot=True,
         )
 
-    def _look(self) -> None:
-        self._timer, now = self._loop.call_later(LOOK_S, self._look), time.monotonic()
+    def check_timeout(self, now: float) -> None:
+        """Break the stream off if its oldest frame has timed out. Retire it if it has reached `LIFETIME_S`."""
         oldest = next(iter(self.open.values()), None)
         if oldest is not None and now - oldest.began >= self._timeout_s:
             self.break_off("timeout")
@@ -159,7 +134,6 @@ class StreamSender:
         if self._closed:
             return
         self._ready, self.retired, self._closed = False, True, True
-        self._timer.cancel()
         stream = self.connection.stream
         stream.follower = None
         if self.open:
@@ -169,7 +143,7 @@ class StreamSender:
         self._on_closed(self)
         ended, self.open = self.open, {}
         for streamed in ended.values():
-            streamed.end(result)
+            streamed.on_end(result)
 
 
 class PeerStreams:
@@ -178,7 +152,7 @@ class PeerStreams:
     def __init__(self) -> None:
         self._current: dict[str, StreamSender] = {}
         """By hop id."""
-        self._all: set[StreamSender] = set()
+        self.senders: set[StreamSender] = set()
         """Also the retired ones, while they wait for replies."""
         self._closed = False
 
@@ -202,32 +176,32 @@ class PeerStreams:
         if self._closed or not (busy and offered and connection.stream.usable):
             return False
         self._current[hop_id] = sender = StreamSender(connection, timeout_s, self._forget)
-        self._all.add(sender)
+        self.senders.add(sender)
         return True
 
     @property
     def awaits_replies(self) -> bool:
         """True while a peer has a frame and has not replied to it."""
-        return any(sender.open for sender in self._all)
+        return any(sender.open for sender in self.senders)
 
-    def hand_over(self) -> None:
-        """Let tasks wait for the ends of all messages."""
-        for sender in list(self._all):
-            sender.hand_over()
+    def check_timeouts(self, now: float) -> None:
+        """Break off the streams whose peers are silent, and retire the old ones."""
+        for sender in list(self.senders):
+            sender.check_timeout(now)
 
     def break_off(self, reason: str, hop: Hop | None = None) -> None:
         """End the streams to a peer, or all."""
-        for sender in [item for item in self._all if hop in (None, item.connection.target.hop)]:
+        for sender in [item for item in self.senders if hop in (None, item.connection.target.hop)]:
             sender.break_off(reason)
 
     def close(self) -> None:
         """Begin no more streams; those with messages end after their replies."""
         self._closed = True
-        for sender in list(self._all):
+        for sender in list(self.senders):
             sender.retire()
 
     def _forget(self, sender: StreamSender) -> None:
-        self._all.discard(sender)
+        self.senders.discard(sender)
         hop_id = sender.connection.target.hop.id
         if self._current.get(hop_id) is sender:
             del self._current[hop_id]

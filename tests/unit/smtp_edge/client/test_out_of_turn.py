@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import cast
 
 import pytest
 from hypothesis import given
@@ -17,13 +16,12 @@ from hypothesis import strategies as st
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.client.connection.reply_stream import ReplyStream
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.transaction.mail_data import send_stuffed
 from smtp_edge.envelope import MailData
 from smtp_edge.server.data.parser import DataReader, LineEnds, TextChunks
 from tests.unit.smtp_edge.client.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, PREFIX, codes, job, target
+from tests.unit.smtp_edge.client.test_dialogue import converse
 
 TWICE = "250 2.0.0 yes\r\n250 2.0.0 yes"
 ONE_BY_ONE, BDAT, UNBOUND = (), ("CHUNKING",), ("PIPELINING",)
@@ -138,23 +136,10 @@ ENDS = [before + b"." + after for before in LINE_ENDS for after in LINE_ENDS]
 """What some server takes, or once took, for the end of the mail data (CVE-2023-51764 and its kin)."""
 
 
-class Wire:
-    """A stream that takes what is written."""
-
-    def __init__(self) -> None:
-        self.sent, self.waiting, self.full = b"", False, False
-
-    def write(self, *parts: bytes) -> None:
-        self.sent += b"".join(parts)
-
-    async def drain(self) -> None:
-        pass
-
-
-async def send(data: bytes) -> bytes:
-    wire = Wire()
-    await send_stuffed(cast(ReplyStream, wire), replace(job(), data=MailData(len(data), inline=data)), lambda: None)
-    return wire.sent
+def send(data: bytes) -> bytes:
+    """Return what the dialogue sends after the 354."""
+    what = replace(job(), data=MailData(len(data), inline=data))
+    return converse(what, ("PIPELINING",), 250, 250, 354)[-1].wire
 
 
 def receive(sent: bytes, policy: str) -> bytes | None:
@@ -167,19 +152,19 @@ def receive(sent: bytes, policy: str) -> bytes | None:
 @pytest.mark.parametrize("policy", ["refuse", "normalise"])
 @given(pieces=PIECES)
 @pytest.mark.rfc("5321 2.3.8a")
-async def test_nothing_inside_of_what_we_send_ends_it(policy: str, pieces: list[bytes]) -> None:
+def test_nothing_inside_of_what_we_send_ends_it(policy: str, pieces: list[bytes]) -> None:
     kept = receive(b"".join(pieces), policy)
     if kept is not None:
-        sent = await send(kept)
+        sent = send(kept)
         assert sent.endswith(b"\r\n.\r\n")
         assert not any(end in sent[:-3] for end in ENDS)
 
 
 @pytest.mark.parametrize("policy", ["refuse", "normalise"])
 @given(pieces=PIECES)
-async def test_what_came_by_bdat_ends_nowhere_else_either(policy: str, pieces: list[bytes]) -> None:
+def test_what_came_by_bdat_ends_nowhere_else_either(policy: str, pieces: list[bytes]) -> None:
     chunks = TextChunks(repair=policy == "normalise")
     kept = chunks.feed(b"".join(pieces)) + chunks.finish()
     if policy == "normalise" or not chunks.bare:
-        sent = await send(kept)
+        sent = send(kept)
         assert not any(end in sent[:-3] for end in ENDS)

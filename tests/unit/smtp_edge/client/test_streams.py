@@ -13,9 +13,10 @@ import pytest
 
 from gossip.pki.identity import Authority, Identity
 from router.decision import Hop, OutcomeKind
+from smtp_edge.client import delivery_client
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.transaction import quick_transaction, stream_sender
+from smtp_edge.client.transaction import stream_sender
 from smtp_edge.envelope import Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.server.session import protocol, stream_receiver
@@ -37,17 +38,11 @@ class Link:
         self.transfer = Transfer(f"{us.node_id}/Q1/0", (us.node_id,), 3)
         self.held = []
 
-    def send(self, what: DeliveryJob | None = None) -> asyncio.Task[AttemptResult]:
+    def send(self, what: DeliveryJob | None = None) -> asyncio.Future[AttemptResult]:
         """Begin an attempt as the dispatcher does."""
         what, ended = replace(what or job(), transfer=self.transfer), asyncio.get_running_loop().create_future()
-        if not self.client.begin(self.target, what, ended.set_result):
-            return asyncio.create_task(self.client.attempt(self.target, what))
-
-        async def finish() -> AttemptResult:
-            end = await ended
-            return end if isinstance(end, AttemptResult) else await self.client.go_on(self.target, what, end)
-
-        return asyncio.create_task(finish())
+        self.client.send(self.target, what, ended.set_result)
+        return ended
 
     async def open_stream(self) -> None:
         for _ in range(200):
@@ -58,7 +53,7 @@ class Link:
                 return
         raise AssertionError("no message was streamed")
 
-    async def hold(self, count: int) -> list[asyncio.Task[AttemptResult]]:
+    async def hold(self, count: int) -> list[asyncio.Future[AttemptResult]]:
         """Send messages that get their replies when the test calls what is in `held`."""
         self.acceptor.receive = lambda _message, on_reply: self.held.append(on_reply)
         attempts = [self.send() for _ in range(count)]
@@ -81,7 +76,7 @@ def is_streamed(result: AttemptResult) -> bool:
 
 @pytest.fixture
 async def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Link]:
-    for module in (quick_transaction, stream_sender):
+    for module in (delivery_client, stream_sender):
         monkeypatch.setattr(module, "JUST_ANSWERED_S", 60)
     authority = Authority.create("test", at=datetime.now(UTC))
     us, them = build_identity(authority, "us"), build_identity(authority, "them")
@@ -158,7 +153,7 @@ async def test_a_refusal_is_that_of_a_transaction(link: Link) -> None:
 
 async def test_a_silent_peer_gets_no_frame_until_it_has_accepted_a_message(link: Link) -> None:
     await link.open_stream()
-    (sender,) = link.client._streams._all
+    (sender,) = link.client._streams.senders
     sender.accepted_at -= 60
     while not is_streamed(await link.send()):
         assert len(link.acceptor.messages) <= 2
@@ -177,13 +172,12 @@ async def test_frames_without_a_reply_are_in_doubt(link: Link, end: str) -> None
     await link.open_stream()
     attempts = await link.hold(3)
     assert link.client.awaits_verdicts
-    (sender,), (session,) = link.client._streams._all, link.door.listener._socket._sessions
+    (sender,), (session,) = link.client._streams.senders, link.door.listener._socket._sessions
     if end == "lost":
         session.abort()
     elif end == "down":
         link.client.forget(link.target.hop)
     elif end == "stopped":
-        link.client.hand_over()
         link.client.give_up_verdicts("the node stopped")
     else:
         sender._timeout_s = 0
@@ -202,7 +196,6 @@ async def test_a_relay_that_stops_answers_what_it_took_and_leaves_nothing_in_dou
     await asyncio.sleep(0)
     late = link.send()
     await until(lambda: len(session.read_buffer) > 0)
-    link.client.hand_over()
     link.held[0](QUEUED)
     assert is_streamed(await taken)
     assert ((await late).kind, is_streamed(await late)) == (OutcomeKind.ACCEPTED, False)
@@ -211,7 +204,7 @@ async def test_a_relay_that_stops_answers_what_it_took_and_leaves_nothing_in_dou
 
 async def test_an_old_stream_is_closed_after_its_last_reply(link: Link, monkeypatch) -> None:
     await link.open_stream()
-    (attempt,), (sender,) = await link.hold(1), link.client._streams._all
+    (attempt,), (sender,) = await link.hold(1), link.client._streams.senders
     monkeypatch.setattr(stream_sender, "LIFETIME_S", 0)
     await until(lambda: sender.retired)
     link.held[0](QUEUED)

@@ -1,0 +1,223 @@
+"""Runs the `dialogue` of one transaction on an open connection.
+
+Replies drive the dialogue from the connection's `data_received`. A task exists only while large or spooled mail data is
+being read.
+
+A transaction times out when the remote is silent, not when it is slow (RFC 5321 section 4.5.3.2): each reply and each
+piece of data that the remote takes restarts the timeout. The timeout after the final dot is longer, because the remote
+may deliver the message before it replies, and a retry would then send a second copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import aclosing
+
+import msgspec
+
+from router.decision import ACCEPTED
+from smtp_edge.client.attempt import AttemptResult, DeliveryJob, OnResult
+from smtp_edge.client.connection.connector import SmtpConnection
+from smtp_edge.client.connection.limits_extension import NO_LIMITS, choose_recipients
+from smtp_edge.client.connection.reply_stream import WITHHELD, ConnectionLost, Withheld
+from smtp_edge.client.transaction.dialogue import NOTHING, Dialogue, LargeBody, MessageEnd, Step, dialogue
+from smtp_edge.client.transaction.mail_data import CHUNK_BYTES, read_chunks, read_stuffed
+from smtp_edge.client.transaction.parameters import find_obstacle, needs_scan, scan
+from smtp_edge.client.transaction.result import (
+    TransactionProgress,
+    build_broken,
+    build_result,
+    build_unable,
+    find_refusal,
+)
+from smtp_edge.reply import Reply
+
+
+class StaleConnection(Exception):
+    """A pooled connection was closed before the remote answered anything. No mail was sent: try a new connection."""
+
+
+class OutboundTransaction(msgspec.Struct, eq=False):
+    """One message on one connection.
+
+    Failures of the remote are results, except for StaleConnection. Any other exception that `on_result` receives is a
+    local fault, such as MailDataLost. A connection that is left in an unknown state is aborted.
+    """
+
+    connection: SmtpConnection
+    job: DeliveryJob
+    progress: TransactionProgress
+    timeout_s: float
+    """How long the remote may be silent before the final dot."""
+    final_timeout_s: float
+    """How long the remote may be silent after the final dot."""
+    release: Callable[[OutboundTransaction, bool], None]
+    """Called before `on_result`, when the connection is free. The flag is true if the message was accepted."""
+    on_result: OnResult | None
+    """Called once, unless the transaction is cancelled. None when the transaction has ended."""
+    deadline: float = math.inf
+    """The transaction cannot time out before this monotonic time. Call `check_timeout` from then on."""
+    _dialogue: Dialogue | None = None
+    _task: asyncio.Task[None] | None = None
+    _chunk_wanted: asyncio.Event | None = None
+
+    def start(self, eager: bool = False, scanned: bool = False) -> None:
+        """Send the first commands, or end at once if the remote cannot take the message. See `dialogue` for `eager`."""
+        connection, job, progress = self.connection, self.job, self.progress
+        try:
+            obstacle = find_obstacle(connection, job)
+            if obstacle is None and not scanned and needs_scan(connection, job):
+                if job.data.path is not None or job.data.size_bytes > CHUNK_BYTES:
+                    self._spawn(self._scan_and_start())
+                    return
+                obstacle = scan(connection, job)
+            if obstacle is None:
+                if connection.limits is not NO_LIMITS:
+                    progress.chosen = choose_recipients(connection.limits, connection.domains, progress.recipients)
+                    progress.recipients = [progress.recipients[index] for index in progress.chosen]
+                self._dialogue = dialogue(connection, job, progress, eager=eager)
+                first = next(self._dialogue)
+        except Exception as error:
+            self._end(error)
+            return
+        if obstacle is not None:
+            self._end(build_unable(connection, job, obstacle))
+            return
+        self.deadline = time.monotonic() + self.timeout_s
+        connection.stream.follower = self._advance
+        self._advance(first)
+
+    def check_timeout(self, now: float) -> None:
+        """End the transaction if the remote has been silent for too long. Otherwise move `deadline`."""
+        progress = self.progress
+        silent_since = max(progress.began, progress.dot_at, self.connection.stream.moved_at())
+        self.deadline = silent_since + (self.final_timeout_s if progress.dot_sent else self.timeout_s)
+        if self.deadline <= now:
+            self._end(TimeoutError())
+
+    def break_off(self, reason: str) -> None:
+        """End the transaction as if the connection had been lost."""
+        self.progress.broken_off = True
+        self._end(ConnectionLost(reason))
+
+    def cancel(self) -> None:
+        """Abort the connection and end the transaction without a result. Does nothing if it has ended."""
+        if self.on_result is not None:
+            self.on_result = lambda _outcome: None
+            self.break_off("the attempt was cancelled")
+
+    def _advance(self, step: Step = NOTHING) -> None:
+        """Carry out `step`, then feed the dialogue with the replies that have arrived and carry out what it yields."""
+        stream, steps = self.connection.stream, self._dialogue
+        assert steps is not None
+        cause: Reply | Exception
+        try:
+            while True:
+                if isinstance(step, MessageEnd):
+                    stream.write_soon(step.wire, self._may_complete)
+                elif isinstance(step, LargeBody):
+                    self._send_large(step)
+                elif step:
+                    stream.write_soon(step)
+                if stream.lost is None and (not stream.replies or (stream.full and self.progress.dot_sent)):
+                    return  # a reply to the final dot counts only after the socket has taken the dot
+                if not stream.replies:
+                    raise ConnectionLost(stream.lost)
+                step = steps.send(stream.replies.popleft())
+        except StopIteration as stop:
+            cause = stop.value
+        except Exception as error:
+            cause = error
+        self._end(cause)
+
+    def _may_complete(self) -> bool:
+        """Check the lease right before the end of the message is written. From then on the message is in doubt."""
+        progress = self.progress
+        try:
+            if not self.job.is_own():
+                raise Withheld(WITHHELD)
+        except Exception as error:
+            progress.broken_off = True
+            self._end(error)
+        if self.on_result is None:
+            return False
+        progress.dot_sent, progress.dot_at = True, time.monotonic()
+        if not progress.at_once:
+            progress.stage = "final dot"
+        return True
+
+    def _end(self, cause: AttemptResult | Reply | Exception) -> None:
+        """Release the connection and report the outcome. Only the first call has an effect."""
+        on_result, self.on_result = self.on_result, None
+        if on_result is None:
+            return
+        connection, progress = self.connection, self.progress
+        connection.stream.follower = None
+        if self._task is not None:
+            self._task.cancel()
+        if progress.out_of_step or isinstance(cause, Exception):
+            connection.stream.abort()
+        try:
+            if isinstance(cause, (ConnectionLost, OSError)):  # a TimeoutError is an OSError
+                cause = self._judge_loss(cause)
+            if isinstance(cause, Reply):
+                connection.used_count += 1
+                if cause.code == 421:
+                    connection.stream.close()
+                cause = build_result(connection, self.job, progress, cause, time.monotonic())
+        except Exception as error:
+            cause = error
+        self.release(self, isinstance(cause, AttemptResult) and cause.kind is ACCEPTED)
+        on_result(cause)
+
+    def _judge_loss(self, error: Exception) -> AttemptResult | Reply | StaleConnection:
+        """Decide what a lost connection or a timeout means. Return the refusal if one had ended the transaction."""
+        connection, progress = self.connection, self.progress
+        untouched = not (progress.answered or progress.broken_off or progress.dot_sent)
+        if untouched and connection.used_count and isinstance(error, ConnectionLost):
+            return StaleConnection()
+        return find_refusal(progress) or build_broken(connection, self.job, progress, error)
+
+    # -- large and spooled mail data -----------------------------------------------------------------------------------
+
+    async def _scan_and_start(self) -> None:
+        obstacle = await asyncio.to_thread(scan, self.connection, self.job)
+        if obstacle is None:
+            self.start(scanned=True)
+        else:
+            self._end(build_unable(self.connection, self.job, obstacle))
+
+    def _send_large(self, step: LargeBody) -> None:
+        if self._chunk_wanted is not None:
+            self._chunk_wanted.set()
+            return
+        if step is LargeBody.NEXT_CHUNK:
+            self._chunk_wanted = asyncio.Event()
+        self._spawn(self._pump())
+
+    async def _pump(self) -> None:
+        """Write the mail data piece by piece, as fast as the socket takes it or the dialogue asks for chunks."""
+        stream, wanted = self.connection.stream, self._chunk_wanted
+        async with aclosing(read_stuffed(self.job) if wanted is None else read_chunks(self.job)) as pieces:
+            async for piece, is_last in pieces:
+                if is_last:
+                    stream.write_soon(piece, self._may_complete)
+                    return
+                stream.write(piece)
+                if wanted is None:
+                    await stream.drain()
+                else:
+                    self.progress.chunk_sent = True
+                    await wanted.wait()
+                    wanted.clear()
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._task = asyncio.get_running_loop().create_task(work)
+        self._task.add_done_callback(self._check_task)
+
+    def _check_task(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._end(error)
