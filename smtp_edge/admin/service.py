@@ -16,6 +16,7 @@ import grpc
 
 from gossip.status import EventKind
 from router.decision import RouteQuery
+from router.planning.graph_copy import FORMATS
 from smtp_edge import __version__
 from smtp_edge.admin import convert
 from smtp_edge.admin.client import NODE_HEADER
@@ -73,12 +74,9 @@ class AdminService(QueueService):
     async def GetRoutes(self, request: pb.GetRoutesRequest, context: Context) -> pb.GetRoutesResponse:
         """The routing table."""
         view = self._view
-        class_ids = view.engine.class_ids
-        if request.class_id and request.class_id not in class_ids:
-            known = ", ".join(class_ids)
-            await fail(context, grpc.StatusCode.NOT_FOUND, f"no class {request.class_id!r} here; there are: {known}")
+        await self._check_class(request.class_id, context)
         waiting, routes = view.store.backlog_counts(), []
-        for class_id in [request.class_id] if request.class_id else class_ids:
+        for class_id in [request.class_id] if request.class_id else view.engine.class_ids:
             row = view.engine.row(class_id, view.now())
             routes.append(convert.convert_row(replace(row, backlog=waiting.get(class_id, 0))))
             await asyncio.sleep(0)  # thousands of classes take seconds, in which mail goes on
@@ -89,6 +87,23 @@ class AdminService(QueueService):
             routes=routes,
             plan=convert.convert_plan(view.engine.planning, view.now()),
         )
+
+    async def GetGraph(self, request: pb.GetGraphRequest, context: Context) -> pb.GetGraphResponse:
+        """Return the routing graph as text."""
+        name = request.format or "json"
+        if name not in FORMATS:
+            text = f"there is no format {name!r}; there are: {', '.join(FORMATS)}"
+            await fail(context, grpc.StatusCode.INVALID_ARGUMENT, text)
+        await self._check_class(request.class_id, context)
+        graph = self._view.engine.graph(request.class_id, self._view.now())
+        # The graph is a read-only copy, so a thread may format it while mail goes on.
+        return pb.GetGraphResponse(format=name, text=await asyncio.to_thread(FORMATS[name], graph))
+
+    async def _check_class(self, class_id: str, context: Context) -> None:
+        """End the call with NOT_FOUND if it names a class that this node does not have."""
+        known = self._view.engine.class_ids
+        if class_id and class_id not in known:
+            await fail(context, grpc.StatusCode.NOT_FOUND, f"no class {class_id!r} here; there are: {', '.join(known)}")
 
     async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
         """Where mail for an address would go, and why."""

@@ -28,7 +28,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from smtp_edge.config.networks import Networks
 from smtp_edge.envelope import BodyType, Client, Envelope, Forwarded, Notify, Recipient, verp_tag
@@ -39,6 +39,9 @@ from smtp_edge.sinks.loop_watchdog import offload
 from smtp_edge.sinks.message.delivery import Delivery
 from smtp_edge.sinks.message.message import Headers, Message
 from smtp_edge.sinks.message.protection import ProtectedError, Protection, Signed
+
+if TYPE_CHECKING:
+    from router.planning.graph_copy import MeshGraph
 
 __all__ = [
     "Accept",
@@ -244,6 +247,15 @@ def _unranked(_request: RouteRequest) -> tuple[RankedHop, ...]:
     return ()
 
 
+def _build_lone_relay(request: RouteRequest) -> MeshGraph:
+    """Build the graph of a relay without links, for a request that no router made."""
+    from router.planning.graph_copy import build_read_only  # networkx is slow to import, and most sinks do not need it
+
+    relay = {"name": "test", "kind": "relay", "zone": "default", "tags": (), "transit": True}
+    attributes = {"source": "peer:test", "class_id": request.class_id, "database_root": ""}
+    return build_read_only({"peer:test": relay}, {}, attributes)
+
+
 @dataclass(frozen=True, slots=True)
 class RouteRequest:
     """A delivery that needs a next hop now."""
@@ -273,6 +285,16 @@ class RouteRequest:
     """Hop ids of exits that refused it a moment ago, for a reason that may be theirs: another exit may take it."""
     rank: Callable[[RouteRequest], tuple[RankedHop, ...]] = field(default=_unranked, repr=False, compare=False)
     """Behind `ranking`; tests may set it."""
+    graph_of: Callable[[RouteRequest], MeshGraph] = field(default=_build_lone_relay, repr=False, compare=False)
+    """The function that `graph` calls; tests may set it."""
+
+    def graph(self) -> MeshGraph:
+        """Return a read-only `networkx.DiGraph` of the links that may carry mail of this class now.
+
+        Nodes are hop ids, and `graph.graph["source"]` is this relay. Measurements are up to a second old.
+        `docs/routing.md` lists the attributes.
+        """
+        return self.graph_of(self)
 
     def ranking(self) -> tuple[RankedHop, ...]:
         """Every next hop of this relay, the router's own choice first. It costs a fraction of a millisecond."""

@@ -28,6 +28,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.queue.spool import Spool
@@ -52,6 +53,9 @@ from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.fields import split_header
 from smtp_edge.sinks.message.message import Content, Headers, Message
 from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
+
+if TYPE_CHECKING:
+    from router.planning.graph_copy import MeshGraph
 
 __all__ = ["CLIENT", "Expanded", "FakeNode", "Outcome", "ask", "deliver", "expand", "originate", "route", "running"]
 
@@ -274,9 +278,13 @@ async def route(
     attempts: int = 0,
     avoid: Sequence[str] = (),
     ranking: Sequence[RankedHop] = (),
+    graph: MeshGraph | None = None,
     limit_s: float = 30.0,
 ) -> Route | Unreachable | Avoid | None:
-    """Ask a sink for the next hop of a delivery; `ranking` is the mesh's own. SinkFailure."""
+    """Ask a sink for the next hop of a delivery. Raises SinkFailure.
+
+    The sink gets `ranking` from `RouteRequest.ranking`, and a read-only copy of `graph` from `RouteRequest.graph`.
+    """
     request = RouteRequest(
         queue_id="Q1",
         sender=sender,
@@ -289,6 +297,10 @@ async def route(
         user=user,
         rank=lambda _request: tuple(ranking),
     )
+    if graph is not None:
+        from router.planning.graph_copy import copy_read_only  # networkx is slow to import
+
+        request = replace(request, graph_of=lambda _request: copy_read_only(graph))
     binding = Binding(type(sink).__name__, sink, timeout_s=limit_s)
     answer: Route | Unreachable | Avoid | None = await binding.ask(
         "route", sink.route(request), (Route, Unreachable, Avoid)

@@ -19,16 +19,26 @@ from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
 @click.command()
 @click.argument("class_id", metavar="[CLASS]", default="")
+@click.option(
+    "--graph",
+    "graph_format",
+    type=click.Choice(["dot", "graphml", "json"]),
+    help="Print the graph of relays, exits and usable links in this format instead of the table.",
+)
 @CONFIG
 @ADMIN
 @JSON
-def routes(class_id: str, config: Path, admin: str | None, as_json: bool) -> None:
+def routes(class_id: str, graph_format: str | None, config: Path, admin: str | None, as_json: bool) -> None:
     """Show the routing table: every next hop, and why it is used or not.
 
     A class is all mail that can take the same exits: a [[route]] of the configuration, or one domain (mx:DOMAIN) that
     is delivered directly.
     """
-    show(config, admin, as_json, "GetRoutes", {"class_id": class_id}, show_routes)
+    if graph_format is None:
+        show(config, admin, as_json, "GetRoutes", {"class_id": class_id}, show_routes)
+    else:
+        request = {"class_id": class_id, "format": graph_format}
+        show(config, admin, as_json, "GetGraph", request, lambda answer: str(answer.text))
 
 
 @click.command()

@@ -179,6 +179,7 @@ class SinkChain:
         alone = len(routers) == 1 and routers[0].rule is ALWAYS
         self.mesh = routers[0].sink if alone and isinstance(routers[0].sink, MeshRouter) else None
         """The mesh's own router, if it alone chooses next hops."""
+        self._graph_of = next((each.sink.graph for each in routers if isinstance(each.sink, MeshRouter)), None)
         self._rng = rng or random.Random()
         self._recipients = {
             event: RecipientIndex(binding.rule for binding in bindings) for event, bindings in self._by_event.items()
@@ -280,7 +281,7 @@ class SinkChain:
         self._holders += 1
         try:
             if self._rank is not None:
-                delivery = replace(delivery, rank=self._rank)
+                delivery = replace(delivery, rank=self._rank, graph_of=self._graph_of or delivery.graph_of)
             for binding in self._by_event["route"]:
                 if binding.rule is not ALWAYS and binding.rule.select(_build_facts(delivery)) is None:
                     continue

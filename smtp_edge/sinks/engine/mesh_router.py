@@ -15,6 +15,7 @@ from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, U
 
 if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start faster without networkx
     from router.engine import RoutingEngine
+    from router.planning.graph_copy import MeshGraph
 
 TOO_LARGE, TOO_LARGE_STATUS = "no exit takes a message of this size", "5.3.4"
 """Enhanced status code: message too big for system (RFC 3463)."""
@@ -65,6 +66,10 @@ class MeshRouter(Sink):
     def burst(self, hop: Hop, rule: str) -> int:
         """For how many messages that have come together such an answer holds."""
         return self._engine.burst(hop, rule, self._now())
+
+    def graph(self, delivery: RouteRequest) -> MeshGraph:
+        """Return the read-only routing graph of a delivery's class."""
+        return self._engine.graph(delivery.class_id, self._now())
 
     def rank(self, delivery: RouteRequest) -> tuple[RankedHop, ...]:
         """All next hops of this node with their measurements, the router's choice first."""

@@ -44,6 +44,11 @@ class AdminStub(object):
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetRoutesRequest.SerializeToString,
                 response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetRoutesResponse.FromString,
                 _registered_method=True)
+        self.GetGraph = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/GetGraph',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGraphRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGraphResponse.FromString,
+                _registered_method=True)
         self.Explain = channel.unary_unary(
                 '/smtpmesh.admin.v1.Admin/Explain',
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ExplainRequest.SerializeToString,
@@ -163,6 +168,13 @@ class AdminServicer(object):
 
     def GetRoutes(self, request, context):
         """The next hops of each destination class in order, with everything that their scores are made of.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetGraph(self, request, context):
+        """The graph of the relays, the exits and the links that may carry mail now, as DOT, GraphML or JSON.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -328,6 +340,11 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetRoutesRequest.FromString,
                     response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetRoutesResponse.SerializeToString,
             ),
+            'GetGraph': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetGraph,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGraphRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGraphResponse.SerializeToString,
+            ),
             'Explain': grpc.unary_unary_rpc_method_handler(
                     servicer.Explain,
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ExplainRequest.FromString,
@@ -488,6 +505,33 @@ class Admin(object):
             '/smtpmesh.admin.v1.Admin/GetRoutes',
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetRoutesRequest.SerializeToString,
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetRoutesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetGraph(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/GetGraph',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGraphRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGraphResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -234,6 +234,7 @@ def test_a_generic_client_finds_the_service_and_its_methods(served: Served) -> N
     assert reflection_client.list_methods(served.address) == [
         "GetStatus",
         "GetRoutes",
+        "GetGraph",
         "Explain",
         "WhatIf",
         "ListNodes",

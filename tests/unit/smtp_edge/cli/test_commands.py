@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from gossip.linkstate import ClassLoad, Load
+from router.planning.topology import Topology
 from router.policy import DestinationClass, RouteTable
 from smtp_edge import __version__
 from smtp_edge.cli import cli
@@ -66,7 +67,7 @@ def test_routes_shows_the_joint_plan_and_its_shares(served: Served) -> None:
     load = Load(classes=(ClassLoad("default", 0, 0, 30_000),))
     loaded = replace(snapshot, nodes=tuple(replace(node, load=load) for node in snapshot.nodes))
     while view.engine.planning.begin(
-        loaded, {"default": DestinationClass("default", ("host:a", "host:b"))}, view.now()
+        Topology(loaded), {"default": DestinationClass("default", ("host:a", "host:b"))}, view.now()
     ):
         view.engine.plan_step(view.now())
     plan = view.engine.planning.plan
@@ -286,6 +287,7 @@ def test_queue_show_of_an_unknown_message_says_what_that_may_mean(served: Served
     [
         (["routes"], "GetRoutes", {}),
         (["routes", "partners"], "GetRoutes", {"class_id": "partners"}),
+        (["routes", "--graph", "dot"], "GetGraph", {"format": "dot"}),
         (["explain", "x@y.test"], "Explain", {"address": "x@y.test"}),
         (["status"], "GetStatus", {}),
         (["nodes"], "ListNodes", {}),

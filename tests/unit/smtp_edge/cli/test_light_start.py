@@ -48,7 +48,8 @@ def test_a_question_to_a_socket_imports_what_a_call_needs() -> None:
 
 def test_a_command_does_not_import_the_others() -> None:
     modules = list_modules("version")
-    assert {name for name in modules if name.startswith("smtp_edge.cli.")} == {"smtp_edge.cli.setup.version"}
+    commands = {name for name in modules if name.startswith("smtp_edge.cli.")}
+    assert commands == {"smtp_edge.cli.setup", "smtp_edge.cli.setup.version"}
     assert "asyncio" not in modules
 
 

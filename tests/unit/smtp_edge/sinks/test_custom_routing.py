@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import networkx as nx
 import pytest
 
 from router.decision import ExitHop, Hop, HopKind
@@ -12,8 +13,8 @@ from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from smtp_edge.envelope import Recipient
-from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import route
@@ -64,6 +65,37 @@ async def test_without_weighted_the_order_is_the_sinks_own() -> None:
 def test_a_weight_that_means_nothing_is_refused(weight: float) -> None:
     with pytest.raises(ValueError, match="a number from 0"):
         Route((NextHop("host:a", weight),), weighted=True)
+
+
+class Dearest(Sink):
+    """Chooses the heaviest edge of the graph. With `cheats` it first tries to make that edge light."""
+
+    def __init__(self, *, cheats: bool = False) -> None:
+        self.cheats = cheats
+
+    async def route(self, delivery: RouteRequest) -> Route | None:
+        links = delivery.graph()[delivery.graph().graph["source"]]
+        if self.cheats:
+            links["host:us"]["weight"] = 0
+        return Route((NextHop(max(links, key=lambda hop: links[hop]["weight"])),)) if links else None
+
+
+async def test_a_sink_sees_the_routers_graph_and_cannot_change_it() -> None:
+    router = build_router()
+    cheating, honest = (
+        SinkChain([Binding("mine", sink), Binding("mesh", router)], rank=router.rank)
+        for sink in (Dearest(cheats=True), Dearest())
+    )
+    assert isinstance(await cheating.route(REQUEST), Unreachable)
+    assert await honest.route(REQUEST) == Route((NextHop("host:us"),))
+
+
+async def test_the_kit_gives_a_sink_a_read_only_graph_as_a_node_does() -> None:
+    graph = nx.DiGraph([("peer:n1", "host:us", {"weight": 8})], source="peer:n1")
+    assert await route(Dearest(), graph=graph) == Route((NextHop("host:us"),))
+    assert await route(Dearest()) is None
+    with pytest.raises(SinkFailure):
+        await route(Dearest(cheats=True), graph=graph)
 
 
 async def test_a_sink_sees_the_routers_own_ranking() -> None:

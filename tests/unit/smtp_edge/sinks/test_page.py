@@ -19,7 +19,7 @@ async def test_the_tests_on_the_page_pass(tmp_path: Path) -> None:
     module = types.ModuleType("page")
     exec(compile(CODE, "docs/sinks.md", "exec"), module.__dict__)
     tests = [value for name, value in vars(module).items() if name.startswith("test_")]
-    assert len(tests) == 3
+    assert len(tests) == 4
     for test in tests:
         await (test(tmp_path) if inspect.signature(test).parameters else test())
     team = module.Team()
