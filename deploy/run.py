@@ -50,6 +50,7 @@ APT_PEERS = {
     "pg_ctlcluster": "postgresql",
     "pgbouncer": "pgbouncer",
     "curl": "curl",
+    "dot": "graphviz",
     "msmtp": "msmtp",
     "clamd": "clamav-daemon",
     "clamav-milter": "clamav-milter",
