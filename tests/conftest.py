@@ -6,16 +6,20 @@ A test is `slow` if it starts a process, needs another program, or takes about h
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import glob
 import os
 import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
+
+from tests.steady_loop import SteadyLoop
 
 # Hypothesis would time each example, and fail on a busy machine.
 settings.register_profile("busy", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -57,6 +61,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(10_000)
     gc.enable()
+
+
+def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """Choose the event loop of an asynchronous test. Tests of real processes use the real clock."""
+    return {"real": asyncio.new_event_loop} if item.path.parent in SLOW_FOLDERS else {"steady": SteadyLoop}
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

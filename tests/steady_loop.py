@@ -1,0 +1,46 @@
+"""The event loop of unit tests and dialogues. Its clock does not count the time that a busy machine costs.
+
+Many tests give the code a short timeout, because one of their cases has to run into it. On the real clock, the other
+cases run into it too whenever the process is not scheduled for a moment. On this clock, an iteration of the loop takes
+no longer than the loop asked to wait, plus `ITERATION_MAX_S`. So timers fire in order, and whatever the two ends of a
+loopback connection can do without waiting is done before a timeout ends.
+
+The clock is never faster than the real one. As with uvloop, it stands still during an iteration. Waiting for a thread
+or a process takes real time, and so does everything that reads `time.monotonic`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import selectors
+import time
+
+ITERATION_MAX_S = 0.001
+"""Most time that the work of one iteration counts for. With none, a loop that is never idle would fire no timers."""
+
+
+class _Selector(selectors.DefaultSelector):
+    def __init__(self) -> None:
+        super().__init__()
+        self.now = self._read_at = time.monotonic()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        began = time.monotonic()
+        ready = super().select(timeout)
+        ended = time.monotonic()
+        self.now += min(began - self._read_at, ITERATION_MAX_S)
+        self.now += min(ended - began, math.inf if timeout is None else timeout)
+        self._read_at = ended
+        return ready
+
+
+class SteadyLoop(asyncio.SelectorEventLoop):
+    """An ordinary event loop with that clock."""
+
+    def __init__(self) -> None:
+        self._clock = _Selector()
+        super().__init__(self._clock)
+
+    def time(self) -> float:
+        return self._clock.now
