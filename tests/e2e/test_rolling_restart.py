@@ -16,12 +16,11 @@ import pytest
 from smtp_edge.demo.cluster import Cluster, Relay
 from smtp_edge.demo.submit import Submitter
 from tests.e2e.keeper import Keeper
+from tests.e2e.releases import RELEASES, from_release, unpack_release
 from tests.e2e.scene import FULL, admin_calls, wait_members, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "operations.md").read_text("utf-8")
-RELEASE = "7ca9517"
-"""The version from which the nodes are upgraded."""
 ANSWER_AFTER_S = (0, 2, 15)
 """Of each smart host, after the final dot."""
 STUBS = {
@@ -39,15 +38,6 @@ def read_script() -> str:
     return str(script)
 
 
-def unpack_release(folder: Path) -> Path:
-    done = subprocess.run(["git", "-C", ROOT, "archive", "-o", folder / "old.tar", RELEASE], check=False)
-    if done.returncode:
-        pytest.skip(f"this checkout does not have the commit {RELEASE}")
-    (folder / "old").mkdir()
-    subprocess.run(["tar", "-xf", folder / "old.tar", "-C", folder / "old"], check=True)
-    return folder / "old"
-
-
 def restart(relay: Relay, command: list[str]) -> None:
     process = relay.server.process
     assert process is not None
@@ -57,9 +47,11 @@ def restart(relay: Relay, command: list[str]) -> None:
     relay.server.spawn()
 
 
-def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, release: str) -> None:
     letters = "ABCDE" if FULL else "ABC"
-    old = unpack_release(folder)
+    if (old := unpack_release(release, folder)) is None:
+        pytest.skip(f"this checkout does not have the commit {release}")
     with ExitStack() as stack:
         hosts = [stack.enter_context(Keeper(answer_after_s=seconds)) for seconds in ANSWER_AFTER_S]
         external = {f"k{number}": host.port for number, host in enumerate(hosts)}
@@ -67,8 +59,7 @@ def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path) -> No
         relays = {f"mx{number}": relay for number, relay in enumerate(cluster.relays.values(), 1)}
         current = {name: [*relay.server.command] for name, relay in relays.items()}
         for relay in relays.values():
-            python, *words = relay.server.command
-            relay.server.command = ["env", f"PYTHONPATH={old}:{old}/proto", python, "-P", *words]
+            relay.server.command = from_release(old, relay.server.command)
         desk = folder / "desk"
         (desk / "bin").mkdir(parents=True)
         for name, text in STUBS.items():
