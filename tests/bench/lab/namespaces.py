@@ -46,11 +46,12 @@ def ip(*words: str) -> None:
 
 def call_inside(name: str, function: Callable[[], T]) -> T:
     """Call it in a namespace: its sockets belong to that namespace, also when they are used elsewhere."""
-    with ThreadPoolExecutor(1, initializer=_enter, initargs=(name,)) as thread:  # only this thread moves, and it ends
+    with ThreadPoolExecutor(1, initializer=enter, initargs=(name,)) as thread:  # only this thread moves, and it ends
         return thread.submit(function).result(30)
 
 
-def _enter(name: str) -> None:
+def enter(name: str) -> None:
+    """Move this thread into a namespace. Threads and processes that it starts later are there, too."""
     descriptor = os.open(f"/var/run/netns/{name}", os.O_RDONLY)
     try:
         if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
@@ -132,6 +133,10 @@ class Halves(Names):
             ip("-n", middle, "link", "set", member, "master", side, "up")
             ip("-n", space, "addr", "add", f"{self.host(member)}/24", "dev", "eth0")
             ip("-n", space, "link", "set", "eth0", "up")
+
+    def space(self, member: str) -> str:
+        """Name of its namespace."""
+        return self._spaces[member]
 
     def host(self, member: str) -> str:
         """Its address."""

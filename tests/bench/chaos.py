@@ -1,0 +1,349 @@
+"""Real relays under a random mix of overlapping faults: is any accepted mail lost or stuck?
+
+    python3 deploy/run.py bench chaos [--queue default|copies|postgres] [--mixed] [--minutes 8] [--seed N] [--rate 4]
+
+The faults are kill, freeze, orderly stop, one-way and two-way cuts, lost replies, drain, reload, and export with
+import. Disks are lost or restored from a backup only where the storage promises to survive that: with PostgreSQL at any
+time, with copies once every relay has a keeper. The seed decides the mail and the faults, but not the timing.
+
+When the faults are over, held mail is released, as an operator would do. A recipient that got 250 and has then neither
+arrived nor bounced is stuck if a queue lists it, and lost if none does. The exit code is 1 if any is lost or stuck,
+and the folder with logs, queues and `faults.log` is then kept. Needs root, for network namespaces.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import itertools
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.bench.lab import testbed
+from tests.bench.lab.cluster import LabError
+from tests.bench.lab.namespaces import Halves, enter, unavailable
+from tests.bench.lab.testbed import DATABASE, OUTSIDE, Relay, Testbed, wait_for
+from tests.bench.lab.traffic import RECIPIENT, Exit, Ledger, build_mail, submit
+from tests.e2e.postgresql import postgresql
+from tests.e2e.releases import RELEASES, unpack_release
+
+WEIGHTS = {"kill": 4, "freeze": 2, "stop": 2, "cut_one_way": 2, "cut": 2, "isolate": 1, "lose_replies": 3}
+WEIGHTS |= {"drain": 2, "reload": 1, "move_queue": 1}
+DISK_WEIGHTS = {"lose_disk": 0.5, "restore_disk": 0.5}
+"""Each name is a method of `Faults`."""
+BETWEEN_S = 4.0
+"""Mean time from one fault to the next. It is less than their mean duration, so they overlap."""
+DURATION_S = (0.5, 14.0)
+"""Some faults end before the others notice them, and some after a takeover."""
+START_MAX_S = 120.0
+CALM_MAX_S = 30.0
+CALM_S = 5.0
+"""Time without faults before a disk with copies is lost. In it, relays notice that their keeper has gone."""
+STALL_MAX_S = 120.0
+"""Mail is given up when none has arrived for so long after the faults."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """One thing that goes wrong. Some kinds do not use `other`."""
+
+    kind: str
+    relay: Relay
+    other: Relay
+    duration_s: float
+
+
+class Faults:
+    """Plays random faults on a testbed. Each fault mends what it broke before it ends."""
+
+    def __init__(self, bed: Testbed, queue: str, rng: random.Random) -> None:
+        self._bed, self._queue, self._rng = bed, queue, rng
+        self._running: set[asyncio.Task[None]] = set()
+        self._numbers = itertools.count(1)
+        self.played: Counter[str] = Counter()
+        self.overlapping = 0
+        """Faults that began while another was in effect."""
+
+    def note(self, text: str) -> None:
+        """Append a line to faults.log, with the time in UTC as in the relays' logs."""
+        with (self._bed.folder / "faults.log").open("a") as file:
+            print(time.strftime("%H:%M:%S", time.gmtime()), text, file=file)
+
+    async def play(self, seconds: float) -> None:
+        """Begin faults for so long, and return when the last has ended."""
+        weights = WEIGHTS | (DISK_WEIGHTS if self._queue != "default" else {})
+        deadline = time.monotonic() + seconds
+        async with asyncio.TaskGroup() as group:
+            while time.monotonic() < deadline:
+                await asyncio.sleep(self._rng.expovariate(1 / BETWEEN_S))
+                (kind,) = self._rng.choices(list(weights), list(weights.values()))
+                relay, other = self._rng.sample(list(self._bed.relays.values()), 2)
+                fault = Fault(kind, relay, other, self._rng.uniform(*DURATION_S))
+                if kind in DISK_WEIGHTS and self._queue == "copies" and not await self._wait_for_two_copies():
+                    self.note(f"no {kind}: a relay has no keeper")
+                elif not relay.busy and not (kind == "move_queue" and other.busy):
+                    self.overlapping += bool(self._running)
+                    self._running.add(task := group.create_task(self._play(fault)))
+                    task.add_done_callback(self._running.discard)
+                    await asyncio.sleep(0)  # lets the fault mark its relay as busy
+
+    async def _play(self, fault: Fault) -> None:
+        name = f"{next(self._numbers)}: {fault.kind} {fault.relay.name} (other: {fault.other.name})"
+        self.played[fault.kind] += 1
+        self.note(f"{name} for {fault.duration_s:.1f} s")
+        await getattr(self, fault.kind)(fault)
+        self.note(f"{name} is over")
+
+    async def _wait_for_two_copies(self) -> bool:
+        await asyncio.gather(*self._running)
+        await asyncio.sleep(CALM_S)
+        return await wait_for(lambda: all(relay.has_keeper() for relay in self._bed.relays.values()), CALM_MAX_S)
+
+    async def supervise(self) -> None:
+        """Start each relay whose process has ended by itself, as a service manager would."""
+        while True:
+            await asyncio.sleep(1)
+            for relay in self._bed.relays.values():
+                if not relay.busy and not relay.server.alive:
+                    self.note(f"{relay.name} has ended by itself")
+                    self.played["ended by itself"] += 1
+                    relay.spawn()
+
+    @contextlib.asynccontextmanager
+    async def _down(self, relay: Relay, *, orderly: bool) -> AsyncIterator[None]:
+        """End a relay's process, and start it again afterwards."""
+        relay.busy = True
+        await asyncio.to_thread(relay.server.stop if orderly else relay.server.kill)
+        yield
+        relay.spawn()
+        await wait_for(lambda: not relay.server.alive or self._bed.calls.call(relay.name, "GetStatus"), START_MAX_S)
+        relay.busy = False
+
+    # -- the faults ----------------------------------------------------------------------------------------------------
+
+    async def kill(self, fault: Fault) -> None:
+        async with self._down(fault.relay, orderly=False):
+            await asyncio.sleep(fault.duration_s)
+
+    async def stop(self, fault: Fault) -> None:
+        """Stop a relay, and take the backup that `restore_disk` uses."""
+        folder = fault.relay.folder
+        async with self._down(fault.relay, orderly=True):
+            shutil.rmtree(folder / "backup", ignore_errors=True)
+            shutil.copytree(folder / "data", folder / "backup")
+            await asyncio.sleep(fault.duration_s)
+
+    async def freeze(self, fault: Fault) -> None:
+        relay, process = fault.relay, fault.relay.server.process
+        assert process is not None
+        relay.busy = True
+        process.send_signal(signal.SIGSTOP)
+        await asyncio.sleep(fault.duration_s)
+        process.send_signal(signal.SIGCONT)
+        relay.busy = False
+
+    async def cut_one_way(self, fault: Fault) -> None:
+        with self._bed.cut([(fault.relay.name, fault.other.name)]):
+            await asyncio.sleep(fault.duration_s)
+
+    async def cut(self, fault: Fault) -> None:
+        with self._bed.cut([(fault.relay.name, fault.other.name), (fault.other.name, fault.relay.name)]):
+            await asyncio.sleep(fault.duration_s)
+
+    async def isolate(self, fault: Fault) -> None:
+        """Cut a relay from the other relays and the database, but not from its clients and smart hosts."""
+        name = fault.relay.name
+        others = {*self._bed.relays, DATABASE} - {name}
+        with self._bed.cut([pair for other in others for pair in ((name, other), (other, name))]):
+            await asyncio.sleep(fault.duration_s)
+
+    async def lose_replies(self, fault: Fault) -> None:
+        """Break a connection to a relay's mesh port in place of its next reply, once a second."""
+        for _ in range(int(fault.duration_s) + 1):
+            fault.relay.replies_to_lose = 1
+            await asyncio.sleep(1)
+        fault.relay.replies_to_lose = 0
+
+    async def drain(self, fault: Fault) -> None:
+        await self._bed.call(fault.relay, "DrainNode")
+        await asyncio.sleep(fault.duration_s)
+        await wait_for(lambda: self._bed.calls.call(fault.relay.name, "UndrainNode"), START_MAX_S)
+
+    async def reload(self, fault: Fault) -> None:
+        fault.relay.configure(retry_max_s=5 + int(fault.duration_s))
+        await self._bed.call(fault.relay, "Reload")
+
+    async def move_queue(self, fault: Fault) -> None:
+        """Export a relay's mail and import it at another, as docs/operations.md describes."""
+        source, target = fault.relay, fault.other
+        if target.release and not source.release:  # no release promises to read the files of a later one
+            source, target = target, source
+        file = self._bed.folder / f"export-{self.played['move_queue']}"
+        source.busy = target.busy = True
+        copies = source.queue.get("copies", 1)
+        if copies > 1:  # `queue export` asks for this first
+            async with self._down(source, orderly=True):
+                source.configure(copies=1)
+        async with self._down(source, orderly=True):
+            exported = await source.run("queue", "export", file)
+            self.note(f"{source.name}: {exported.stdout}{exported.stderr}".strip())
+            source.configure(copies=copies)
+        if not file.exists():
+            target.busy = False
+            return
+        async with self._down(target, orderly=True):
+            imported = await target.run("queue", "import", file)
+            self.note(f"{target.name}: {imported.stdout}{imported.stderr}".strip())
+            if imported.returncode and not exported.returncode:
+                raise LabError(f"{target.name} cannot import {file}: {imported.stderr}")
+
+    async def lose_disk(self, fault: Fault) -> None:
+        async with self._down(fault.relay, orderly=False):
+            shutil.rmtree(fault.relay.folder / "data")
+            (fault.relay.folder / "data").mkdir(mode=0o700)
+            await asyncio.sleep(fault.duration_s)
+
+    async def restore_disk(self, fault: Fault) -> None:
+        folder = fault.relay.folder
+        async with self._down(fault.relay, orderly=False):
+            shutil.rmtree(folder / "data")
+            shutil.copytree(folder / "backup", folder / "data")
+            await asyncio.sleep(fault.duration_s)
+        await self._bed.call(fault.relay, "UndrainNode")  # the backup may have been taken during a drain
+
+
+async def send_mail(bed: Testbed, ledger: Ledger, rate: float, rng: random.Random, done: asyncio.Event) -> None:
+    """Submit messages to random relays until `done` is set, and wait for the last replies."""
+    async with asyncio.TaskGroup() as group:
+        for number in itertools.takewhile(lambda _: not done.is_set(), itertools.count()):
+            host = bed.net.host(rng.choice(list(bed.relays)))
+            group.create_task(submit(ledger, host, testbed.SMTP_PORT, *build_mail(number, rng)))
+            await asyncio.sleep(rng.expovariate(rate))
+
+
+async def list_queued(bed: Testbed, *options: str) -> set[str]:
+    """Return the recipients that `smtpmesh queue` lists on any relay."""
+    found = await asyncio.gather(
+        *(relay.run("queue", "--json", "--limit", "100000", *options) for relay in bed.relays.values())
+    )
+    return {recipient for listed in found for recipient in RECIPIENT.findall(listed.stdout)}
+
+
+async def settle(bed: Testbed, ledger: Ledger) -> set[str]:
+    """Release held mail and wait while missing mail arrives. Return the recipients that were missing and held."""
+    held: set[str] = set()
+    progress_at = time.monotonic()
+    while (missing := ledger.find_missing()) and time.monotonic() - progress_at < STALL_MAX_S:
+        if await wait_for(lambda: ledger.find_missing() != missing, 20):
+            progress_at = time.monotonic()
+        elif found := await list_queued(bed, "--state", "held") & missing:
+            held |= found
+            await asyncio.gather(*(relay.run("queue", "release", "--all") for relay in bed.relays.values()))
+    await wait_for(lambda: all(bed.calls.waiting(name) == 0 for name in bed.relays), 20)  # for late duplicates
+    return held
+
+
+async def start(bed: Testbed, host: Exit, database_port: int) -> asyncio.Server:
+    """Start the relays, wait until they form a mesh, and return the smart host's server."""
+    server = await asyncio.start_server(host.serve, bed.net.host(OUTSIDE), testbed.SMTP_PORT, limit=2**20)
+    if database_port:
+        await bed.forward(DATABASE, testbed.DATABASE_PORT, ("127.0.0.1", database_port))
+    for name, relay in bed.relays.items():
+        await bed.forward(name, testbed.FORWARDED_PORT, (bed.net.host(name), testbed.MESH_PORT))
+        shutil.copytree(relay.folder / "data", relay.folder / "backup")
+        relay.spawn()
+    if not await wait_for(lambda: all(bed.calls.members(name) == len(bed.relays) for name in bed.relays), START_MAX_S):
+        raise LabError("the relays form no mesh")
+    return server
+
+
+async def run(bed: Testbed, options: argparse.Namespace, database_port: int) -> bool:
+    """Play one run and print its ledger. Return True if nothing is lost or stuck."""
+    ledger, done = Ledger(), asyncio.Event()
+    host, faults = Exit(ledger), Faults(bed, options.queue, random.Random(f"faults {options.seed}"))
+    with contextlib.closing(bed), contextlib.closing(await start(bed, host, database_port)):
+        async with asyncio.TaskGroup() as group:
+            supervisor = group.create_task(faults.supervise())
+            mail = group.create_task(send_mail(bed, ledger, options.rate, random.Random(options.seed), done))
+            await faults.play(options.minutes * 60)
+            done.set()
+            await mail
+            host.defers = False
+            held = await settle(bed, ledger)
+            queued = await list_queued(bed) if ledger.find_missing() else set()
+            supervisor.cancel()
+        stuck, lost = ledger.find_missing() & queued, ledger.find_missing() - queued
+        for relay in bed.relays.values() if stuck or lost else ():
+            print((await relay.run("health")).stdout.partition(" | ")[0].strip())
+    kinds = ", ".join(f"{kind} {count}" for kind, count in faults.played.most_common())
+    print(f"faults: {kinds}; {faults.overlapping} began during another")
+    print(
+        f"bounced {len(ledger.bounced)}, held and released {len(held)}, changed {ledger.changed},"
+        f" refused but delivered {len(ledger.refused & ledger.arrived.keys())}"
+    )
+    print(
+        f"accepted {len(ledger.accepted)}, lost {len(lost)}, doubled {len(ledger.find_doubled())}, stuck {len(stuck)}"
+    )
+    for title, recipients in {"lost": lost, "stuck": stuck, "doubled": ledger.find_doubled()}.items():
+        (bed.folder / f"{title}.txt").write_text("".join(f"{recipient}\n" for recipient in sorted(recipients)))
+    if not ledger.accepted:
+        raise LabError("no mail was accepted")
+    return not (lost or stuck)
+
+
+def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
+    """Make the network, the database and the relays, and call `run`."""
+    names = [f"relay-{letter}" for letter in "abcde"[: options.relays]]
+    releases: dict[str, Path | None] = dict.fromkeys(names)
+    if options.mixed:
+        if (release := unpack_release(RELEASES[-1], folder)) is None:
+            raise LabError(f"this checkout does not have the commit {RELEASES[-1]}")
+        releases |= dict.fromkeys(old := random.Random(options.seed).sample(names, len(names) // 2), release)
+        print(f"{RELEASES[-1]} runs on {', '.join(old)}")
+    with Halves([*names, OUTSIDE, DATABASE]) as net, contextlib.ExitStack() as stack:
+        enter(net.space(OUTSIDE))
+        queue: dict[str, object] = {"copies": 2} if options.queue == "copies" else {}
+        database_port = 0
+        if options.queue == "postgres":
+            database = stack.enter_context(postgresql())
+            database_port, password = database.port, shutil.copy(database.password_file, folder)
+            url = f"postgresql://mesh@{net.host(DATABASE)}:{testbed.DATABASE_PORT}/postgres"
+            queue = {"store": url, "store_password_file": password}
+        return asyncio.run(run(Testbed(folder, net, releases, queue), options, database_port))
+
+
+def main() -> int:
+    """Run the benchmark and return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--queue", choices=("default", "copies", "postgres"), default="default")
+    parser.add_argument("--mixed", action="store_true", help=f"some relays run release {RELEASES[-1]}")
+    parser.add_argument("--minutes", type=float, default=8.0, help="time during which faults begin")
+    parser.add_argument("--seed", type=int, default=random.randrange(2**32))
+    parser.add_argument("--rate", type=float, default=4.0, help="messages a second")
+    parser.add_argument("--relays", type=int, choices=(3, 4, 5), default=3)
+    parser.add_argument("--keep", action="store_true", help="keep the folder also if nothing is lost or stuck")
+    options = parser.parse_args()
+    if reason := unavailable():
+        sys.exit(f"bench chaos {reason}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that processes and namespaces are removed
+    folder = Path(tempfile.mkdtemp(prefix="smtpmesh-chaos-"))
+    print(f"--queue {options.queue} --seed {options.seed} in {folder}", flush=True)
+    passed = set_up_and_run(folder, options)
+    if passed and not options.keep:
+        shutil.rmtree(folder)
+    else:
+        print(f"kept: {folder}")
+    return int(not passed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,242 @@
+"""The relays of `bench chaos`, each in a network namespace of its own, with the means to break and mend them.
+
+This process moves into one more namespace, from which it plays clients and smart host. It also forwards the
+connections to each relay's mesh port, so that it can lose replies, and those to the database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+from gossip.pki.identity import Authority
+from smtp_edge.demo.cluster import SOURCE_ROOT, DemoProcess, issue_identity
+from smtp_edge.demo.relay_watch import AdminCalls, LogReader
+from tests.bench.lab.namespaces import Halves, call_inside
+from tests.e2e.releases import from_release
+
+OUTSIDE, DATABASE = "outside", "database"
+"""The members of the network that are not relays."""
+SMTP_PORT, GOSSIP_PORT, MESH_PORT, FORWARDED_PORT, DATABASE_PORT = 2525, 7946, 2526, 2527, 5432
+POLL_S = 0.25
+COMMAND_MAX_S = 300.0
+CONFIGURATION = """\
+[node]
+name = "{name}"
+hostname = "{name}.chaos.test"
+data_dir = "data"
+
+[cluster]
+ca = "ca.crt"
+certificate = "node.crt"
+key = "node.key"
+
+[gossip]
+listen = "{host}:{GOSSIP_PORT}"
+join = {join}
+
+[mesh]
+listen = "{host}:{MESH_PORT}"
+advertise = "{host}:{FORWARDED_PORT}"
+
+[[listener]]
+listen = "{host}:{SMTP_PORT}"
+allow_networks = ["{outside}/32"]
+
+[[route]]
+name = "gate"
+domains = ["gate.test"]
+via = ["gate"]
+
+[[route]]
+name = "default"
+domains = ["*"]
+via = ["everywhere"]
+
+[[smart_host]]
+name = "everywhere"
+{exit}
+
+[[smart_host]]
+name = "gate"
+{gate}
+
+[admin]
+listen = "unix:{folder}/admin.sock"
+
+[log]
+format = "json"
+
+[queue]
+retry_first_s = 2
+in_doubt_hold_s = 5
+"""
+
+
+@dataclass(slots=True)
+class Relay:
+    """One relay: its files, its process, and the faults that it is under."""
+
+    name: str
+    folder: Path
+    release: Path | None
+    """The root of the earlier release that it runs, or None for this checkout."""
+    server: DemoProcess
+    common: str
+    """Its configuration up to the keys in `queue`."""
+    queue: dict[str, object]
+    busy: bool = False
+    """A fault has control of its process."""
+    replies_to_lose: int = 0
+    keeper: str = ""
+    """The relay that has a copy of all its mail, according to its log."""
+    log: LogReader = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.log = LogReader(self.name, self.server.log)
+        self.configure()
+
+    def configure(self, **queue: object) -> None:
+        """Write node.toml, with these keys of `[queue]` changed."""
+        self.queue |= queue
+        keys = "".join(f"{key} = {json.dumps(value)}\n" for key, value in self.queue.items())
+        (self.folder / "node.toml").write_text(self.common + keys)
+
+    def has_keeper(self) -> bool:
+        """Return True if its log says that another relay has a copy of all its mail."""
+        for line in self.log.read():
+            if line.get("event") == "copies.whole":
+                self.keeper = line["keeper"]
+            elif line.get("event") == "copies.no_keeper" and line.get("relay") == self.keeper:
+                self.keeper = ""
+        return bool(self.keeper)
+
+    def spawn(self) -> None:
+        """Start its process."""
+        self.has_keeper()  # skips the lines of the process before
+        self.keeper = ""
+        self.server.spawn()
+
+    async def run(self, *words: str | Path) -> subprocess.CompletedProcess[str]:
+        """Run a command of `smtpmesh` as its operator would."""
+        return await asyncio.to_thread(
+            subprocess.run,
+            build_command(self.folder, self.release, *words),
+            cwd=SOURCE_ROOT,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_MAX_S,
+        )
+
+
+class Testbed:
+    """The relays and their network. The first relay is the only one with the exit `gate`."""
+
+    def __init__(self, folder: Path, net: Halves, releases: dict[str, Path | None], queue: dict[str, object]) -> None:
+        """Write the files of each relay in `releases`. `queue` holds keys of `[queue]` for all of them."""
+        self.folder, self.net = folder, net
+        self._blocked: Counter[tuple[str, str]] = Counter()
+        self._forwarders: list[asyncio.Server] = []
+        authority = Authority.create("chaos", at=datetime.now(UTC))
+        self.relays = {name: self._add(name, authority, releases, queue) for name in releases}
+        self.calls = AdminCalls({name: f"unix:{folder / name / 'admin.sock'}" for name in releases})
+
+    def _add(
+        self, name: str, authority: Authority, releases: dict[str, Path | None], queue: dict[str, object]
+    ) -> Relay:
+        folder, outside = self.folder / name, self.net.host(OUTSIDE)
+        (folder / "data").mkdir(mode=0o700, parents=True)
+        issue_identity(authority, folder, name, 1, f"{name}.chaos.test")
+        (folder / "ca.crt").write_bytes(authority.certificate_pem)
+        exit_keys = f'host = "{outside}"\nport = {SMTP_PORT}\ntls = "none"'
+        common = CONFIGURATION.format(
+            name=name,
+            folder=folder,
+            host=self.net.host(name),
+            outside=outside,
+            join=json.dumps([f"{self.net.host(other)}:{GOSSIP_PORT}" for other in releases if other != name]),
+            exit=exit_keys,
+            gate=exit_keys if name == next(iter(releases)) else "elsewhere = true",
+            SMTP_PORT=SMTP_PORT,
+            GOSSIP_PORT=GOSSIP_PORT,
+            MESH_PORT=MESH_PORT,
+            FORWARDED_PORT=FORWARDED_PORT,
+        )
+        command = [*self.net.inside(name), *build_command(folder, releases[name], "run")]
+        server = DemoProcess(name, command, folder / "log.json")
+        return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10} | queue)
+
+    def close(self) -> None:
+        """Kill the relays and stop forwarding."""
+        for relay in self.relays.values():
+            if relay.server.alive:
+                relay.server.kill()
+        for forwarder in self._forwarders:
+            forwarder.close()
+        self.calls.close()
+
+    async def call(self, relay: Relay, method: str) -> bool:
+        """Call the admin service of a relay, and return True if it answered."""
+        return await asyncio.to_thread(self.calls.call, relay.name, method) is not None
+
+    @contextlib.contextmanager
+    def cut(self, pairs: Sequence[tuple[str, str]]) -> Iterator[None]:
+        """Drop all packets from the first to the second member of each pair. Cuts may overlap."""
+        for pair in pairs:
+            self._blocked[pair] += 1
+            self.net.block(*pair)
+        try:
+            yield
+        finally:
+            for pair in pairs:
+                self._blocked[pair] -= 1
+                if not self._blocked[pair]:
+                    self.net.unblock(*pair)
+
+    async def forward(self, member: str, port: int, target: tuple[str, int]) -> None:
+        """Listen at a member's address, where its cuts apply, and forward each connection to `target`."""
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
+                replies, requests = await asyncio.open_connection(*target)
+                await asyncio.gather(_pump(reader, requests, None), _pump(replies, writer, self.relays.get(member)))
+
+        listener = call_inside(self.net.space(member), lambda: socket.create_server((self.net.host(member), port)))
+        self._forwarders.append(await asyncio.start_server(serve, sock=listener))
+
+
+def build_command(folder: Path, release: Path | None, *words: str | Path) -> list[str]:
+    """Return the command line of `smtpmesh` for the relay in this folder."""
+    command = [sys.executable, "-m", "smtp_edge.cli", *map(str, words), "--config", str(folder / "node.toml")]
+    return from_release(release, command) if release else command
+
+
+async def wait_for(condition: Callable[[], object], limit_s: float) -> bool:
+    """Poll a condition, which may block, until it holds. Return False if the limit comes first."""
+    deadline = time.monotonic() + limit_s
+    while not await asyncio.to_thread(condition):
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True
+
+
+async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, source: Relay | None) -> None:
+    """Copy bytes until the connection ends. If `source` is to lose a reply, end the connection in its place."""
+    with contextlib.suppress(OSError), contextlib.closing(writer):
+        while chunk := await reader.read(2**16):
+            if source is not None and source.replies_to_lose:
+                source.replies_to_lose -= 1
+                return
+            writer.write(chunk)
+            await writer.drain()
