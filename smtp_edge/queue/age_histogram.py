@@ -1,4 +1,4 @@
-"""Deliveries in the queue by domain and age, with ages in doublings, as Postfix's qshape shows them. Pure.
+"""Counts the deliveries in the queue by domain and age, as Postfix's qshape does. Each age column doubles.
 
     domain         total  5  10  20  40  80  160  320  640  1280  1280+     minutes
     example.org      412  3  17  40 ...
@@ -16,27 +16,27 @@ from dataclasses import dataclass
 BOUNDS_S = tuple(300.0 * 2**step for step in range(9))
 """Upper bounds of the columns: 5, 10, ... 1280 minutes. Older deliveries have one more column."""
 ROWS_MAX = 100_000
-"""Names with a row of their own; further ones share the row `OTHERS`."""
+"""Most names that get a row of their own. Further names share the row `OTHERS`."""
 OTHERS = "(others)"
 
 
 class ShapeBy(enum.StrEnum):
-    """What a row counts."""
+    """The property of deliveries by which the rows are formed."""
 
     RECIPIENT = "recipient"
     """Domains of recipients: a delivery counts once for each of its domains."""
     SENDER = "sender"
-    """Domains of senders; `<>` is the null reverse-path of reports."""
+    """Domains of senders. `<>` stands for the null reverse-path of bounces."""
     CLASS = "class"
 
 
 @dataclass(frozen=True, slots=True)
 class AgeHistogramRow:
-    """The deliveries of one name."""
+    """The number of deliveries in each age column for one domain or class."""
 
     name: str
     counts: tuple[int, ...]
-    """One for each of `BOUNDS_S`, then the older ones."""
+    """One count for each of `BOUNDS_S`, followed by the count of older deliveries."""
 
     @property
     def total(self) -> int:
@@ -45,7 +45,7 @@ class AgeHistogramRow:
 
 
 class AgeHistogram:
-    """Counts deliveries one by one."""
+    """A table of deliveries by name and age, filled one delivery at a time."""
 
     def __init__(self) -> None:
         self._counts: dict[str, list[int]] = {}
@@ -61,7 +61,7 @@ class AgeHistogram:
             counts[column] += 1
 
     def rows(self, limit: int) -> tuple[AgeHistogramRow, ...]:
-        """The `limit` names with the most deliveries; ties are sorted by name."""
+        """Return the `limit` rows with the most deliveries. Ties are sorted by name."""
         found = [AgeHistogramRow(name, tuple(counts)) for name, counts in self._counts.items()]
         return tuple(sorted(found, key=lambda row: (-row.total, row.name))[:limit])
 
@@ -72,5 +72,5 @@ class AgeHistogram:
 
     @property
     def name_count(self) -> int:
-        """Rows, without the total."""
+        """The number of rows, without the total row."""
         return len(self._counts)

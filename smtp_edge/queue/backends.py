@@ -13,9 +13,10 @@ from smtp_edge.queue.sqlite.store import SQLiteStore
 
 
 def create_store(directory: Path, settings: QueueSettings, *, name: str, copied: bool = False) -> DatabaseStore:
-    """A store that is not open yet. `name` identifies the queue of this process in a shared database.
+    """Create the store without opening it.
 
-    `copied`: another relay has the waiting mail as well, or has had it.
+    `name` identifies the queue of this process in a shared database. Set `copied` if another relay keeps copies of the
+    waiting mail, or has kept them.
     """
     incarnation = uuid.uuid4().hex
     if not settings.store:

@@ -14,15 +14,15 @@ from smtp_edge.envelope import Recipient
 from smtp_edge.queue.entry import Claim, ClassGroup, Reclassification
 
 UNROUTABLE = "unroutable:"
-"""Prefix of a domain: the class of recipients without a route."""
+"""The prefix of the class id for recipients without a route. Their domain follows."""
 EXPANSION = "expand:"
 """Class of recipients that sinks may replace by others (`expand`)."""
 REFUSED = "refused:"
-"""Class of recipients that were refused after the message had been accepted: the sender gets a report."""
+"""The class of recipients that were refused after the message had been accepted. They are bounced."""
 OWN_CLASSES = frozenset({EXPANSION, REFUSED})
-"""Work of this node, not of a next hop."""
+"""The classes that this node handles itself, without a next hop."""
 Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
-"""Class id -> the class (None: there is no route) and its recipients."""
+"""For each class id, the class and its recipients. The class is None if there is no route."""
 
 
 class Classifier:
@@ -34,18 +34,18 @@ class Classifier:
     def classify(
         self, recipient: Recipient, size_bytes: int, sender: str = "", user: str = ""
     ) -> DestinationClass | None:
-        """The class of a message of this size to the recipient; None if there is no route.
+        """Return the class of a message of this size to a recipient, or None if there is no route.
 
-        `user` has submitted it; empty without authentication.
+        `user` is the authenticated user who submitted the message, or an empty string.
         """
         return self.table.classify(recipient.domain or self._hostname, size_bytes, sender, user)
 
     def class_of(self, domain: str) -> str:
-        """The class id of mail to a domain, without regard to its size."""
+        """Return the class id of mail to a domain, whatever its size and sender."""
         return _name(self.table.classify(domain or self._hostname), domain)
 
     def group(self, recipients: Sequence[Recipient], size_bytes: int, sender: str = "", user: str = "") -> Groups:
-        """The recipients of a message by class, in their original order."""
+        """Group the recipients of a message by class, keeping their order."""
         if len(recipients) == 1:  # nearly always
             found = self.classify(recipients[0], size_bytes, sender, user)
             return {_name(found, recipients[0].domain): (found, tuple(recipients))}
@@ -56,7 +56,7 @@ class Classifier:
         return {class_id: (found, tuple(members)) for class_id, (found, members) in groups.items()}
 
     def plan(self, claim: Claim) -> Reclassification | None:
-        """How to reclassify a stored delivery; None if its class is still right."""
+        """Plan the reclassification of a stored delivery. Return None if its class is still right."""
         if claim.delivery.class_id in (
             EXPANSION,
             REFUSED,
@@ -66,7 +66,7 @@ class Classifier:
         return None if {part.class_id for part in regrouping.groups} == {claim.delivery.class_id} else regrouping
 
     def regroup(self, claim: Claim) -> Reclassification:
-        """The stored delivery with the classes that its recipients have now."""
+        """Divide the recipients of a stored delivery into the classes that they have now."""
         delivery = claim.delivery
         entry = claim.entry
         size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
@@ -84,14 +84,15 @@ def _name(found: DestinationClass | None, domain: str) -> str:
 
 
 def routed_bytes(size_bytes: int, from_peer: bool) -> int:
-    """The size by which a message is routed: mail from clients has yet to get its trace fields."""
+    """Return the size by which a message is routed. Mail from clients gets room for the trace fields that it lacks."""
     return size_bytes if from_peer else size_bytes + TRACE_ROOM_BYTES
 
 
 def split_token(token: str, recipients: Sequence[Recipient]) -> str:
-    """Transfer token for some of the recipients of a message that is split here.
+    """Derive the transfer token for some of the recipients of a message that this relay splits.
 
-    Derived from the recipients, so that relays that split differently never give different parts the same token.
+    The token depends on the recipients, so that relays which split differently never give two different parts one
+    token.
     """
     digest = hashlib.sha256("\0".join(sorted(recipient.address for recipient in recipients)).encode())
     return f"{token}.{digest.hexdigest()[:12]}"

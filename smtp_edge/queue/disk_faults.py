@@ -46,7 +46,7 @@ WAY_OUT = "stop the node and run `smtpmesh queue repair`"
 
 
 def find_fault(error: Exception) -> StoreFault | None:
-    """The fault of the disk that an error shows; None if only the one change failed."""
+    """Return the lasting disk fault that an exception indicates, or None if only one change has failed."""
     if isinstance(error, OSError):
         return StoreFault(
             StoreFaultKind.FULL if error.errno in FULL_ERRORS else StoreFaultKind.SUSPECT,
@@ -66,7 +66,7 @@ def find_fault(error: Exception) -> StoreFault | None:
 
 
 def translate(error: Exception) -> StoreError:
-    """The store's error for an exception of a change or a query."""
+    """Convert an exception from a change or a query to a StoreError."""
     if isinstance(error, StoreError):
         return error
     fault = find_fault(error)
@@ -77,5 +77,5 @@ def translate(error: Exception) -> StoreError:
 
 
 def primary_code(error: sqlite3.Error) -> int:
-    """SQLite's primary result code; 0 if the error has none."""
+    """Return SQLite's primary result code, or 0 if the error has none."""
     return int(getattr(error, "sqlite_errorcode", 0)) & 0xFF

@@ -16,18 +16,18 @@ class StoreError(Exception):
 
 
 class StoreInUse(StoreError):
-    """Another process has the queue."""
+    """Another process has the queue open."""
 
 
 class StoreFull(StoreError):
-    """There is no space left: the client hears 452 and keeps the message."""
+    """There is no space left. The client gets 452 and keeps the message."""
 
 
 class StoreDoubt(StoreError):
-    """The disk or the database failed during the commit: it is unknown whether the change was made.
+    """The disk or the database failed during a commit, so it is unknown whether the change was made.
 
-    The caller treats the change as not made. It must leave files that the change names alone: the store removes them
-    once the outcome is known.
+    The caller treats the change as not made, but must not remove the files that the change names. The store removes
+    them once the outcome is known.
     """
 
 
@@ -35,7 +35,7 @@ class NextHopRefusal(StoreError):
     """The next hop refuses the message while its client waits: the client gets the refusal and keeps the message."""
 
     def __init__(self, reply: str) -> None:
-        """`reply` as in a settlement: `550 5.1.1 no such user`, or a reason without a code."""
+        """Parse `reply`, which is an SMTP reply such as `550 5.1.1 no such user` or a reason without a code."""
         super().__init__(reply)
         found = _REPLY.fullmatch(reply)
         self.reply = Reply(int(found[1]), found[3], found[2] or "") if found else Reply(550, reply, "5.0.0")
@@ -46,7 +46,7 @@ class StoreFaultKind(enum.StrEnum):
 
     FULL = "full"
     SUSPECT = "suspect"
-    """A disk error: what was written last may be missing (disk_faults.py)."""
+    """The disk has reported an error, so the last writes may be missing (see `disk_faults`)."""
     AWAY = "away"
     """The database server cannot be reached. New mail waits for it, and cut-through goes on."""
     DAMAGED = "damaged"
@@ -56,7 +56,7 @@ class StoreFaultKind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StoreFault:
-    """Why the store accepts no changes."""
+    """The reason why the store accepts no changes."""
 
     kind: StoreFaultKind
     reason: str

@@ -1,4 +1,4 @@
-"""Limits how much of the memory for deliveries one class may use: as much as it leaves free. Pure.
+"""Limits the deliveries that one class may have in memory to the number of places that remain free.
 
 One busy class fills half of `active_max`, two fill a third each, and another class can always load some. A dead
 destination with a long queue therefore cannot block other mail. These are the dynamic thresholds of switches with
@@ -14,18 +14,18 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class FairShare:
-    """Free places, and those that each class uses."""
+    """The number of free places for deliveries in memory, and the places that each class uses."""
 
     free: int
     taken: Mapping[str, int]
-    """Class id -> deliveries in memory."""
+    """The number of deliveries in memory for each class id."""
     retries: Mapping[str, int] = field(default_factory=dict)
-    """The same for those that a host has deferred."""
+    """The number of deliveries in memory that a host has deferred, for each class id."""
 
     def room(self, class_id: str, *, deferred: bool = False) -> int:
-        """How many more deliveries of the class may be loaded. Each takes a place and leaves one less free.
+        """Return how many more deliveries of a class may be loaded into memory.
 
-        `deferred`: they may be retries or not.
+        Set `deferred` if the deliveries to be loaded may be retries.
         """
         taken = self.taken.get(class_id, 0)
         if deferred:

@@ -1,4 +1,4 @@
-"""What a node hears when mail changes its owner: relays with one database take over the mail of dead ones."""
+"""Notifications for a node when mail changes its owner, because one relay has taken over the mail of another."""
 
 from __future__ import annotations
 
@@ -8,17 +8,23 @@ from smtp_edge.queue.entry import Claim
 
 
 class OwnershipObserver:
-    """Does nothing; a node overrides it. Called on the event loop."""
+    """Receives notifications on the event loop. The methods do nothing; a node overrides them."""
 
     def wants_mail(self) -> bool:
-        """False if this relay is to take over nothing now."""
+        """Return False if this relay must not take over any mail now."""
         return True
 
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
-        """`count` messages of a dead relay are this one's now. `done`: there are no more, and `count` is the sum."""
+        """Note that this relay has taken over `count` messages of a dead relay.
+
+        The last call of a takeover has `done` set, and its `count` is the total.
+        """
 
     def shared(self, relay: str) -> None:
-        """All mail of a dead relay has new owners, this relay or others."""
+        """Note that all mail of a dead relay has new owners, which may include this relay."""
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
-        """Others had declared this relay dead, and `left` messages are still its own. `lost`: this claim is void."""
+        """Note that this relay was declared dead and is back, with `left` messages still its own.
+
+        `lost` returns True for each claim whose message another relay has taken over.
+        """

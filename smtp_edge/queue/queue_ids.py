@@ -31,7 +31,7 @@ _BASE = len(_PAIRS)
 
 
 def encode_base62(number: int, digits: int) -> str:
-    """The lowest `digits` base-62 digits of a number that is not negative, most significant first."""
+    """Return the lowest `digits` base-62 digits of a non-negative number, most significant first."""
     text = ""
     for _ in range((digits + 1) // 2):
         number, pair = divmod(number, _BASE)
@@ -40,7 +40,7 @@ def encode_base62(number: int, digits: int) -> str:
 
 
 def run_digits(run: int) -> str:
-    """The last digits of all queue ids that a run gives out."""
+    """Return the characters with which all queue ids of a run end."""
     return encode_base62(run, RUN_DIGITS)
 
 
@@ -50,14 +50,14 @@ class QueueIds:
     def __init__(self, node_id: str, rng: random.Random | None = None) -> None:
         node = int.from_bytes(hashlib.sha256(node_id.encode()).digest()[:8])
         self.run = (rng or random.SystemRandom()).getrandbits(RUN_BITS)
-        """Names this run."""
+        """The random number that identifies this run."""
         self._suffix = encode_base62(node, NODE_DIGITS) + run_digits(self.run)
         self._last_us = self._high = -1
         self._prefix = ""
-        """The digits of `_high`: all of the time but the last four, so that they change every 15 seconds."""
+        """The digits of `_high`, which are all digits of the time but the last four. They change every 15 seconds."""
 
     def new(self, at: datetime) -> str:
-        """A new id for a message stored at `at` (aware); 16 characters of [0-9A-Za-z]."""
+        """Return a new id of 16 letters and digits for a message that is stored at the aware time `at`."""
         at_us = to_us(at) - _EPOCH_US
         self._last_us = at_us if at_us > self._last_us else self._last_us + 1
         high, low = divmod(self._last_us, _BASE * _BASE)

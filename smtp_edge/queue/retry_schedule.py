@@ -1,4 +1,4 @@
-"""Times of the next attempts (RFC 5321 section 4.5.4.1). Pure.
+"""The retry schedule of deferred mail (RFC 5321 section 4.5.4.1).
 
 The pause grows by a factor with each attempt, up to a maximum. Jitter shortens it by up to a quarter, so that mail
 deferred together is not retried together and nothing waits longer than configured.
@@ -15,23 +15,22 @@ from smtp_edge.config.settings import QueueSettings
 
 JITTER = 0.25
 LOOKS_PER_S = 10
-"""At mail without a next hop, which is woken when there is one."""
+"""Most deliveries without a next hop that are re-examined per second. They are woken as soon as there is a next hop."""
 
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """The `retry_*`, `lifetime_s` and `delay_notice_s` of [queue]."""
+    """The settings `retry_*`, `lifetime_s` and `delay_notice_s` of the section [queue]."""
 
     first_s: float
     factor: float
     max_s: float
     lifetime_s: float
     delay_notice_s: float
-    """Age at which the sender gets a delay notice; 0 = never."""
+    """The age at which the sender gets a delay notice, or 0 for never."""
 
     @classmethod
     def from_settings(cls, settings: QueueSettings) -> RetryPolicy:
-        """The policy that is configured."""
         return cls(
             first_s=settings.retry_first_s,
             factor=settings.retry_factor,
@@ -41,19 +40,19 @@ class RetryPolicy:
         )
 
     def pause_s(self, attempts: int) -> float:
-        """The longest pause after this many attempts (at least 1)."""
+        """Return the longest pause before the retry that follows attempt number `attempts`, counted from 1."""
         exponent = max(0, attempts - 1)
         if self.factor > 1 and exponent * math.log(self.factor) > math.log(max(1.0, self.max_s / self.first_s)):
             return self.max_s  # also keeps a delivery with thousands of attempts from overflowing a float
         return min(self.max_s, self.first_s * self.factor**exponent)
 
     def pause_at_age_s(self, age_s: float, waiting: int = 0) -> float:
-        """The longest pause of a delivery that is so old, as if it had been attempted all the time.
+        """Return the longest pause for a delivery of this age, as if it had been retried on schedule all along.
 
-        `waiting`: messages in the queue. Where there are thousands, all together are looked at `LOOKS_PER_S` times.
+        `waiting` is the number of messages in the queue. With thousands, the pause grows to respect `LOOKS_PER_S`.
         """
         return min(self.max_s, max(self.first_s + max(0.0, age_s) * (self.factor - 1), waiting / LOOKS_PER_S))
 
     def next_attempt_at(self, attempts: int, at: datetime, rng: random.Random) -> datetime:
-        """Time of the next attempt if attempt number `attempts` ended at `at`."""
+        """Return the time of the retry after attempt number `attempts` has ended at `at`."""
         return at + timedelta(seconds=self.pause_s(attempts) * (1 - JITTER * rng.random()))

@@ -1,8 +1,8 @@
-"""Selects deliveries by id, class, recipient domain, sender, state and age. Pure.
+"""Selects deliveries by id, class, recipient domain, sender, state and age.
 
-Conditions of different kinds must all hold; of one kind, any: `--domain a.example --domain b.example --older 1h`
-selects mail to either domain that is an hour old. SQL narrows the search by what the tables can tell; `matches`
-decides.
+A delivery must meet one condition of each kind that is given: `--domain a.example --domain b.example --older 1h`
+selects mail to either domain that is an hour old. `Selection.where` narrows the search in SQL, and `Selection.matches`
+makes the exact decision.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _IN_DOCUMENT = "e.document LIKE ? ESCAPE '\\'"
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Which deliveries an operator means. An empty field is no condition."""
+    """The conditions by which an operator selects deliveries. An empty field is no condition."""
 
     queue_ids: tuple[str, ...] = ()
     """Queue ids of this node, or origins (`NODE_ID/QUEUE_ID`)."""
@@ -30,22 +30,22 @@ class Selection:
     domains: tuple[str, ...] = ()
     """Domains of recipients in lower case; `.example.org` means all its subdomains."""
     senders: tuple[str, ...] = ()
-    """Each an address, `@domain`, or `<>`."""
+    """Each item is an address, `@domain`, or `<>`."""
     states: tuple[DeliveryState, ...] = ()
-    """Empty: all that are not final."""
+    """If empty, all states that are not final are selected."""
     before_at: datetime | None = None
-    """Received before this time, by the first relay that accepted it."""
+    """Selects mail that the first relay accepted before this time."""
     after_at: datetime | None = None
     recipients: tuple[str, ...] = ()
-    """Each an address or `@domain`, in lower case."""
+    """Each item is an address or `@domain`, in lower case."""
     message_ids: tuple[str, ...] = ()
     """Values of the Message-ID field, with their angle brackets."""
     in_doubt_hop: str = ""
-    """The next hop that may have the message."""
+    """Selects mail that this next hop may have accepted without its reply arriving."""
 
     @property
     def everything(self) -> bool:
-        """True without any condition."""
+        """True if the selection has no conditions."""
         return self == Selection()
 
     def matches(self, claim: Claim) -> bool:
@@ -64,7 +64,10 @@ class Selection:
         return any(domain == wanted or (wanted[:1] == "." and domain.endswith(wanted)) for wanted in self.domains)
 
     def where(self) -> tuple[str, list[Any]]:
-        """A condition on `delivery d JOIN entry e` that includes everything selected, and its values."""
+        """Build an SQL condition on `delivery d JOIN entry e`, with its values.
+
+        It may select too much, but misses nothing.
+        """
         parts: list[str] = [_one_of("d.state", self.states or UNFINISHED)]
         values: list[Any] = [state.value for state in self.states or UNFINISHED]
         if self.queue_ids:
@@ -111,12 +114,12 @@ def _is_from(sender: str, wanted: str) -> bool:
 
 
 def _quoted(text: str) -> str:
-    """The text as it is written in a JSON document, escaped for LIKE."""
+    """Encode text as it appears in a JSON document, escaped for LIKE."""
     return _escape(json.dumps(text)[1:-1])
 
 
 def _quoted_pair(key: str, text: str) -> str:
-    """A key with its text, as it is written in a JSON document, escaped for LIKE."""
+    """Encode a key and its text as they appear in a JSON document, escaped for LIKE."""
     return _escape(f"{json.dumps(key)}:{json.dumps(text)}")
 
 
@@ -137,7 +140,7 @@ FIRST = SearchPosition()
 
 @dataclass(frozen=True, slots=True)
 class SearchPage:
-    """Deliveries, and the position after which the next page begins; None if there is none."""
+    """One page of deliveries. The next page begins after the position `after`, which is None on the last page."""
 
     found: tuple[Claim, ...]
     after: SearchPosition | None

@@ -31,7 +31,7 @@ SPOOL = "spool"
 INCOMING = "incoming"
 TRIAL = "trial"
 BUFFER_BYTES = 32 * 1024
-"""Larger segments are written without another copy."""
+"""The size of the write buffer. Larger chunks are written without being copied into it."""
 TRIAL_BYTES = 256 * 1024
 """Size of the test write after a disk error; larger than a commit, so that it also meets a quota."""
 
@@ -44,7 +44,7 @@ class Spool:
         self._incoming = self.path / INCOMING
 
     def begin(self) -> SpoolWriter:
-        """Create the file of a message that is being received. StoreFull or StoreError."""
+        """Create the file for a message that is being received. Raises StoreFull or StoreError."""
         name = uuid.uuid4().hex
         try:
             create_directories(self.path.parent)
@@ -75,7 +75,7 @@ class SpoolWriter:
         self.size_bytes += len(chunk)
 
     async def commit(self, header: bytes) -> MailData:
-        """Complete the file. StoreFull or StoreError: the file is removed."""
+        """Complete the file. If that fails, the file is removed and StoreFull or StoreError is raised."""
         try:
             await asyncio.to_thread(self._commit)
         except OSError as error:
@@ -84,7 +84,7 @@ class SpoolWriter:
         return MailData(self.size_bytes, path=self._final, header=header[:HEADER_KEPT_MAX])
 
     async def abort(self) -> None:
-        """Remove the file; harmless when repeated."""
+        """Remove the file. A second call does nothing."""
         await asyncio.to_thread(self._abort)
 
     def _commit(self) -> None:
@@ -99,7 +99,7 @@ class SpoolWriter:
 
 
 async def write_whole(directory: Path, data: MailData) -> MailData:
-    """Write inline mail data to a spool file. StoreFull or StoreError: no file is left."""
+    """Write inline mail data to a spool file. Raises StoreFull or StoreError, and then leaves no file."""
     writer = Spool(directory).begin()
     try:
         writer.write(data.inline or b"")
@@ -110,7 +110,7 @@ async def write_whole(directory: Path, data: MailData) -> MailData:
 
 
 def read_whole(data: MailData, bytes_max: int) -> bytes | None:
-    """The dot-stuffed mail data; None if it is larger than `bytes_max` or its file cannot be read."""
+    """Return the dot-stuffed mail data, or None if it is larger than `bytes_max` or its file cannot be read."""
     if data.size_bytes > bytes_max:
         return None
     if data.path is None:
@@ -129,7 +129,7 @@ def create_directories(directory: Path) -> None:
 
 
 def remove_orphans(directory: Path, known: set[str]) -> int:
-    """Remove spool files that are incomplete or not in `known`; returns how many."""
+    """Remove the spool files that are incomplete or not in `known`, and return their number."""
     spool = directory.absolute() / SPOOL
     orphans = [file for file in spool.glob("*") if file.is_file() and file.name not in known]
     orphans += (spool / INCOMING).glob("*")
@@ -139,7 +139,7 @@ def remove_orphans(directory: Path, known: set[str]) -> int:
 
 
 def try_disk(directory: Path) -> None:
-    """Write, sync and remove a test file. OSError if the disk still fails."""
+    """Write, sync and remove a test file. Raises OSError if the disk still fails."""
     path = directory / SPOOL / INCOMING / TRIAL
     try:
         with path.open("wb") as file:
@@ -151,7 +151,7 @@ def try_disk(directory: Path) -> None:
 
 
 def make_durable(path: Path) -> None:
-    """Sync a complete file and its directory. StoreFull or StoreError."""
+    """Sync a complete file and its directory. Raises StoreFull or StoreError."""
     try:
         sync(path)
         sync_directory(path.parent)
@@ -174,7 +174,7 @@ def sync(path: Path, flags: int = 0) -> None:
 
 
 def translate_os_error(error: OSError, path: Path) -> StoreError:
-    """The store's error for an OSError on a path."""
+    """Convert an OSError on a path to StoreFull or StoreError."""
     kind = StoreFull if error.errno in FULL_ERRORS else StoreError
     return kind(f"{path}: {error.strerror or error}")
 

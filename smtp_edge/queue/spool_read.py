@@ -20,7 +20,11 @@ class MailDataLost(Exception):
 
 
 async def read_spooled(data: MailData, path: Path, chunk_bytes: int) -> AsyncGenerator[bytes, None]:
-    """The file in chunks. MailDataLost may come after the last chunk: do not send the final dot before the end."""
+    """Yield the mail data of a spool file in chunks.
+
+    Raises MailDataLost if the file is unreadable or has the wrong size. That may happen after the last chunk, so do not
+    send the final dot before the generator has ended: the next hop would accept a damaged message.
+    """
     try:
         with path.open("rb", buffering=0) as file:
             number, at = file.fileno(), 0
@@ -40,7 +44,7 @@ async def read_spooled(data: MailData, path: Path, chunk_bytes: int) -> AsyncGen
 
 
 def _read_cached(number: int, size: int, at: int) -> bytes:
-    """Bytes at an offset that are in the page cache; empty if none are."""
+    """Read bytes at an offset without waiting for the disk. Return no bytes if they are not in the page cache."""
     if not hasattr(os, "RWF_NOWAIT"):  # this Python was built for an old glibc
         return b""
     chunk = bytearray(size)

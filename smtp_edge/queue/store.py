@@ -1,8 +1,7 @@
-"""`MessageStore`: the interface of the durable queue. Every implementation passes
-`tests/unit/smtp_edge/queue/store_contract.py`.
+"""`MessageStore`, the interface of the durable queue.
 
-Responsibility passes when `put` returns: the entry is then on stable storage. Before that the client has no 250 and
-owns the message; after it this node does.
+Responsibility for a message passes from the client to this node when `put` returns, because the entry is then on stable
+storage. Every implementation passes the tests in `tests/unit/smtp_edge/queue/store_contract.py`.
 """
 
 from __future__ import annotations
@@ -39,24 +38,23 @@ class MessageStore(Protocol):
     """A durable queue. Its methods can be called concurrently from one event loop."""
 
     async def open(self) -> None:
-        """Open or create the queue, and give back the claims of earlier processes. StoreError if it is in use."""
+        """Open or create the queue, and release the claims of earlier processes. Raises StoreError if it is in use."""
         ...
 
     async def put(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
-        """Store an entry. `accept_token` is the transfer token of a peer: a repeated transfer stores nothing.
+        """Store an entry durably.
 
-        A repeat has the same token and the same recipients; the same token with other recipients is a new transfer.
-
-        With `claim` the deliveries are stored claimed and returned, so fresh mail is never read back.
+        `accept_token` is the transfer token of mail from a peer. A transfer is a repeat, and stores nothing, if an
+        earlier one had the same token and recipients and a trace at least as long. With `claim` the deliveries are
+        stored as claimed and are returned, so that fresh mail is never read back.
         """
         ...
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
-        """Claim an entry of one delivery in memory, to attempt it while its client waits. None: use `put`.
+        """Begin a cut-through: claim an entry with one delivery in memory, to attempt it while its client waits.
 
-        `accept_token` as for `put`: what may be a repeat is not claimed.
-
-        `answer` of the message is done when the client can be answered. Settle its claim like any other.
+        Returns None if the caller must use `put`, as for a transfer that may be a repeat. The result tells when the
+        client can be answered. Its claim is settled like any other.
         """
         ...
 
@@ -68,9 +66,9 @@ class MessageStore(Protocol):
         ...
 
     async def claim_these(self, keys: Sequence[Key], now_at: datetime) -> list[Claim]:
-        """Claim those of these deliveries that are queued or deferred, due or not.
+        """Claim the given deliveries if they are queued or deferred, even if they are not due.
 
-        As with `claim_early` they keep their time.
+        A delivery that is not due keeps the time of its next attempt.
         """
         ...
 
@@ -84,15 +82,15 @@ class MessageStore(Protocol):
         ...
 
     async def find_accepted(self, new: NewEntry, accept_token: str) -> str:
-        """Queue id of the entry that an earlier transfer with this token has stored; empty if there is none."""
+        """Return the queue id of the entry that makes this transfer a repeat, or an empty string."""
         ...
 
     async def settle(self, settlements: Sequence[Settlement]) -> None:
-        """End claims; those whose token is no longer current are ignored."""
+        """Record the outcomes of claims. A settlement whose fencing token is no longer current is ignored."""
         ...
 
     def settle_relayed(self, settlement: Settlement) -> bool:
-        """Settle a message that a next hop has accepted before it was stored (`begin`). False: call `settle`."""
+        """Settle a cut-through message that a next hop has accepted. Return False if the caller must use `settle`."""
         ...
 
     def note_offer(self, queue_id: str, copy: int, hop: str) -> None:
@@ -100,31 +98,34 @@ class MessageStore(Protocol):
         ...
 
     def withdraw_offer(self, queue_id: str, copy: int) -> None:
-        """Record that the peer has not accepted it."""
+        """Record that the peer named in `note_offer` has not accepted the delivery."""
         ...
 
     def owns(self, queue_id: str) -> bool:
-        """False while this process cannot be sure that a claimed message is still its own."""
+        """Return False while another relay may have taken over a message that this process has claimed."""
         ...
 
     def may_attempt(self, queue_id: str) -> bool:
-        """True if it `owns` the message, and the end of an attempt could be recorded soon."""
+        """Return True if this process owns the message and could soon record the outcome of an attempt."""
         ...
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
-        """Relays that have stopped, and who has taken over how many of their messages, as far as it is known here."""
+        """Return, for each dead relay, how many of its messages each other relay is known to have taken over."""
         ...
 
     async def find_elsewhere(self, name: str) -> str:
-        """The relay that has a message in the same database, by queue id or origin; empty if there is none."""
+        """Return the relay that has a message in the shared database, or an empty string.
+
+        `name` is a queue id or origin.
+        """
         ...
 
     async def find_restored(self) -> RestoredMail | None:
-        """What became of restored mail, if this process found a backup, or while some of it may still be held."""
+        """Return what became of restored mail, if this process found a backup or some of its mail may be held."""
         ...
 
     async def page(self, after: Key, limit: int) -> list[Claim]:
-        """Unclaimed deliveries (token 0, without mail data) after a given one, in the order of queue id and copy.
+        """Return unclaimed deliveries after a given one, ordered by queue id and copy, without mail data or token.
 
         To read all of them, begin each page after the last delivery of the previous one until a page is empty.
         """
@@ -135,7 +136,7 @@ class MessageStore(Protocol):
         ...
 
     async def next_due_at(self) -> datetime | None:
-        """When the next deferred delivery is due; None if there is none."""
+        """Return when the next deferred delivery is due, or None if there is none."""
         ...
 
     async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
@@ -143,24 +144,24 @@ class MessageStore(Protocol):
         ...
 
     async def data(self, queue_id: str) -> MailData:
-        """Mail data of a stored entry."""
+        """Return the mail data of a stored entry."""
         ...
 
     async def find(
         self, selection: Selection, limit: int, *, after: SearchPosition = FIRST, with_data: bool = False
     ) -> SearchPage:
-        """A page of selected deliveries in the order of their ids, with current tokens, without claiming them.
+        """Return a page of selected deliveries in the order of their ids, with current tokens, without claiming them.
 
         Mail data is empty, with its true size, unless `with_data` is set.
         """
         ...
 
     async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:
-        """Carry out an operator's orders; False for each delivery that has changed since it was found."""
+        """Carry out an operator's orders. The result is False for each delivery that has changed since it was found."""
         ...
 
     async def damaged(self, limit: int) -> tuple[Damaged, ...]:
-        """Deliveries that cannot be read, oldest first."""
+        """Return the deliveries that cannot be read, oldest first."""
         ...
 
     async def retry_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
@@ -172,42 +173,45 @@ class MessageStore(Protocol):
         ...
 
     async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
-        """Waiting deliveries by name and age. Without states: all that are not final."""
+        """Count deliveries by name and age. Without `states`, all deliveries that are not final are counted."""
         ...
 
     async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
-        """Deliveries to show, oldest first, without claiming (token 0)."""
+        """Return deliveries for display, oldest first, without claiming them."""
         ...
 
     async def history(self, queue_id: str) -> MessageHistory | None:
-        """A message with its history, by its queue id here or its origin; None if it is unknown or pruned."""
+        """Return a message with its history, or None if it is unknown or pruned.
+
+        The name is a queue id or an origin.
+        """
         ...
 
     async def summary(self) -> QueueSummary:
-        """Totals, from memory."""
+        """Return the totals of the queue, which are kept in memory."""
         ...
 
     def backlog_counts(self) -> dict[str, int]:
-        """Undelivered deliveries by class, without held ones; from memory."""
+        """Return the number of undelivered deliveries in each class, without held ones. Does not read the disk."""
         ...
 
     def moving(self) -> Mapping[str, int]:
-        """Deliveries by class that can be sent now; a live view."""
+        """Return a live view of the number of deliveries in each class that can be sent now."""
         ...
 
     @property
     def queued_count(self) -> int:
-        """Queued deliveries; from memory."""
+        """The number of deliveries in the state `queued`."""
         ...
 
     @property
     def entries_count(self) -> int:
-        """Undelivered messages; from memory."""
+        """The number of undelivered messages."""
         ...
 
     @property
     def trouble(self) -> StoreFault | None:
-        """Why no new mail can be stored now; None if it can."""
+        """The reason why no new mail can be stored now, or None."""
         ...
 
     async def prune(self, now_at: datetime) -> int:
@@ -215,7 +219,7 @@ class MessageStore(Protocol):
         ...
 
     async def close(self) -> None:
-        """Commit what waits and close. Claims are given back by the next `open`."""
+        """Commit pending changes and close the queue. The next `open` releases the remaining claims."""
         ...
 
 

@@ -12,14 +12,17 @@ LOCK = "lock"
 
 
 class DirectoryLock:
-    """Held from `acquire` to `release`. The file stays: if it were removed, two processes could lock two files."""
+    """An exclusive lock on a queue directory, which the kernel releases when the process ends.
+
+    The lock file is never removed, because two processes could then lock two different files.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / LOCK
         self._number = -1
 
     def acquire(self, incarnation: str) -> None:
-        """Take the lock. StoreError names the process that holds it."""
+        """Take the lock. Raises StoreError, which names the process that holds it."""
         number = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)

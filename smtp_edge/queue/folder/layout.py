@@ -27,18 +27,18 @@ READY = ".ready"
 
 
 def find_ready(directory: Path) -> Path | None:
-    """The database of a repair that was interrupted before its last step; None if there is none."""
+    """Return the database of a repair that was interrupted before its last step, or None."""
     return next(iter(sorted(directory.glob(f"{DAMAGED}*{READY}"))), None)
 
 
 def demand_no_repair(directory: Path) -> None:
-    """StoreError if a repair was interrupted: the database may be missing, or without its log."""
+    """Raise StoreError if a repair was interrupted, because the database or its log may then be missing."""
     if find_ready(directory) is not None:
         raise StoreError(f"a repair of {directory} was interrupted: run `smtpmesh queue repair` to finish it")
 
 
 def demand_whole_log(directory: Path) -> None:
-    """StoreError if the log is damaged in the middle: SQLite would silently drop all later transactions."""
+    """Raise StoreError if the log is damaged in the middle. SQLite would silently drop all later transactions."""
     lost = count_lost_commits(directory / DATABASE)
     if lost:
         what = f"{lost} transactions in {DATABASE}-wal cannot be read although they had been synced"
@@ -48,7 +48,7 @@ def demand_whole_log(directory: Path) -> None:
 
 
 def demand_fresh(directory: Path) -> None:
-    """StoreError if a new queue already has spool files: the database was removed, and they are not orphans."""
+    """Raise StoreError if a new queue already has spool files. They belong to a database that was removed."""
     files = [file for file in (directory / SPOOL).iterdir() if file.is_file()]
     if files:
         count = f"{len(files)} spool file{'s' if len(files) > 1 else ''}"

@@ -16,13 +16,16 @@ COUNT = "SELECT (SELECT count(*) FROM entry) - (SELECT count(*) FROM entry WHERE
 
 
 def count_mail(directory: Path) -> int:
-    """Undelivered messages, in the directory or in the PostgreSQL database that it names."""
+    """Count the undelivered messages in a queue directory, or in the PostgreSQL database that it names.
+
+    The queue is neither locked nor changed, and may be in use.
+    """
     remote = find_remote(directory)
     return count_local_mail(directory) + (remote.count() if remote is not None else 0)
 
 
 def count_local_mail(directory: Path) -> int:
-    """Undelivered messages in `queue.db`. If that cannot be read it counts as one, so that somebody looks at it."""
+    """Count the undelivered messages in `queue.db`. An unreadable file counts as one, so that somebody examines it."""
     database = directory / DATABASE
     if find_ready(directory) is not None:
         return 1

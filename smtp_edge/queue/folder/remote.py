@@ -1,6 +1,7 @@
-"""Remembers in a queue directory that its mail waits in a PostgreSQL database.
+"""Finds where the mail of a queue directory waits, and counts it.
 
-Without it, mail would be forgotten when `queue.store` is changed back, or when a worker is removed.
+A file in the directory names the PostgreSQL database that has the mail. Without that file, mail would be forgotten when
+`queue.store` is changed back, or when a worker is removed.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ class RemoteQueue:
     url: str
     password_file: str
     name: str
-    """Of the schema."""
+    """The name of the relay's schema."""
 
     def save(self, directory: Path) -> None:
-        """Write it to the directory. OSError."""
+        """Write this record to the queue directory. Raises OSError."""
         replace_file(directory / FILE, json.dumps(asdict(self)).encode(), mode=0o644)
 
     def count(self) -> int:
-        """Undelivered messages. A database that cannot be read counts as one, so that somebody looks at it."""
+        """Count the undelivered messages. An unreadable database counts as one, so that somebody examines it."""
         try:
             import psycopg
 
@@ -49,7 +50,7 @@ class RemoteQueue:
 
 
 def find_remote(directory: Path) -> RemoteQueue | None:
-    """The database that a directory's mail was stored in last; None if it was the directory itself."""
+    """Return the database in which a directory's mail was last stored, or None if the mail is in the directory."""
     try:
         fields = json.loads((directory / FILE).read_text(encoding="utf-8"))
         return RemoteQueue(fields["url"], fields["password_file"], fields["name"])
@@ -58,5 +59,5 @@ def find_remote(directory: Path) -> RemoteQueue | None:
 
 
 def forget_remote(directory: Path) -> None:
-    """The mail waits in the directory from now on."""
+    """Record that the mail waits in the directory itself from now on."""
     (directory / FILE).unlink(missing_ok=True)

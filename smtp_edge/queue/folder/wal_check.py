@@ -20,12 +20,12 @@ from pathlib import Path
 HEADER = struct.Struct(">8I")
 """Magic number, version, page size, checkpoint number, two salts, two checksums."""
 MAGIC = 0x377F0682
-"""One more if the checksums are computed from big-endian words."""
+"""The log's magic number. It is higher by one if the checksums are computed from big-endian words."""
 FRAME = struct.Struct(">4I")
 """Page number, size of the database after a commit (else 0), two salts; two checksums and the page follow."""
 FRAME_BYTES = 24
 BELIEVED = struct.Struct("=16xI")
-"""In the -shm file: the number of valid frames."""
+"""The place in the -shm file that has the number of valid frames."""
 PAGE_BYTES_MIN = 512
 COMMITS_MAX_TORN = 1
 """Commits after the end of the log that a power cut can explain."""
@@ -34,9 +34,9 @@ Salts = tuple[int, int]
 
 
 def count_lost_commits(database: Path) -> int:
-    """Committed transactions that cannot be read; 0 if a power cut can explain them. OSError.
+    """Count the committed transactions in the log that cannot be read. Return 0 if a power cut can explain them.
 
-    No process may have the database open.
+    No process may have the database open. Raises OSError.
     """
     log = database.with_name(f"{database.name}-wal")
     if not database.exists() or not log.exists() or log.stat().st_size <= HEADER.size:
@@ -54,7 +54,7 @@ def count_lost_commits(database: Path) -> int:
 
 
 def _count_believed(database: Path) -> int:
-    """Valid frames, counted by SQLite, which computes checksums fast. Read-only, so that the log is not changed."""
+    """Let SQLite count the valid frames, since it computes checksums fast. The log is opened read-only."""
     with contextlib.closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
         try:
             connection.execute("SELECT 1 FROM sqlite_master").fetchone()
@@ -77,7 +77,7 @@ def _is_sound(header: bytes) -> bool:
 
 
 def _read_frames(file: FileIO, at: int, page_bytes: int) -> Iterator[tuple[int, Salts]]:
-    """For each frame from an offset on: the size (not 0 for a commit) and the salts."""
+    """Yield the database size (0 unless the frame is a commit) and the salts of each frame from an offset on."""
     while True:
         file.seek(at)
         header = file.read(FRAME.size)

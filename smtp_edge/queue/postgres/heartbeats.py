@@ -1,7 +1,7 @@
-"""Tells from their counters which relays of a shared database have stopped. Pure, and no two clocks are compared.
+"""Detects which relays of a shared database have stopped, without comparing any two clocks.
 
-Each relay raises its counter there every `BEAT_S`. One whose counter has stood still for `DEAD_S`, on the clock of the
-relay that watches, is dead, or so slow that it has to ask again before it sends.
+Each relay raises its counter in the database every `BEAT_S`. A relay whose counter has stood still for `DEAD_S`, by the
+watcher's clock, is dead or so slow that it must renew its lease before it sends. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,21 +11,22 @@ from collections.abc import Mapping
 BEAT_S = 0.5
 DEAD_S = 3.0
 SURE_S = 2.0
-"""A relay that could not raise its counter for this time begins no attempt: soon others will count it as dead."""
+"""A relay that could not raise its counter for this long begins no attempt, because others will soon declare it dead.
+"""
 GAP_S = 1.5
-"""If more time has passed between two looks, this relay or the database was away, and every count begins again."""
+"""After a longer pause between two readings all counts restart, because this relay or the database was away."""
 
 
 class Heartbeats:
-    """The counters as they were seen last. Times are monotonic seconds of this process."""
+    """The counters of all relays at the last reading. Times are monotonic seconds of this process."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[int, float]] = {}
-        """Name -> counter, and since when it stands there."""
+        """For each relay, its counter and the time since which the counter has had that value."""
         self._looked_at = 0.0
 
     def look(self, counters: Mapping[str, int], asked_at: float, now: float) -> dict[str, float]:
-        """How long each counter has certainly stood still, seconds; they were read between `asked_at` and `now`."""
+        """Record counters that were read between `asked_at` and `now`. Return the seconds that each has stood still."""
         if asked_at - self._looked_at > GAP_S:
             self._seen.clear()
         self._looked_at = now
@@ -37,5 +38,5 @@ class Heartbeats:
         return {name: max(0.0, asked_at - since) for name, (_, since) in self._seen.items()}
 
     def counter(self, name: str) -> int:
-        """Where a relay's counter stood when it was read last."""
+        """Return a relay's counter at the last reading."""
         return self._seen[name][0]

@@ -1,4 +1,4 @@
-"""A relay's right to its queue in a shared database, and the watch over the other relays there.
+"""A relay's lease on its queue in a shared database, and its watch over the other relays there.
 
     _smtpmesh.relay          the counter of each relay (heartbeats.py)
     _smtpmesh.body, chunk    the mail data of all relays; large mail data is in chunks
@@ -29,11 +29,11 @@ from smtp_edge.queue.sql.postgres_connection import PostgresConnection, find_ses
 log = structlog.get_logger()
 
 SUSPECT_LOOK_S = 0.1
-"""Pause between looks while gossip has lost a relay."""
+"""The pause between readings of the counters while gossip has lost a relay."""
 AGAIN_S = 10.0
-"""A dead relay's mail is looked for again after this time: another relay may have died while it took it over."""
+"""The time after which a dead relay's queue is searched again, because its heir may have died during the takeover."""
 STOP_S = 2.0
-"""How long the end of the process waits for a look that is under way."""
+"""How long a stopping process waits for a reading that is under way."""
 SHARED_TABLES = """
 CREATE SCHEMA IF NOT EXISTS _smtpmesh;
 CREATE TABLE IF NOT EXISTS _smtpmesh.body (queue_id TEXT COLLATE "C" PRIMARY KEY, header_bytes BIGINT NOT NULL,
@@ -54,9 +54,10 @@ READ = """SELECT r.name, r.counter, t.heir, t.messages FROM _smtpmesh.relay r
 
 
 class PostgresLease:
-    """The thread that raises the counter and watches. `on_dead` is called on it with the name of a dead relay.
+    """A thread that raises this relay's counter and watches the counters of the others.
 
-    It ends when the queue `has_failed`, so that others deliver the mail.
+    `on_dead` is called on that thread with the name of a dead relay. The thread ends when `has_failed` returns True, so
+    that other relays take over the mail of a broken queue.
     """
 
     def __init__(
@@ -73,32 +74,31 @@ class PostgresLease:
         self._connection: PostgresConnection | None = None
         self._heartbeats = Heartbeats()
         self._confirmed_at = time.monotonic()
-        """When the last successful raise of the counter was asked for."""
+        """The time at which the last successful raise of the counter was sent to the server."""
         self._suspects: dict[str, float] = {}
-        """Relays that gossip has lost, and until when that counts."""
+        """The relays that gossip has lost, each with the time until which it counts as a suspect."""
         self._told: dict[str, float] = {}
-        """Dead relays, and when `on_dead` was called last."""
+        """The dead relays, each with the time at which `on_dead` was last called for it."""
         self._wake, self._stopping = threading.Event(), False
         self._thread = threading.Thread(target=self._run, name="queue-lease", daemon=True)
         self.heirs: Mapping[str, Mapping[str, int]] = {}
-        """Name of a relay -> who has taken over how many of its messages."""
+        """For each dead relay, how many of its messages each other relay has taken over."""
 
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread; blocks, but not for a database that does not answer."""
+        """End the thread, and wait for it for at most `STOP_S`."""
         self._stopping = True
         self._wake.set()
         self._thread.join(STOP_S)
 
     def is_sure(self) -> bool:
-        """True if nobody can have declared this relay dead yet."""
+        """Return True if no other relay can have declared this relay dead yet."""
         return time.monotonic() - self._confirmed_at < SURE_S
 
     def suspect(self, name: str) -> None:
-        """Gossip has lost a relay: look at once whether the database has lost it, too."""
+        """Note that gossip has lost a relay, and check at once whether its database session has ended too."""
         self._suspects[name] = time.monotonic() + DEAD_S
         self._wake.set()
 
@@ -125,7 +125,7 @@ class PostgresLease:
             connection.close()
 
     def _open(self) -> PostgresConnection:
-        """Counters need not be durable: after a failover they only have to change."""
+        """Open a connection with asynchronous commits. The counters need not be durable; they only have to change."""
         connection = self._connect()
         connection.execute("SET synchronous_commit = off")
         connection.execute("SET lock_timeout = 1000")
@@ -154,7 +154,7 @@ class PostgresLease:
                 self._judge(connection, name, still_s, now)
 
     def _judge(self, connection: PostgresConnection, name: str, still_s: float, now: float) -> None:
-        """Declare a relay dead if it is, and tell the store of its mail."""
+        """Declare a relay dead if its counter and its sessions show that it is, and call `on_dead`."""
         if still_s < SUSPECT_LOOK_S:
             self._told.pop(name, None)
             return
@@ -167,9 +167,10 @@ class PostgresLease:
                 self._on_dead(name)
 
     def _declare_dead(self, connection: PostgresConnection, name: str) -> bool:
-        """From now on the relay can commit nothing. False if it has no queue any more, or is alive after all.
+        """Forbid all further commits of a relay. Return False if the relay has no queue any more.
 
-        A frozen process may be in the middle of a transaction, which would lock its row: its session is ended first.
+        Nothing changes if the relay has just raised its counter. A frozen process may be in the middle of a transaction
+        that locks its row, so its session is ended first.
         """
         if connection.execute("SELECT to_regclass(?)", (f"{quote(name)}.writer",)).fetchone()[0] is None:
             connection.execute("DELETE FROM _smtpmesh.relay WHERE name = ?", (name,))
@@ -201,7 +202,7 @@ def create_shared_tables(connection: PostgresConnection) -> None:
 
 
 def register(connection: PostgresConnection, name: str) -> None:
-    """This relay is here, or here again: what others have taken over before is theirs."""
+    """Record that a relay has started or has come back, and reset the count of its messages that others took over."""
     connection.execute(
         "INSERT INTO _smtpmesh.relay AS r VALUES (?, 1) ON CONFLICT (name) DO UPDATE SET counter = r.counter + 1",
         (name,),

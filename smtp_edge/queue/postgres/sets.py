@@ -1,4 +1,4 @@
-"""The statements with which PostgreSQL makes changes as a set (sql_sets.py), and stores spool files.
+"""The statements with which PostgreSQL makes many changes at once (see `sql.sets`), and stores spool files.
 
 Rows travel as one JSON array, so that the statements never change and are planned once.
 """
@@ -29,12 +29,12 @@ from smtp_edge.queue.sql.totals import TotalsChanges
 CHUNK_BYTES = 256 * 1024
 """Large mail data is stored in rows of this size, so that neither side needs memory for all of it."""
 NUMBERS = ("at", "attempts", "copy", "token", "size_bytes")
-"""Columns that are integers, besides the times that end in `_at`."""
+"""The integer columns, apart from the times whose names end in `_at`."""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
 def _select(columns: str, rows: str) -> str:
-    """The query for the rows of a JSON parameter."""
+    """Build a query that returns the rows of the JSON parameter `rows` with the given columns."""
 
     def type_of(name: str) -> str:
         return "bool" if name == "delay_notified" else "int8" if name in NUMBERS or name.endswith("_at") else "text"
@@ -62,8 +62,11 @@ _SETTLE = f"""UPDATE delivery d SET state = s.state, claimed_by = '', due_at = s
  WHERE d.ctid = (SELECT ctid FROM delivery WHERE queue_id = s.queue_id AND copy = s.copy)
   AND (d.token = s.token AND d.claimed_by = %(by)s AND d.state = '{CLAIMED}') IS TRUE
  RETURNING d.queue_id, d.copy, d.class_id, d.received_at"""
-"""Here and below only the primary key can serve: `IS TRUE` hides a condition from the partial indexes, which look empty
-to the planner whenever the queue was."""
+"""Ends claims.
+
+`IS TRUE` hides a condition from the partial indexes, so that the primary key is used. Those indexes look empty to the
+planner if the queue was empty when it was last analysed.
+"""
 _FINISH = f"""WITH n AS ({_NOTES}),
  finished AS (UPDATE entry e SET finished_at = %(at)s, spool = NULL
   WHERE queue_id = ANY(ARRAY(SELECT jsonb_array_elements_text(%(ids)s))) AND (finished_at IS NULL
@@ -71,17 +74,17 @@ _FINISH = f"""WITH n AS ({_NOTES}),
   RETURNING queue_id, size_bytes),
  b AS (DELETE FROM body WHERE queue_id = ANY(ARRAY(SELECT queue_id FROM finished)))
  SELECT queue_id, size_bytes, (SELECT spool FROM entry WHERE queue_id = f.queue_id) FROM finished f"""
-"""Adds notes, and does `sql_settle.finish_if_done`. Its last line sees the entries as they were before."""
+"""Adds notes and does the work of `settle.finish_if_done`. Its last line sees the entries before the update."""
 
 
 class PostgresSets:
-    """Stateless but for the folder of spool files."""
+    """Makes the changes of a batch with few statements, and copies spool files into the database."""
 
     def __init__(self, spool: Path) -> None:
         self._spool = spool
 
     def apply(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> Done:
-        """Make the changes that can be made together; the others are left."""
+        """Make the changes of a batch that can be made together, and return their results."""
         puts, ends = find_puts(batch), EndSet(batch)
         done = _put(connection, puts) if puts else {}
         for job in batch:
@@ -115,7 +118,7 @@ def _copy_chunks(connection: PostgresConnection, rows: Iterable[Row]) -> None:
 
 
 def _execute(connection: PostgresConnection, statement: str, **values: object) -> Result:
-    """Lists become JSON."""
+    """Execute a prepared statement. Values that are lists are sent as JSON."""
     sent = {name: Jsonb(value, to_json) if isinstance(value, list) else value for name, value in values.items()}
     return psycopg.Cursor(connection.raw).execute(statement, sent, prepare=True)
 

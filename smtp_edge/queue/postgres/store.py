@@ -79,7 +79,7 @@ UNSAFE = {
     "synchronous_commit": "messages would be accepted before they are on disk",
     "full_page_writes": "a power cut could destroy the queue",
 }
-"""Server settings that must not be off."""
+"""The server settings that must not be off, each with the reason."""
 
 
 class PostgresStore(DatabaseStore):
@@ -104,7 +104,7 @@ class PostgresStore(DatabaseStore):
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._takeovers: dict[str, asyncio.Task[None]] = {}
-        """By the name of the dead relay."""
+        """The running takeovers, by the name of the dead relay."""
         self._reader: PostgresConnection | None = None
         self._reading = ThreadPoolExecutor(1, "queue-reader")
 
@@ -142,7 +142,7 @@ class PostgresStore(DatabaseStore):
         self._lease.start()
 
     async def close(self) -> None:
-        """See MessageStore; harmless when repeated. Waits for the server `STOP_WAIT_S` at most."""
+        """Close the queue, waiting at most `STOP_WAIT_S` for the server. A second call does nothing."""
         giving_up = asyncio.get_running_loop().call_later(STOP_WAIT_S, self._connect.give_up)
         loop, self._loop = self._loop, None
         if loop is not None:
@@ -161,7 +161,7 @@ class PostgresStore(DatabaseStore):
         self._reading.shutdown(wait=False)
 
     def _open(self) -> tuple[PostgresConnection, PostgresConnection]:
-        """The connection for the writer, and one that sees the queue as it is now."""
+        """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting."""
         with contextlib.ExitStack() as undo:
             try:
                 create_directories(self._directory)
@@ -189,7 +189,7 @@ class PostgresStore(DatabaseStore):
             raise StoreError(f'{where}: deliver them with queue.store = "" first, or move the file away')
 
     def _wait_for_lock(self) -> PostgresConnection:
-        """Like `_connect_writer`, but waits until the server has noticed that an earlier process is dead."""
+        """Connect and lock the queue, waiting until the server has noticed that an earlier process is dead."""
         deadline = time.monotonic() + LOCK_WAIT_S
         while True:
             try:
@@ -210,7 +210,7 @@ class PostgresStore(DatabaseStore):
         return connection
 
     def _connect_writer(self) -> PostgresConnection:
-        """A connection that holds the queue's lock. StoreError if another process does."""
+        """Return a new connection that holds the queue's lock. Raises StoreInUse if another process holds it."""
         connection = self._connect()
         try:
             if not connection.execute("SELECT 1 FROM pg_namespace WHERE nspname = ?", (self._name,)).fetchone():
@@ -268,20 +268,20 @@ class PostgresStore(DatabaseStore):
         return await self._ask(lambda connection: find_owner(connection, name))
 
     async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
-        """See DatabaseStore. By any relay with this database."""
+        """Return the transfers that any relay of this database has received, with their queue ids there."""
         return await self._ask(lambda connection: find_received(connection, transfers))
 
     async def hold_stopped_relays(self, note: HistoryNote) -> int:
         return await self._commit(HoldStopped(self._name, note))
 
     def _has_failed(self) -> bool:
-        """The writer has ended: this process can deliver no stored mail any more."""
+        """Return True if the writer has ended, so that this process can deliver no stored mail any more."""
         writer = self._writer
         fault = writer.fault if writer is not None else None
         return fault is not None and fault.kind is StoreFaultKind.STOPPED
 
     def _on_dead(self, relay: str) -> None:
-        """On the thread of the lease."""
+        """Schedule the takeover of a dead relay. Called on the thread of the lease."""
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._begin_takeover, relay)
 
@@ -291,7 +291,10 @@ class PostgresStore(DatabaseStore):
             task.add_done_callback(lambda _: self._takeovers.pop(relay))
 
     async def _take_over(self, relay: str) -> None:
-        """Take mail of a dead relay until there is none: a last look from the start finds what others have left."""
+        """Take over the mail of a dead relay, step by step.
+
+        A last pass from the start finds what other heirs have left.
+        """
         count, after = 0, ""
         try:
             while self._totals.entries < self._settings.entries_max and self.on_ownership.wants_mail():
@@ -326,7 +329,7 @@ class PostgresStore(DatabaseStore):
     # -- files and threads ---------------------------------------------------------------------------------------------
 
     def _find_file(self, name: str) -> Path:
-        """The spool file; restored from the database if this machine does not have it."""
+        """Return the path of a spool file, after restoring the file from the database if this machine lacks it."""
         path = self._spool / name
         if path.exists():
             return path
@@ -367,14 +370,14 @@ class PostgresStore(DatabaseStore):
 
 
 def _demand_sessions(*connections: PostgresConnection) -> None:
-    """StoreError if PgBouncer gives one session of the server to several clients in turn: they would share locks."""
+    """Raise StoreError if PgBouncer gives one server session to several clients in turn. They would share locks."""
     for _ in range(SESSION_LOOKS):
         if len({connection.raw.execute("SELECT pg_backend_pid()").fetchone() for connection in connections}) == 1:
             raise StoreError("the queue's database needs sessions of its own: set pool_mode = session in PgBouncer")
 
 
 def _check_server(connection: PostgresConnection) -> None:
-    """StoreError for a server that could lose confirmed mail; a warning if only one machine has the mail."""
+    """Raise StoreError if the server could lose confirmed mail, and log a warning if it has no synchronous standby."""
     for name, danger in UNSAFE.items():
         if connection.execute(f"SHOW {name}").fetchone()[0] == "off":
             raise StoreError(f"the queue's database runs with {name} = off: {danger}; set it to on")
@@ -387,7 +390,7 @@ def _check_server(connection: PostgresConnection) -> None:
 
 
 def _create_tables(connection: PostgresConnection, name: str) -> None:
-    """Create them in an empty schema. StoreError if a newer release did."""
+    """Create the queue's tables unless they exist. Raises StoreError if a newer release created them."""
     if connection.execute("SELECT to_regclass('queue_version')").fetchone()[0] is not None:
         found = connection.execute("SELECT version FROM queue_version").fetchone()[0]
         if found > SCHEMA_VERSION:

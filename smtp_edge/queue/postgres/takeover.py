@@ -51,27 +51,27 @@ QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
  WHERE to_regclass(quote_ident(name) || '.entry') IS NOT NULL ORDER BY name)"""
 """The relays that have a queue in this database."""
 DOUBTFUL = f"(state = '{CLAIMED}' OR in_doubt_hop != '')"
-"""Of deliveries that their relay may have sent."""
+"""An SQL condition for the deliveries that their relay may have sent already."""
 Cursor: TypeAlias = "psycopg.Cursor[tuple[Any, ...]]"
 
 
 class QueueTaken(Exception):
-    """Another process has this relay's queue."""
+    """Another process with this relay's name has opened the queue."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakenOver:
-    """The result of one step."""
+    """The result of one step of a takeover."""
 
     count: int = 0
-    """Messages moved."""
+    """The number of messages that were moved."""
     last: str = ""
-    """The next step begins after this one."""
+    """The queue id after which the next step begins."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeOver(Change[TakenOver]):
-    """Move some messages of the dead relay `owner` into the queue of `heir`. None, if `owner` has come back."""
+    """Move some messages of the dead relay `owner` into the queue of `heir`. Nothing moves if `owner` has come back."""
 
     owner: str
     heir: str
@@ -141,13 +141,13 @@ class TakeOver(Change[TakenOver]):
 
 
 def _insert(table: str, columns: str, source: str, **changed: str) -> str:
-    """The statement that inserts these rows. `changed`: new values of columns."""
+    """Build a statement that copies the rows of `source` into a table. `changed` gives SQL for columns that differ."""
     chosen = ", ".join(changed.get(name, name) for name in columns.split(", "))
     return f"INSERT INTO {table} ({columns}) SELECT {chosen} FROM {source}"
 
 
 def _pick(cursor: Cursor, source: str, after: str) -> dict[str, int]:
-    """The oldest undelivered messages that no other relay is taking, with their sizes."""
+    """Lock the oldest undelivered messages that no other relay is taking, and return their sizes by queue id."""
     rows = cursor.execute(
         f"SELECT queue_id, size_bytes FROM {source}.entry WHERE finished_at IS NULL AND queue_id > %s"
         " ORDER BY queue_id LIMIT %s FOR UPDATE SKIP LOCKED",
@@ -157,7 +157,7 @@ def _pick(cursor: Cursor, source: str, after: str) -> dict[str, int]:
 
 
 def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str, Key]:
-    """The deliveries that may have been sent, by the key under which another relay would have stored them."""
+    """Return the deliveries that may have been sent, by the key under which a peer would have stored them."""
     rows = cursor.execute(
         f"SELECT queue_id, copy, transfer_token, recipients FROM {source}.delivery"
         f" WHERE queue_id = ANY(%s) AND {DOUBTFUL}",
@@ -173,10 +173,9 @@ def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str,
 
 
 def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequence[str]) -> dict[Key, str]:
-    """Which of these deliveries another relay has received, and how it calls them.
+    """Return the deliveries that another relay has received, each with a sentence that says where it is now.
 
-    A message keeps its token from relay to relay. Only one with a longer trace has come from here: of two relays that
-    are taken over at once, never each points to the other.
+    Only an entry with a longer trace counts (see `sql.custody`), so two relays never each rely on the other.
     """
     found: dict[Key, str] = {}
     for name, queue_id, key, document in _find_accepted(cursor, relays, list(doubts)):
@@ -187,9 +186,9 @@ def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequenc
 
 
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
-    """Which transfers a relay with a queue in this database has received: see `sql_transfer.find_received`.
+    """Return the transfers that any relay of this database has received (see `sql.transfer.find_received`).
 
-    One statement, so that no message is missed that moves just now.
+    All queues are read in one statement, so that a message is not missed while it moves between them.
     """
     assert isinstance(connection, PostgresConnection)
     rows = _find_accepted(psycopg.Cursor(connection.raw), connection.execute(QUEUES).fetchone()[0], list(transfers))
@@ -201,7 +200,7 @@ def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[
 
 
 def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> list[tuple[Any, ...]]:
-    """Relay, queue id, key and document of the messages that were received by these transfers."""
+    """Return the relay, queue id, key and document of each entry that has one of these transfer keys."""
     selects = [
         f"SELECT '{name}', queue_id, accept_key, document FROM {quote(name)}.entry WHERE accept_key = ANY(%(keys)s)"
         for name in relays
@@ -210,7 +209,7 @@ def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> li
 
 
 def find_owner(connection: Connection, queue_id: str) -> str:
-    """The relay that has a message now, by queue id or origin; empty if none has."""
+    """Return the relay that has a message, given by queue id or origin, or an empty string if no relay has it."""
     for name in connection.execute(QUEUES).fetchone()[0]:
         where = f"FROM {quote(name)}.entry WHERE queue_id = ? OR origin = ?"
         if connection.execute(f"SELECT 1 {where}", (queue_id, queue_id)).fetchone():
@@ -219,7 +218,7 @@ def find_owner(connection: Connection, queue_id: str) -> str:
 
 
 def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, at: datetime) -> None:
-    """A delivery that another relay has received is over."""
+    """End a delivery as relayed, because another relay has received it."""
     condition = "queue_id = ? AND copy = ?"
     class_id, received_us, state = connection.execute(
         f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", key
@@ -277,7 +276,7 @@ class Remainder:
 
 
 def regain(connection: PostgresConnection, incarnation: str, name: str) -> Remainder:
-    """Own the queue again, in one transaction. QueueTaken if another process has it now."""
+    """Take the queue back after this relay was declared dead. Raises QueueTaken if another process has it now."""
     connection.execute("BEGIN")
     if not connection.execute("UPDATE writer SET ended_by = '' WHERE incarnation = ?", (incarnation,)).rowcount:
         raise QueueTaken("another process has taken over this queue")

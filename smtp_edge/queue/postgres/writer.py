@@ -47,7 +47,7 @@ RETRY_S = 0.2
 PUT_WAIT_S = 30.0
 """How long a client waits after its message while the database is away; a standby is promoted within this time."""
 SLOW_S = 1.0
-"""While a commit takes longer, no attempt begins: its end could not be recorded either."""
+"""While a commit has been running for longer than this, no attempt begins, since its outcome could not be recorded."""
 BY_INDEX = (
     "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;"
     " SET enable_material = off; SET jit = off; SET plan_cache_mode = force_generic_plan"
@@ -57,7 +57,7 @@ the plan for a small table each commit would read all of a large one."""
 
 
 class DeclaredDead(Exception):
-    """Others take over this relay's mail."""
+    """Other relays have declared this relay dead and are taking over its mail."""
 
 
 class PostgresWriter(GroupCommitWriter):
@@ -84,20 +84,23 @@ class PostgresWriter(GroupCommitWriter):
         self._connection: PostgresConnection | None = None
         self._regain, self._on_regained = regain, on_regained
         self._declared_dead = False
-        """Not cleared before `regain` has certainly been committed."""
+        """True from a refused commit until `regain` has certainly been committed."""
         self._began_at: float | None = None
-        """When the current batch began."""
+        """The time at which the current batch began, or None between batches."""
         self.stale = False
-        """Claims in memory may be others' by now. Set by the thread; whoever has sorted them clears it."""
+        """True while claims in memory may belong to other relays.
+
+        The store clears it after it has dropped those claims.
+        """
         self._reconnect, self._sets, self._incarnation = reconnect, sets, incarnation
         self._number = 0
-        """Of the last batch that was committed."""
+        """The number of the last batch that was committed."""
         self._used_at = time.monotonic()
         self._warnings: list[str] = []
         self._use(connection)
 
     async def submit(self, change: Change[T]) -> T:
-        """See GroupCommitWriter. New mail waits `PUT_WAIT_S` at most."""
+        """Commit a change and return its result. New mail waits at most `PUT_WAIT_S` for the database."""
         if not change.client_waits:
             return await super().submit(change)
         try:
@@ -148,7 +151,7 @@ class PostgresWriter(GroupCommitWriter):
         return results
 
     def _commit_separately(self, batch: Sequence[Job[Any]], error: Exception) -> list[JobResult]:
-        """One change has failed: roll back, and commit each for itself."""
+        """Roll back a batch in which one change has failed, and commit each change on its own."""
         if self._connection is not None:
             try:
                 self._connection.execute("ROLLBACK")
@@ -161,7 +164,7 @@ class PostgresWriter(GroupCommitWriter):
         return [JobResult(job, error=translate(error)) for job in batch]
 
     def _execute(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> list[JobResult]:
-        """Everything but the COMMIT."""
+        """Begin a transaction and make the changes of a batch, without committing them."""
         cursor = connection.raw.execute(
             psycopg.sql.SQL("BEGIN; UPDATE writer SET batch = {} WHERE incarnation = {} AND ended_by = ''").format(
                 self._number + 1, self._incarnation
@@ -190,10 +193,10 @@ class PostgresWriter(GroupCommitWriter):
         connection.execute("COMMIT")
 
     def _was_committed(self, connection: PostgresConnection) -> bool:
-        """Whether the last batch was, although its COMMIT got no answer.
+        """Find out whether the last batch was committed although its COMMIT got no answer.
 
-        The row is locked while the server still works on it. The second commit returns when a synchronous standby has
-        both.
+        The row in `writer` is locked while the server still works on that batch. The second commit returns when a
+        synchronous standby has both transactions.
         """
         connection.execute("BEGIN")
         row = connection.execute(
@@ -208,7 +211,7 @@ class PostgresWriter(GroupCommitWriter):
         return bool(row[0] > self._number)
 
     def _with_warnings(self, results: list[JobResult]) -> list[JobResult]:
-        """A commit with a warning was cut short while it waited for the standby: new mail is not promised."""
+        """Fail the new mail of a commit that was cut short while it waited for the standby, as a warning shows."""
         if not self._warnings:
             return results
         log.error("queue.commit_not_replicated", reason=self._warnings[0])
@@ -218,7 +221,7 @@ class PostgresWriter(GroupCommitWriter):
     # -- the connection ------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """True if claims in memory are valid, and the ends of their attempts can be recorded soon. For any thread."""
+        """Return True if the claims in memory are valid and their outcomes can be recorded soon. Thread-safe."""
         began_at = self._began_at
         if self.stale or self.fault is not None:
             return False
@@ -252,7 +255,9 @@ class PostgresWriter(GroupCommitWriter):
         return connection
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
-        """A server that shuts down warns, too. If that cuts a commit short, the commit gets no answer at all."""
+        """Collect the server's warnings, except those of a shutdown: a commit that a shutdown interrupts gets no
+        answer.
+        """
         if notice.severity_nonlocalized == "WARNING" and notice.sqlstate not in AWAY:
             self._warnings.append(notice.message_primary or "a warning without text")
 

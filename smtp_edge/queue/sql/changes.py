@@ -1,4 +1,4 @@
-"""Changes to the store, as values: what a writer commits, one by one or, where equal ones wait, as a set.
+"""The changes to a store, as values that its writer commits one by one or in sets.
 
 Each change runs within a transaction. It may run again after a rollback, so it changes nothing but the database.
 """
@@ -38,25 +38,25 @@ T = TypeVar("T")
 
 
 class Change(ABC, Generic[T]):
-    """One change; `T` is its result."""
+    """One change to the store. `T` is the type of its result."""
 
     __slots__ = ()
     adds_mail: ClassVar[bool] = False
-    """New mail is refused while space is short; the ends of attempts are not."""
+    """True if the change stores new mail. Such changes are refused while disk space is short."""
     client_waits: ClassVar[bool] = False
-    """An SMTP client waits for the commit."""
+    """True if an SMTP client waits for the commit."""
 
     @abstractmethod
     def apply(self, connection: Connection, totals: TotalsChanges) -> T:
-        """Execute it in the open transaction, and record how the totals change."""
+        """Make the change in the open transaction, and record its effect on the totals."""
 
     def claims_in(self, result: T) -> Sequence[Claim]:
-        """The claims in its result, which are given back if the caller no longer waits for them."""
+        """Return the claims in the result. They are released if the caller no longer waits for them."""
         return ()
 
     @property
     def file(self) -> str:
-        """Name of the spool file that it adds; empty if there is none."""
+        """The name of the spool file that the change adds, or an empty string."""
         return ""
 
 

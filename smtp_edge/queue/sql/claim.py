@@ -1,4 +1,12 @@
-"""SQL that claims deliveries, makes them due, and gives back what an earlier process had claimed."""
+"""SQL that chooses and claims deliveries, makes them due, and releases the claims of an earlier process.
+
+The deliveries that have waited longest are claimed first, within each class's share of memory (`FairShare`). Each class
+is read through an index, so a class with a hundred thousand deliveries costs no more than one with ten. With very many
+classes (each domain of direct delivery is one), a search continues where the last one ended.
+
+Messages that a host has deferred may fill only their own share. When that share is full, the due messages are searched
+for those that only lacked a next hop, `PASSED_MAX` at a time.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +46,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Claimant:
-    """The process that claims, and how it finds its spool files."""
+    """The process that claims deliveries, and its function for finding spool files."""
 
     incarnation: str
     find_file: FindFile
@@ -47,7 +55,7 @@ class Claimant:
 def claim(
     connection: Connection, totals: TotalsChanges, picks: Sequence[PickedRow], at: datetime, by: Claimant
 ) -> list[Claim]:
-    """Claim these deliveries in this order; what cannot be read is set aside."""
+    """Claim the given deliveries in their order. A delivery that cannot be read is marked as corrupt."""
     found: dict[Key, Row] = {}
     for part in split_rows(picks):
         condition, values = match_keys([(pick.queue_id, pick.copy) for pick in part])
@@ -112,7 +120,10 @@ def _claim_rows(
 
 
 class _Entries:
-    """The entries of some deliveries. Each is read once: a list message has thousands of deliveries."""
+    """A cache of the entries of some deliveries.
+
+    Each is read once, because a list message has thousands of deliveries.
+    """
 
     def __init__(self, connection: Connection, find_file: FindFile) -> None:
         self._connection, self._find_file = connection, find_file
@@ -120,7 +131,7 @@ class _Entries:
         self._decoded: dict[str, QueueEntry] = {}
 
     def load(self, queue_ids: set[str]) -> None:
-        """Read those that are not known yet."""
+        """Read the entries that are not in the cache yet."""
         missing = sorted(queue_ids - self._rows.keys())
         if missing:
             rows = self._connection.execute(
@@ -132,7 +143,7 @@ class _Entries:
             self._rows |= {row[0]: row for row in rows}
 
     def decode(self, queue_id: str) -> QueueEntry:
-        """One of them. CorruptRow."""
+        """Return a loaded entry. Raises CorruptRow."""
         if queue_id not in self._decoded:
             row = self._rows[queue_id]
             if row is None:

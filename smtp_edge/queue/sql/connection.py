@@ -17,7 +17,7 @@ class Result(Protocol):
 
 
 class Connection(Protocol):
-    """Placeholders are `?`, or `:name` with a mapping."""
+    """A database connection whose placeholders are `?`, or `:name` with a mapping."""
 
     def execute(self, sql: str, values: Sequence[Any] | Mapping[str, Any] = ..., /) -> Result: ...
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]], /) -> object: ...

@@ -1,7 +1,7 @@
-"""A file with the undelivered mail of a queue, to move it to another node or to another kind of store.
+"""The export file, which moves the undelivered mail of a queue to another node or to another kind of store.
 
-One JSON object a line: what the file is, each message (sql_transfer.py), and their number, by which a file that was cut
-off is noticed.
+Each line is a JSON object. The first names the format, then come the messages (see `transfer`), and the last has their
+number, so that a truncated file is noticed.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from smtp_edge.queue.sql.transfer import EXPORTED, count_adoptions
 
 HEAD = {"format": "smtpmesh queue", "version": 1}
 PAGE_COUNT = 50
-"""Messages in memory at once."""
+"""Most messages that are in memory at once."""
 
 
 async def export_mail(store: DatabaseStore, path: Path, at: datetime) -> int:
-    """Move all undelivered messages to a new file; how many. After an error all of them are still in the queue."""
+    """Move all undelivered messages to a new file, and return their number. An error loses no message."""
     with _create(path) as file:
         written = [item async for item in _write(store, file)]
         file.flush()
@@ -44,7 +44,7 @@ async def export_mail(store: DatabaseStore, path: Path, at: datetime) -> int:
 
 @contextlib.contextmanager
 def _create(path: Path) -> Iterator[IO[str]]:
-    """A new file for this user only, which is removed after an error."""
+    """Create a file that only this user can read, and remove it if the block raises an exception."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
         try:
             yield file
@@ -67,9 +67,9 @@ async def _write(store: DatabaseStore, file: IO[str]) -> AsyncIterator[tuple[str
 
 
 async def import_mail(store: DatabaseStore, path: Path, at: datetime) -> tuple[int, int]:
-    """Add the messages of a file; how many were new, and how many the queue has already. StoreError for other files.
+    """Add the messages of an export file. Return how many were new, and how many the queue had already.
 
-    It may be repeated after an error.
+    Raises StoreError if the file is not a complete export. The import may be repeated after an error.
     """
     count = sum(1 for _ in _read(path))
     if store.runs is not None:
@@ -81,7 +81,7 @@ async def import_mail(store: DatabaseStore, path: Path, at: datetime) -> tuple[i
 
 
 def _read(path: Path) -> Iterator[dict[str, Any]]:
-    """The messages. StoreError if the file is not whole."""
+    """Yield the messages of an export file. Raises StoreError if the file is incomplete."""
     try:
         with path.open(encoding="utf-8") as file:
             if json.loads(next(file, "{}")) != HEAD:

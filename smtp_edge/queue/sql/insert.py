@@ -70,7 +70,7 @@ def put(
 
 
 def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
-    """Key by which a transfer is recognised: its token and a digest of its recipients.
+    """Build the key by which a repeated transfer is recognised: its token and a digest of its recipients.
 
     If a sender repeats a token with other recipients (those refused the first time), it is a different transfer: a
     second copy is better than a forgotten recipient.
@@ -148,7 +148,7 @@ NOTE_COLUMNS = "queue_id, at, event, hop, reply, detail"
 
 
 def insert_into(table: str, columns: str) -> str:
-    """The statement that inserts a row."""
+    """Build the statement that inserts one row with these columns."""
     return f"INSERT INTO {table} ({columns}) VALUES ({', '.join('?' * len(columns.split(',')))})"
 
 

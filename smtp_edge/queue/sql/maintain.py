@@ -1,4 +1,4 @@
-"""SQL that carries out the orders of operators."""
+"""SQL that maintains the queue: it carries out operators' orders, applies changed routes, and prunes the history."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from smtp_edge.queue.sql.totals import TotalsChanges
 def apply(
     connection: Connection, totals: TotalsChanges, decision: OperatorDecision, incarnation: str, at: datetime
 ) -> bool:
-    """Carry out an order for a delivery. False, without a change, if it has changed since it was found or is final.
+    """Carry out an operator's order for a delivery.
 
-    A final delivery has lost its mail data, so no order can revive it.
+    Returns False and changes nothing if the delivery has changed since it was found, or is final. A final delivery has
+    lost its mail data, so no order can revive it.
     """
     end = decision.settlement
     if decision.before.final:
@@ -46,12 +47,12 @@ def apply(
 
 
 def retry_corrupt(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str], note: HistoryNote) -> int:
-    """Queue corrupt deliveries after the operator has restored what was missing; else they become corrupt again."""
+    """Queue corrupt deliveries again. Those that still cannot be read become corrupt again when they are claimed."""
     return _change_damaged(connection, totals, queue_ids, QUEUED, note)
 
 
 def discard_corrupt(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str], note: HistoryNote) -> int:
-    """Give up corrupt deliveries."""
+    """End the corrupt deliveries of these messages as failed, and return their number."""
     count = _change_damaged(connection, totals, queue_ids, DeliveryState.FAILED.value, note)
     for queue_id in queue_ids:
         finish_if_done(connection, totals, queue_id, note.at)

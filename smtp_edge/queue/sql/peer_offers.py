@@ -22,21 +22,21 @@ from smtp_edge.queue.entry import Key
 FILE = "offers"
 WITHDRAWN = "-"
 LENGTH_MAX = 1 << 20
-"""Bytes; a longer file is replaced by one with the open transfers."""
+"""The size in bytes at which the file is replaced by one that lists only the open transfers."""
 
 
 class PeerOffers:
-    """Used on one event loop. If the disk refuses a line, only the record is lost, never the mail."""
+    """The list of unfinished transfers, for use on one event loop. A disk error can cause a duplicate, but no loss."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """Without a path the transfers are kept in memory only."""
+        """Create the list. Without a path, the transfers are kept in memory only."""
         self._path = path
         self._open: dict[Key, str] = {}
         self._file: int | None = None
         self._length = 0
 
     def read(self) -> Mapping[Key, str]:
-        """The transfers that an earlier process left open: delivery -> peer."""
+        """Return the peer of each delivery whose transfer an earlier process left unfinished."""
         if self._path is None:
             return dict(self._open)
         try:
@@ -45,7 +45,7 @@ class PeerOffers:
             return {}
 
     def restart(self) -> None:
-        """Begin an empty list: the queue has recorded what was open."""
+        """Empty the list, after the queue has recorded the unfinished transfers."""
         self._open = {}
         self._rewrite()
 
@@ -55,7 +55,7 @@ class PeerOffers:
         self._write(_line(key, hop))
 
     def withdraw(self, key: Key) -> None:
-        """Record that it ended and the peer does not have the message."""
+        """Record that a transfer has ended and that the peer does not have the message."""
         if self._open.pop(key, None) is not None:
             self._write(_line(key, WITHDRAWN))
 
@@ -65,7 +65,6 @@ class PeerOffers:
             self._open.pop(key, None)
 
     def close(self) -> None:
-        """Close the file."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
@@ -94,7 +93,7 @@ class PeerOffers:
 
 
 def parse(lines: Iterable[str]) -> dict[Key, str]:
-    """The open transfers in these lines; incomplete and invalid lines are ignored."""
+    """Return the unfinished transfers in the lines of the file. Incomplete and invalid lines are ignored."""
     found: dict[Key, str] = {}
     for line in lines:
         words = line.split(" ")

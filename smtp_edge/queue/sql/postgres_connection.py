@@ -1,4 +1,4 @@
-"""A PostgreSQL connection for the queue's SQL, which is written for SQLite, and what the errors of one mean.
+"""Runs the queue's SQL, which is written for SQLite, on PostgreSQL, and interprets PostgreSQL's errors.
 
 Both stores share all statements. They differ in placeholders, in LIKE, which ignores case in SQLite only, and in the
 types of columns (`build_schema`).
@@ -36,7 +36,7 @@ DEFAULTS = {
 """Connection parameters unless the URL sets them. A server that has vanished is noticed after some ten seconds, and of
 several hosts the primary is found."""
 SESSION = "SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 3"
-"""So that the server notices as fast that this process has vanished, and frees its locks."""
+"""Settings that let the server notice within about ten seconds that this process has vanished, and free its locks."""
 AWAY = frozenset({"57P01", "57P02", "57P03", "57P05", "53300", "25006"})
 """SQLSTATE of a server that shuts down, crashes, starts, has no free connection, or has become a standby."""
 DAMAGED = frozenset({"XX001", "XX002"})
@@ -68,13 +68,13 @@ class PostgresConnection:
         self.raw.close()
 
     def hang_up(self) -> None:
-        """Have whoever waits for the server on another thread get an error."""
+        """Shut the socket down, so that a thread that waits for the server gets an error."""
         with contextlib.suppress(psycopg.Error, OSError), socket.socket(fileno=os.dup(self.raw.fileno())) as line:
             line.shutdown(socket.SHUT_RDWR)
 
 
 class Connector:
-    """Opens the connections of a store, until it is told to give the server up."""
+    """Opens the connections of a store, and can abort all of them when the process has to end."""
 
     def __init__(self, connect: Callable[[], PostgresConnection]) -> None:
         self._connect = connect
@@ -83,7 +83,7 @@ class Connector:
         self._given_up = False
 
     def __call__(self) -> PostgresConnection:
-        """A new connection. psycopg.Error, OSError, StoreError."""
+        """Open a connection. Raises psycopg.Error, OSError or StoreError."""
         if not self._given_up:
             connection = self._connect()
             with self._lock:
@@ -102,7 +102,7 @@ class Connector:
 
 
 def connect(url: str, password_file: Path | None, schema: str) -> PostgresConnection:
-    """Connect to the primary, for the tables in `schema`. psycopg.Error, OSError."""
+    """Connect to the primary server and select the tables in `schema`. Raises psycopg.Error or OSError."""
     settings: dict[str, Any] = {**DEFAULTS, "application_name": f"smtpmesh {schema}", **conninfo.conninfo_to_dict(url)}
     if password_file is not None:
         settings["password"] = password_file.read_text(encoding="utf-8-sig").strip()
@@ -115,17 +115,17 @@ def connect(url: str, password_file: Path | None, schema: str) -> PostgresConnec
 
 
 def quote(schema: str) -> str:
-    """The name of a schema in a statement."""
+    """Quote the name of a schema for use in a statement."""
     return '"' + schema.replace('"', '""') + '"'
 
 
 def find_lock_key(name: str) -> int:
-    """The advisory lock that the process with this queue holds for as long as it is connected."""
+    """Return the key of the advisory lock that a relay holds on its queue for as long as it is connected."""
     return int.from_bytes(hashlib.sha256(f"smtpmesh {name}".encode()).digest()[:8], signed=True)
 
 
 def find_sessions(connection: PostgresConnection, name: str) -> list[int]:
-    """Ids of the server's processes that hold the lock of a queue."""
+    """Return the ids of the server processes that hold the lock of a relay's queue."""
     rows = connection.execute(
         "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 AND granted"
         " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -137,13 +137,13 @@ def find_sessions(connection: PostgresConnection, name: str) -> list[int]:
 
 @lru_cache(maxsize=1024)
 def translate_sql(statement: str, *, named: bool) -> str:
-    """The statement with psycopg's placeholders."""
+    """Replace SQLite's placeholders and LIKE in a statement with their PostgreSQL equivalents."""
     statement = statement.replace(" LIKE ", " ILIKE ")
     return re.sub(r":([a-z_]+)", r"%(\1)s", statement) if named else statement.replace("?", "%s")
 
 
 def build_schema() -> str:
-    """The tables of one relay with PostgreSQL's types; `body` is shared (postgres_lease.py)."""
+    """Build the statements that create one relay's tables in PostgreSQL. The table `body` is shared by all relays."""
     schema = SCHEMA.replace(BODY_TABLE, "")
     schema = re.sub(r"\b(queue_id|class_id|state) TEXT", r'\1 TEXT COLLATE "C"', schema)
     for old, new in (
@@ -157,7 +157,7 @@ def build_schema() -> str:
 
 
 def is_away(error: BaseException) -> bool:
-    """True if the server cannot be reached or takes no changes now: another attempt may find it, or its successor."""
+    """Return True if an error means that the server is unreachable or read-only, so that a retry may succeed."""
     if isinstance(error, (psycopg.InterfaceError, StoreInUse)):  # an old connection of ours may still have the lock
         return True
     if not isinstance(error, psycopg.Error):
@@ -167,7 +167,7 @@ def is_away(error: BaseException) -> bool:
 
 
 def translate(error: Exception) -> StoreError:
-    """The store's error for an exception of a change or a query."""
+    """Convert an exception from a change or a query to a StoreError."""
     if isinstance(error, StoreError):
         return error
     text = str(error).strip().partition("\n")[0]

@@ -33,7 +33,7 @@ from smtp_edge.queue.sql.totals import TotalsChange, TotalsChanges
 
 
 def next_due_at(connection: Connection) -> datetime | None:
-    """When the next deferred delivery is due."""
+    """Return when the next deferred delivery is due, or None if there is none."""
     row = connection.execute(
         f"SELECT min(due_at) FROM delivery WHERE state = '{DeliveryState.DEFERRED.value}'"
     ).fetchone()
@@ -48,7 +48,7 @@ def find_accepted(connection: Connection, new: NewEntry, accept_token: str) -> s
 
 
 def mail_data(connection: Connection, queue_id: str, find_file: FindFile) -> MailData:
-    """Mail data of an unfinished entry. StoreError."""
+    """Return the mail data of an unfinished entry. Raises StoreError."""
     row = connection.execute(
         f"SELECT e.size_bytes, e.spool, {BODY_COLUMNS} FROM entry e JOIN body b USING (queue_id) WHERE e.queue_id = ?",
         (queue_id,),
@@ -64,7 +64,7 @@ def mail_data(connection: Connection, queue_id: str, find_file: FindFile) -> Mai
 def list_deliveries(
     connection: Connection, states: Sequence[DeliveryState], class_id: str, limit: int, find_file: FindFile
 ) -> list[Claim]:
-    """Deliveries with their entries, without mail data, in the order of their ids."""
+    """Return deliveries with their entries, without mail data, in the order of their ids."""
     wanted = [state.value for state in states] or [state.value for state in DeliveryState if not state.final]
     where, values = f"d.state IN ({', '.join('?' * len(wanted))})", [*wanted]
     if class_id:
@@ -88,7 +88,7 @@ def _decode_claims(rows: Iterable[Row], find_file: FindFile) -> Iterator[Claim]:
 
 
 def page(connection: Connection, after: Key, limit: int, find_file: FindFile) -> list[Claim]:
-    """Unclaimed deliveries after a given one, with their entries, without mail data, in the order of their ids."""
+    """Return the unclaimed deliveries after a given one, without mail data, in the order of their ids."""
     cursor = connection.execute(
         f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS} FROM delivery d JOIN entry e USING (queue_id)"
         " WHERE (d.queue_id, d.copy) > (?, ?) AND d.state IN (?, ?, ?) ORDER BY d.queue_id, d.copy",
@@ -98,7 +98,7 @@ def page(connection: Connection, after: Key, limit: int, find_file: FindFile) ->
 
 
 def history(connection: Connection, name: str, find_file: FindFile) -> MessageHistory | None:
-    """A message by queue id, else by origin (the newest if it came here twice)."""
+    """Return a message with its history, by queue id or else by origin. Of several entries the newest is chosen."""
     row = connection.execute(
         f"SELECT {ENTRY_COLUMNS}, e.stored_at FROM entry e WHERE e.queue_id = :name OR e.origin = :name"
         " ORDER BY e.queue_id = :name DESC, e.queue_id DESC LIMIT 1",
@@ -127,12 +127,12 @@ def history(connection: Connection, name: str, find_file: FindFile) -> MessageHi
 
 
 def find_spooled(connection: Connection) -> set[str]:
-    """Names of the spool files in use."""
+    """Return the names of the spool files that are in use."""
     return {row[0] for row in connection.execute("SELECT spool FROM entry WHERE spool IS NOT NULL")}
 
 
 def count_everything(connection: Connection) -> TotalsChanges:
-    """The totals, by counting all rows."""
+    """Compute the totals of the queue by counting all rows."""
     totals = TotalsChanges()
     totals.entries, size_bytes = connection.execute(
         "SELECT count(*), coalesce(sum(e.size_bytes), 0) FROM body b JOIN entry e USING (queue_id)"

@@ -1,4 +1,4 @@
-"""The tables of the queue, and the conversion between values and rows. Pure.
+"""The tables of the queue, and the conversion between values and rows.
 
     entry      one per message, kept until its history is pruned; `finished_at` is NULL while it is undelivered
     body       its mail data (only the header if the data is spooled), removed when all its deliveries are final
@@ -26,7 +26,7 @@ from smtp_edge.smtp.missing_fields import find_message_id
 SCHEMA_VERSION = 2
 PAGE_BYTES = 8192
 ROWS_TOGETHER = 64
-"""Rows in one statement; SQLite allows 32,766 values."""
+"""Most rows in one statement. SQLite allows 32,766 values."""
 CORRUPT = "corrupt"
 """State of a delivery that cannot be read: it is counted and shown, but not attempted."""
 QUEUED, CLAIMED, DEFERRED, HELD = (
@@ -75,7 +75,7 @@ DELIVERY_COLUMNS = (
 ENTRY_WIDTH, BODY_WIDTH, DELIVERY_WIDTH = 7, 2, 12
 _NOT_DUE = "CASE WHEN due_at > :at THEN"
 GIVEN_BACK = f"state = {_NOT_DUE} '{DEFERRED}' ELSE '{QUEUED}' END, due_at = {_NOT_DUE} due_at END"
-"""Assignments that undo a claim: a delivery that was claimed before its time is deferred again."""
+"""SQL assignments that undo a claim. A delivery that was claimed before its time is deferred again."""
 
 
 _encode = msgspec.json.Encoder().encode
@@ -85,19 +85,19 @@ T = TypeVar("T")
 Row = Sequence[Any]
 _Packed = list[tuple[str, str, Notify]]
 FindFile = Callable[[str], Path]
-"""Returns where the spool file of a name is."""
+"""A function that returns the path of a spool file, given its name."""
 
 
 def split_rows(rows: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Parts of `ROWS_TOGETHER` rows. Fewer statements are fewer switches of threads, or round trips to a server."""
+    """Yield slices of `ROWS_TOGETHER` rows. Fewer statements mean fewer thread switches or round trips to a server."""
     for start in range(0, len(rows), ROWS_TOGETHER):
         yield rows[start : start + ROWS_TOGETHER]
 
 
 def match_keys(keys: Sequence[Key]) -> tuple[str, list[Any]]:
-    """A condition for deliveries with these keys that uses the primary key, and its values.
+    """Build an SQL condition, with its values, that finds deliveries by their keys.
 
-    The two lists are for the index: with the alternatives alone, PostgreSQL reads all of it.
+    The two IN lists make PostgreSQL use the primary key. With the OR alternatives alone it would read the whole index.
     """
     queue_ids, copies = list({key[0] for key in keys}), list({key[1] for key in keys})
     condition = f"queue_id IN ({', '.join('?' * len(queue_ids))}) AND copy IN ({', '.join('?' * len(copies))})"
@@ -112,7 +112,7 @@ class CorruptRow(Exception):
 
 
 def from_us(number: int) -> datetime:
-    """The aware UTC time. CorruptRow if a datetime cannot hold it."""
+    """Convert microseconds since 1970 to an aware UTC time. Raises CorruptRow if the number is out of range."""
     try:
         return EPOCH_AT + timedelta(microseconds=number)
     except (OverflowError, TypeError) as error:
@@ -120,12 +120,12 @@ def from_us(number: int) -> datetime:
 
 
 def clean_text(text: str) -> str:
-    """Text from outside that a database accepts: NUL and characters without UTF-8 encoding become `?`."""
+    """Make outside text storable: NUL and characters that UTF-8 cannot encode are replaced with `?`."""
     return (text if text.isascii() else text.encode("utf-8", "replace").decode()).replace("\0", "?")
 
 
 def to_json(value: object) -> str:
-    """JSON in printable ASCII, as searches expect it. msgspec's encoder is the faster one, but escapes less."""
+    """Encode a value as JSON in printable ASCII, which searches expect. msgspec is faster, but escapes less."""
     try:
         text = _encode(value).decode("ascii")
     except UnicodeError:
@@ -134,7 +134,7 @@ def to_json(value: object) -> str:
 
 
 class _Document(msgspec.Struct, gc=False):
-    """What `decode_entry` and searches read."""
+    """The fields of an entry that are stored as one JSON document."""
 
     sender: str
     recipients: _Packed
@@ -153,7 +153,7 @@ class _Document(msgspec.Struct, gc=False):
 
 
 def encode_entry(entry: QueueEntry) -> str:
-    """The document of an entry."""
+    """Encode the JSON document of an entry."""
     envelope = entry.envelope
     return to_json(
         _Document(
@@ -176,12 +176,11 @@ def encode_entry(entry: QueueEntry) -> str:
 
 
 def encode_recipients(recipients: Sequence[Recipient]) -> str:
-    """The recipients of a delivery."""
     return to_json(_pack_recipients(recipients))
 
 
 def decode_recipients(text: str) -> tuple[Recipient, ...]:
-    """The recipients of a delivery. CorruptRow."""
+    """Decode the column `recipients` of a delivery. Raises CorruptRow."""
     try:
         return _unpack_recipients(json.loads(text))
     except (ValueError, KeyError, TypeError, RecursionError) as error:
@@ -189,7 +188,7 @@ def decode_recipients(text: str) -> tuple[Recipient, ...]:
 
 
 def encode_body(data: MailData) -> tuple[int, bytes]:
-    """`header_bytes` and `content` of mail data: inline data, or only the header of spooled data.
+    """Return the columns `header_bytes` and `content`. The content of spooled mail data is only its header.
 
     `header_bytes` is 0 if the header is not the beginning of the inline data.
     """
@@ -199,7 +198,7 @@ def encode_body(data: MailData) -> tuple[int, bytes]:
 
 
 def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
-    """An entry from its row. Without `body` its mail data is empty, with its true size."""
+    """Decode an entry from its row. Without `body` the mail data is empty, but has its true size. Raises CorruptRow."""
     queue_id, origin, received_at, expires_at, size_bytes, spooled, document = row
     try:
         fields = json.loads(document)
@@ -231,7 +230,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
 
 
 def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: FindFile) -> MailData:
-    """Mail data from its rows. CorruptRow if its size is wrong or its spool file is missing."""
+    """Decode mail data from its row. Raises CorruptRow if the size is wrong or the spool file is missing."""
     header_bytes, content = body
     if not isinstance(content, bytes):
         raise CorruptRow("no mail data")
@@ -250,7 +249,7 @@ def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: Find
 
 
 def decode_delivery(row: Row) -> QueuedDelivery:
-    """A delivery from its row."""
+    """Decode a delivery from its row. Raises CorruptRow."""
     queue_id, copy, class_id, recipients, state, attempts, due_at, hop, reply, doubt, notified, token = row
     try:
         return QueuedDelivery(

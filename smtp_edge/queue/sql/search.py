@@ -26,7 +26,7 @@ from smtp_edge.queue.sql.rows import (
 )
 
 PAGE_ROWS = 2000
-"""Deliveries counted in one query; takes some ten milliseconds."""
+"""The number of deliveries that one query counts, in about ten milliseconds."""
 
 
 def find(
@@ -38,7 +38,7 @@ def find(
     *,
     with_data: bool,
 ) -> SearchPage:
-    """A page of selected deliveries in the order of their ids, with current tokens.
+    """Return a page of selected deliveries in the order of their ids, with their current tokens.
 
     Omits rows that cannot be decoded; `find_damaged` lists them once they have been claimed.
     """
@@ -68,7 +68,7 @@ def find(
 
 
 def find_damaged(connection: Connection, limit: int) -> tuple[Damaged, ...]:
-    """Corrupt deliveries, oldest first."""
+    """Return the corrupt deliveries, oldest first."""
     rows = connection.execute(
         f"SELECT queue_id, copy, class_id, received_at, last_reply FROM delivery WHERE state = '{CORRUPT}'"
         " ORDER BY queue_id, copy LIMIT ?",
@@ -89,7 +89,7 @@ def add_page(
     at: datetime,
     after: SearchPosition,
 ) -> SearchPosition | None:
-    """Count a page of deliveries; returns where the next page begins, or None."""
+    """Add a page of deliveries to a histogram. Return where the next page begins, or None after the last page."""
     where, values = Selection(states=tuple(states)).where()
     document = "e.document" if by is ShapeBy.SENDER else "NULL"
     join = "JOIN entry e USING (queue_id)" if by is ShapeBy.SENDER else ""

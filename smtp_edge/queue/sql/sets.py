@@ -1,8 +1,8 @@
-"""The rows and results of changes that a writer makes as a set: fresh mail, and the ends of attempts.
+"""The rows and results of changes that a writer makes together: new mail, and the outcomes of attempts.
 
-Each statement costs a turn at the interpreter's lock, and with a server a round trip. A set needs few, however many
-messages it has. The statements are in sqlite_sets.py and postgres_sets.py; their effect is that of `sql_insert.put` and
-`sql_settle.settle`. Changes of one batch were submitted side by side, so they may be made in any order.
+Each statement costs a turn at the interpreter's lock, and with a server a round trip. A set needs few statements,
+however many messages it has. The statements are in `sqlite.sets` and `postgres.sets`, and have the effect of
+`insert.put` and `settle.settle`. The changes of one batch were submitted concurrently, so any order is valid.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Puts = dict[Job[Any], Put]
 
 
 def find_puts(batch: Sequence[Job[Any]]) -> Puts:
-    """The jobs that store a small message."""
+    """Return the jobs of a batch that store a small message."""
     puts = {job: job.change for job in batch if isinstance(job.change, Put)}
     return {job: put for job, put in puts.items() if len(put.new.entry.data.inline or b"") <= SMALL_BYTES}
 
@@ -73,12 +73,12 @@ class PutSet:
 
 
 class EndSet:
-    """The settlements of a batch that do nothing but end or defer a delivery, each another one."""
+    """The settlements of a batch that only end or defer a delivery. Each concerns a different delivery."""
 
     def __init__(self, batch: Sequence[Job[Any]]) -> None:
         self.incarnation, self.at_us = "", 0
         self.rows: list[Row] = []
-        """With `END_COLUMNS`."""
+        """One row with `END_COLUMNS` for each settlement."""
         self._ends: dict[Key, tuple[Job[Any], Settlement]] = {}
         self._totals: dict[Job[Any], TotalsChanges] = {}
         self._final: dict[str, TotalsChanges] = {}
@@ -95,9 +95,9 @@ class EndSet:
             self._totals[job] = TotalsChanges()
 
     def note_current(self, current: Iterable[Row]) -> tuple[list[Row], list[str]]:
-        """Take queue id, copy, class and time of receipt of the deliveries whose claims were current.
+        """Record which claims were current, given queue id, copy, class and time of receipt of each.
 
-        Returns their notes, and the queue ids of entries that may be finished now.
+        Returns the rows of their history notes, and the queue ids of the entries that may now be finished.
         """
         found, notes = {(queue_id, copy): rest for queue_id, copy, *rest in current}, list[Row]()
         for key, (job, end) in self._ends.items():
@@ -112,7 +112,7 @@ class EndSet:
         return notes, list(self._final)
 
     def conclude(self, finished: Iterable[Row]) -> Done:
-        """Take queue id, size and spool file of the entries that are finished."""
+        """Record the finished entries (queue id, size and spool file), and return the results of all jobs."""
         for queue_id, size_bytes, spool in finished:
             self._final[queue_id].finish_entry(size_bytes, spool)
         return {job: JobResult(job, None, totals) for job, totals in self._totals.items()}

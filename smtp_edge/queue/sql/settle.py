@@ -1,4 +1,4 @@
-"""SQL that ends claims: the outcome of an attempt, its history and the reports that take over, in one transaction.
+"""SQL that ends claims. The outcome of an attempt, its history and its bounces are stored in one transaction.
 
 A claim is current while state, fencing token and incarnation all match. A settlement of any other claim changes
 nothing, so an attempt that ends late does no harm.
@@ -25,7 +25,7 @@ _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 def settle(
     connection: Connection, totals: TotalsChanges, settlement: Settlement, incarnation: str, at: datetime
 ) -> None:
-    """End a claim and store its history and reports. Changes nothing if the claim is not current."""
+    """End a claim, and store its history and bounces. Changes nothing if the claim is not current."""
     row = connection.execute(
         "SELECT class_id, received_at, due_at FROM delivery"
         " WHERE queue_id = ? AND copy = ? AND token = ? AND claimed_by = ?"
@@ -58,7 +58,7 @@ def settle(
 
 
 def log_stale(settlement: Settlement) -> None:
-    """A settlement has come too late. That is worth a warning only if the message may now arrive twice."""
+    """Log a settlement that has come too late. It is a warning only if the message may now arrive twice."""
     sent = settlement.state is DeliveryState.RELAYED or settlement.in_doubt_hop or settlement.recipients is not None
     write = log.warning if sent else log.debug
     write("queue.stale_settlement", queue_id=settlement.queue_id, copy=settlement.copy)
@@ -100,7 +100,7 @@ def _end_claim(connection: Connection, settlement: Settlement, at: datetime) -> 
 
 
 def finish_if_done(connection: Connection, totals: TotalsChanges, queue_id: str, at: datetime) -> None:
-    """If all deliveries are final, delete the mail data; the retention of the history begins."""
+    """Delete the mail data of a message if all its deliveries are final. The retention of its history then begins."""
     open_row = connection.execute(
         f"SELECT 1 FROM delivery WHERE queue_id = ? AND state NOT IN ({_FINAL}) ORDER BY copy DESC LIMIT 1",
         (queue_id,),  # of thousands the first usually end first, so look at the last

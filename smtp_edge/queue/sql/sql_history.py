@@ -1,4 +1,4 @@
-"""The rows of messages that were relayed without being stored (cut_through.py).
+"""SQL that stores the history of messages that were relayed by cut-through, without having been stored.
 
 They are those that a stored message leaves behind. Under load nearly all rows are such, so columns that are the same
 in all of them stand in the statements and are not sent for each row.
@@ -28,7 +28,7 @@ DELIVERY_COLUMNS = (
     "queue_id, class_id, received_at, token, attempts, last_hop, last_reply, delay_notified, transfer_token, recipients"
 )
 FIXED_COLUMNS, FIXED_VALUES = "copy, state, claimed_by, in_doubt_hop", f"0, '{RELAYED}', '', ''"
-"""Of the delivery."""
+"""The columns of a delivery that have the same value for every cut-through message, and those values."""
 _INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
 _INSERT_DELIVERY = (
     f"INSERT INTO delivery ({FIXED_COLUMNS}, {DELIVERY_COLUMNS})"
@@ -37,7 +37,7 @@ _INSERT_DELIVERY = (
 
 
 def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]) -> None:
-    """Insert their history."""
+    """Insert the rows of messages that were relayed by cut-through."""
     entries, deliveries, notes = prepare_history(connection, totals, passed)
     insert_all(connection, _INSERT_ENTRY, entries, HISTORY_COUNT_MAX)
     insert_all(connection, _INSERT_DELIVERY, deliveries, HISTORY_COUNT_MAX)

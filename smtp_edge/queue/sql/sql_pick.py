@@ -20,18 +20,18 @@ from smtp_edge.queue.sql.connection import Connection
 from smtp_edge.queue.sql.rows import DEFERRED, QUEUED
 
 CLASSES_MAX = 1000
-"""Classes searched at a time."""
+"""Most classes in one search."""
 PASSED_MAX = 1000
-"""Due messages of a class that are passed over at a time, in search of one that no host has deferred."""
+"""Most due messages of a class that one search examines to find those that no host has deferred."""
 PUT_OFF = re.compile(r"4(?!21)\d\d ")
-"""The last reply of a message that a host has deferred; 421 is about the session."""
+"""Matches the last reply of a message that a host has deferred. 421 is excluded, because it concerns the session."""
 DUE_MAX = 200
-"""If no more deferred deliveries are due, only their classes are searched: others may wait by the thousand."""
+"""If at most this many deliveries are due, only their classes are searched. Thousands of others may be waiting."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class PickedRow:
-    """A delivery; sorts by the time since which it can be sent."""
+    """The key of a delivery, ordered by the time since which the delivery can be sent."""
 
     since_us: int
     queue_id: str
@@ -40,12 +40,12 @@ class PickedRow:
 
 @dataclass(slots=True)
 class SearchMarks:
-    """Where the last search ended, if it did not reach the last class."""
+    """The positions at which the next search continues, if the last one did not reach the end."""
 
     after: dict[str, str] = field(default_factory=dict)
-    """State -> the class with which the next search begins."""
+    """For each state, the class with which the next search begins."""
     passed: dict[str, PickedRow] = field(default_factory=dict)
-    """Class -> the last deferred message that was passed over."""
+    """For each class, the last deferred message that was skipped."""
 
 
 def pick(
@@ -77,7 +77,7 @@ def pick(
 
 
 def _classes(connection: Connection, state: str, after: str) -> Iterator[str]:
-    """The classes with deliveries in a state, sorted; each is found by one index lookup."""
+    """Yield the classes that have deliveries in a state, in sorted order, with one index look-up for each."""
     sql = f"SELECT min(class_id) FROM delivery WHERE state = '{state}' AND class_id >= ?"
     class_id = connection.execute(sql, (after,)).fetchone()[0]
     following = sql.replace(">=", ">")
@@ -87,7 +87,7 @@ def _classes(connection: Connection, state: str, after: str) -> Iterator[str]:
 
 
 def _due_classes(connection: Connection, until: int) -> list[str] | None:
-    """The classes of all deferred deliveries that are due; None if there are many."""
+    """Return the classes of the deferred deliveries that are due, or None if more than `DUE_MAX` are due."""
     rows = connection.execute(
         f"SELECT class_id FROM delivery WHERE state = '{DEFERRED}' AND due_at <= ? LIMIT ?", (until, DUE_MAX + 1)
     ).fetchall()
@@ -109,7 +109,7 @@ def _first_of(
 def _first_without_way(
     connection: Connection, class_id: str, count: int, until: int, marks: SearchMarks
 ) -> list[PickedRow]:
-    """Due messages that wait for a next hop, and not because a host has deferred them."""
+    """Return due deliveries that were deferred for lack of a next hop, and not by a host's reply."""
     after = marks.passed.pop(class_id, PickedRow(0, "", 0))
     rows = connection.execute(
         f"SELECT due_at, queue_id, copy, attempts, last_reply FROM delivery WHERE state = '{DEFERRED}' AND class_id = ?"

@@ -25,7 +25,7 @@ def prune(connection: Connection, totals: TotalsChanges, before: datetime, exces
 
 
 def forget(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str]) -> int:
-    """Forget finished messages; how many rows."""
+    """Delete finished messages with their history and transfer keys, and return the number of deleted rows."""
     condition = f"queue_id IN ({', '.join('?' * len(queue_ids))})"
     for class_id, received_us, state in connection.execute(
         f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", queue_ids

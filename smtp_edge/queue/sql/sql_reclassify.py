@@ -30,7 +30,12 @@ PART_COLUMNS = "received_at, attempts, last_hop, last_reply, delay_notified"
 def regroup(
     connection: Connection, totals: TotalsChanges, item: Reclassification, incarnation: str, at: datetime
 ) -> bool:
-    """Reclassify a delivery; False if it has changed since this was planned."""
+    """Give a delivery new classes after a change of the routes. Return False if it has changed since this was planned.
+
+    The first part of a split delivery keeps the row, and the others get new rows. Held deliveries stay held. All others
+    become due, because they may have waited for a path that is no longer used. `in_doubt_hop` is kept only if the
+    delivery is not split, since only then would that hop recognise its token.
+    """
     row = connection.execute(
         "SELECT class_id, received_at, state, token, claimed_by, recipients FROM delivery"
         " WHERE queue_id = ? AND copy = ?",

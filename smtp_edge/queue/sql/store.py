@@ -1,4 +1,4 @@
-"""What every store on a database does: `MessageStore` without its opening, its threads and its files.
+"""The part of `MessageStore` that SQLite and PostgreSQL share. Subclasses open the database and run its threads.
 
 Changes go through a writer with group commit (group_commit.py), queries through a second connection, and totals are
 answered from memory (totals.py). Mail data above `queue.inline_bytes_max` is in spool files (spool.py).
@@ -61,15 +61,15 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 STEP_COUNT_MAX = 200
-"""Entries pruned, or deliveries woken, in one transaction; fresh mail is committed in between."""
+"""Most entries that are pruned, or deliveries that are woken, in one transaction. New mail is committed in between."""
 PRUNE_STEPS_MAX = 5000
-"""Steps of one `prune`; the next one continues."""
+"""Most transactions in one call of `prune`. The next call continues the work."""
 COUNT_WAIT_S = 0.2
 """How long a start waits for the totals; small queues have been counted by then."""
 
 
 class DatabaseStore(MessageStore):
-    """Base class. `directory` has the spool files."""
+    """The base class of stores on an SQL database. The spool files are below `directory`."""
 
     def __init__(
         self,
@@ -92,11 +92,11 @@ class DatabaseStore(MessageStore):
         self._counting: asyncio.Task[None] | None = None
         self._giving_back: set[asyncio.Task[None]] = set()
         self.runs: QueueRuns | None = None
-        """Of a queue that is in a folder, and can be restored with it."""
+        """The record of starts, by which a restored backup is recognised. Only a queue in a folder has one."""
         self.on_ownership = OwnershipObserver()
-        """Hears what happens between the relays of a shared database; replace it before `open`."""
+        """Receives notifications about takeovers in a shared database. Replace it before `open`."""
         self.adopted: Mapping[str, Mapping[str, int]] = {}
-        """What `heirs` says without a shared database."""
+        """The takeovers from second copies, which `heirs` returns if there is no shared database."""
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from now on."""
@@ -106,13 +106,13 @@ class DatabaseStore(MessageStore):
 
     @abstractmethod
     async def _ask(self, query: Callable[[Connection], T]) -> T:
-        """Run a query. StoreError."""
+        """Run a query on the reading connection. Raises StoreError."""
 
     async def _sync_file(self, path: Path) -> None:
-        """Make a spool file durable, before an entry that names it is committed. StoreError."""
+        """Make a spool file durable before an entry that names it is committed. Raises StoreError."""
 
     def _find_file(self, name: str) -> Path:
-        """Where a spool file is. Called on the threads of changes and queries."""
+        """Return the path of a spool file. Called on the reading and the writing thread."""
         return self._spool / name
 
     def _remove_file(self, name: str) -> None:
@@ -139,7 +139,7 @@ class DatabaseStore(MessageStore):
         self._totals.begin(await asyncio.to_thread(count))
 
     async def _stop(self) -> None:
-        """Store what is passing and commit what waits; harmless when repeated."""
+        """Store the cut-through messages, commit pending changes and stop the writer. A second call does nothing."""
         if self._counting is not None:
             await self._counting
         cut, self._cut = self._cut, None
@@ -161,7 +161,7 @@ class DatabaseStore(MessageStore):
     # -- new mail ------------------------------------------------------------------------------------------------------
 
     async def put(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
-        """See MessageStore. StoreFull also when `entries_max` messages are undelivered."""
+        """Store an entry (see `MessageStore.put`). Raises StoreFull if `entries_max` messages are undelivered."""
         if self.trouble is not None and self.trouble.kind in (StoreFaultKind.DAMAGED, StoreFaultKind.FULL):
             raise self.trouble.error
         if self._totals.entries + self._puts_pending >= self._settings.entries_max:
@@ -172,7 +172,7 @@ class DatabaseStore(MessageStore):
         return await self._keep(new, accept_token=accept_token, claim=claim)
 
     def _is_first(self, new: NewEntry, accept_token: str) -> bool:
-        """Remember a transfer; True if it certainly has not come before."""
+        """Remember a transfer, and return True if it certainly has not come before."""
         if self._recent is None:
             return False
         age_s = (self._clock() - new.entry.received_at).total_seconds()
@@ -180,7 +180,7 @@ class DatabaseStore(MessageStore):
         return first and not new.deliveries[0].attempts
 
     async def _write_down(self, accept_token: str) -> None:
-        """If a transfer has come before, that will be on disk."""
+        """Write an earlier transfer with this token to disk if it is still only in memory, so that SQL can find it."""
         if self._cut is not None and accept_token in self._cut.transfers:
             await self._cut.write_down(accept_token)
 
@@ -202,7 +202,7 @@ class DatabaseStore(MessageStore):
         return stored
 
     async def _spool_if_large(self, new: NewEntry) -> NewEntry:
-        """The entry with its mail data in a spool file, if that is too large for a row of the database."""
+        """Return the entry, with its mail data moved to a spool file if the data is too large for a row."""
         data = new.entry.data
         if data.inline is None or data.size_bytes <= self._settings.inline_bytes_max:
             return new
@@ -270,7 +270,7 @@ class DatabaseStore(MessageStore):
         return Claimant(self._incarnation, self._find_file)
 
     async def settle(self, settlements: Sequence[Settlement]) -> None:
-        """See MessageStore. All of them are committed, or none."""
+        """Record the outcomes of claims in one transaction (see `MessageStore.settle`)."""
         ended = [(settlement.queue_id, settlement.copy) for settlement in settlements]
         if self._cut is not None and settlements:
             settlements = await self._cut.settle(settlements)
@@ -291,7 +291,7 @@ class DatabaseStore(MessageStore):
         await self._commit(changes.Settle(settlements, self._incarnation, at))
 
     def _give_back(self, claims: Sequence[Claim]) -> None:
-        """Let others claim these: the task that had claimed them was cancelled."""
+        """Release claims whose caller was cancelled before it received them."""
         settlements = [
             Settlement(claim.delivery.queue_id, claim.delivery.copy, claim.token, DeliveryState.QUEUED)
             for claim in claims
@@ -315,18 +315,21 @@ class DatabaseStore(MessageStore):
             self._offers.withdraw((queue_id, copy))
 
     def owns(self, queue_id: str) -> bool:
-        """See MessageStore. Nobody else can have the mail, unless a subclass shares it."""
+        """Return True, because no other relay can take the mail over.
+
+        Subclasses that share their mail override this.
+        """
         return True
 
     def may_attempt(self, queue_id: str) -> bool:
         return True
 
     def _is_passing(self, queue_id: str) -> bool:
-        """What passes without being stored is nobody else's."""
+        """Return True for a cut-through message. It is not stored, so no other relay can have taken it over."""
         return self._cut is not None and queue_id in self._cut
 
     def suspect(self, relay: str) -> None:
-        """Gossip has lost a relay, whose mail may be in the same database."""
+        """Note that gossip has lost a relay, whose mail may be in the same database."""
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
         return self.adopted
@@ -342,7 +345,7 @@ class DatabaseStore(MessageStore):
         return await self._commit(changes.Reclassify(items, self._incarnation, self._clock()))
 
     async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
-        """See MessageStore. In steps of `STEP_COUNT_MAX`."""
+        """Make the deferred deliveries of these classes due, `STEP_COUNT_MAX` in each transaction."""
         woken = 0
         for class_id in class_ids:
             step = STEP_COUNT_MAX
@@ -361,7 +364,7 @@ class DatabaseStore(MessageStore):
         return await self._commit(changes.DiscardCorrupt(queue_ids, note))
 
     async def prune(self, now_at: datetime) -> int:
-        """See MessageStore. In steps of `STEP_COUNT_MAX`; a transfer token is forgotten with its entry."""
+        """Delete old history with its transfer keys, `STEP_COUNT_MAX` entries in each transaction."""
         removed, before = 0, now_at - timedelta(seconds=self._settings.history_s)
         for _ in range(PRUNE_STEPS_MAX):
             excess = max(0, self._totals.finished - self._settings.history_max)
@@ -374,15 +377,15 @@ class DatabaseStore(MessageStore):
     # -- moving mail to another store ----------------------------------------------------------------------------------
 
     async def read_messages(self, after: str, limit: int) -> list[Message]:
-        """Whole undelivered messages after a queue id, in the order of their ids."""
+        """Read complete undelivered messages after a queue id, in the order of their ids."""
         return await self._ask(lambda connection: read_messages(connection, after, limit, self._find_file))
 
     async def add_message(self, message: Message, note: HistoryNote) -> bool:
-        """Add a message that another store has read; False if it is here already."""
+        """Adopt a message of an export file. Return False if this queue has it already."""
         return bool(await self.adopt([(message, decode_data(message))], note))
 
     async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
-        """Which transfers of other relays this one has received (`list_transfers`), and under which queue ids."""
+        """Return the queue ids of the transfers that this relay has received (see `transfer.list_transfers`)."""
         return await self._ask(lambda connection: find_received(connection, transfers))
 
     async def adopt(
@@ -391,7 +394,11 @@ class DatabaseStore(MessageStore):
         note: HistoryNote,
         received: Mapping[str, str] | None = None,
     ) -> int:
-        """Add messages with their mail data; how many were not here. `received`: what other relays have of them."""
+        """Take custody of messages of another queue, and return how many were stored (see `AddMessages`).
+
+        `received` names the transfers of these messages that other relays have received. Those deliveries are not sent
+        again.
+        """
         stored = [(message, await self._spool_whole(data)) for message, data in messages]
         added = await self._commit(AddMessages(stored, note, received or {}))
         self._expect_repeats()
@@ -405,7 +412,7 @@ class DatabaseStore(MessageStore):
         self._recent = RecentTransfers(asyncio.get_running_loop().time())
 
     async def _spool_whole(self, data: MailData) -> MailData:
-        """The same mail data, in a durable file if it is large."""
+        """Return the mail data, moved to a durable spool file if it is too large for a row."""
         if data.size_bytes > self._settings.inline_bytes_max:
             data = await write_whole(self._directory, data)
             assert data.path is not None
@@ -430,14 +437,14 @@ class DatabaseStore(MessageStore):
         return await self._ask(lambda connection: sql_read.find_accepted(connection, new, accept_token))
 
     async def data(self, queue_id: str) -> MailData:
-        """See MessageStore. StoreError if it is unknown, finished or damaged."""
+        """Return the mail data of a message. Raises StoreError if the message is unknown, finished or damaged."""
         return await self._ask(lambda connection: sql_read.mail_data(connection, queue_id, self._find_file))
 
     async def page(self, after: Key, limit: int) -> list[Claim]:
         return await self._ask(lambda connection: sql_read.page(connection, after, limit, self._find_file))
 
     async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
-        """See MessageStore. Without states: all that are not final. Mail data is empty, with its true size."""
+        """Return deliveries for display, by default all that are not final. Their mail data has only its size."""
         return await self._ask(
             lambda connection: sql_read.list_deliveries(connection, states, class_id, limit, self._find_file)
         )
@@ -455,7 +462,7 @@ class DatabaseStore(MessageStore):
         return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))
 
     async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
-        """See MessageStore. Page by page: other queries are answered in between."""
+        """Count deliveries by name and age, page by page, so that other queries are answered in between."""
         shape, after = AgeHistogram(), FIRST
         while True:
             page = partial(sql_search.add_page, shape=shape, by=by, states=states, at=at, after=after)
@@ -472,7 +479,7 @@ class DatabaseStore(MessageStore):
     # -- from memory ---------------------------------------------------------------------------------------------------
 
     async def summary(self) -> QueueSummary:
-        """See MessageStore. Waits until the totals have been counted."""
+        """Return the totals of the queue. After a start, this waits until the rows have been counted."""
         if self._counting is not None:
             await asyncio.shield(self._counting)
         return self._totals.summary()
@@ -487,7 +494,7 @@ class DatabaseStore(MessageStore):
         return self._totals.backlogs()
 
     def waiting(self) -> tuple[ClassBacklog, ...]:
-        """Undelivered deliveries by class with the oldest, held ones not counted; from memory."""
+        """Return the number of undelivered deliveries and the oldest time for each class, without held ones."""
         return self._totals.summary().classes
 
     def moving(self) -> Mapping[str, int]:
@@ -507,5 +514,5 @@ class DatabaseStore(MessageStore):
 
     @property
     def commits_count(self) -> int:
-        """Transactions committed since the opening, for measurements."""
+        """The number of transactions that were committed since the store was opened."""
         return self._writer.commits if self._writer is not None else 0

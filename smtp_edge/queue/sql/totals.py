@@ -20,7 +20,7 @@ from smtp_edge.queue.sql.rows import CORRUPT, from_us
 
 SECOND_US = 1_000_000
 BACKLOG_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value, DeliveryState.DEFERRED.value})
-"""Undelivered mail that is delivered without an operator."""
+"""The states of undelivered mail that needs no operator to be delivered."""
 MOVING_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value})
 """Mail that can be delivered now. Deferred mail must not influence routes, nor make a relay with many greylisted
 messages look full."""
@@ -28,7 +28,7 @@ messages look full."""
 
 @value
 class TotalsChange:
-    """`count` deliveries of a class changed their state; an empty state means that they did not or do not exist."""
+    """A change of state of `count` deliveries in a class. An empty state means that the deliveries do not exist."""
 
     class_id: str
     received_us: int
@@ -39,7 +39,7 @@ class TotalsChange:
 
 @dataclass(slots=True)
 class TotalsChanges:
-    """Changes of the totals by one change of the store."""
+    """The effect that one change of the store has on the totals."""
 
     deliveries: list[TotalsChange] = field(default_factory=list)
     entries: int = 0
@@ -97,7 +97,7 @@ class OldestTime:
         self._counts[second] += count
 
     def oldest(self) -> int | None:
-        """The smallest second with a positive count; None if there is none."""
+        """Return the earliest second that has a positive count, or None."""
         while self._heap and self._counts[self._heap[0]] <= 0:
             del self._counts[heapq.heappop(self._heap)]
         return self._heap[0] if self._heap else None
@@ -108,9 +108,9 @@ class Totals:
 
     def __init__(self) -> None:
         self.entries = 0
-        """Unfinished entries."""
+        """The number of unfinished entries."""
         self.finished = 0
-        """Finished entries that are remembered."""
+        """The number of finished entries whose history is still stored."""
         self._early: list[TotalsChanges] | None = []
         self._bytes_stored = 0
         self._states: Counter[str] = Counter()
@@ -122,7 +122,7 @@ class Totals:
         self._ages: dict[str, OldestTime] = {}
 
     def restart(self, passing: Mapping[str, int]) -> None:
-        """Forget everything but the messages that pass without being stored, by class; `begin` follows."""
+        """Reset the totals, except for the cut-through messages of each class in `passing`. Call `begin` next."""
         self.entries = self.finished = self._bytes_stored = 0
         for counts in (self._states, self._backlog, self._deferred, self._ages, self._moving):
             counts.clear()
@@ -130,9 +130,9 @@ class Totals:
         self._early = []
 
     def begin(self, base: TotalsChanges) -> None:
-        """Set the totals to what was counted before the first change, plus the changes since then.
+        """Set the totals to a count of all rows, plus the changes since that count.
 
-        Nothing, if they have begun meanwhile with a later count.
+        Does nothing if the totals have meanwhile begun with a later count.
         """
         if self._early is None:
             return
@@ -140,7 +140,7 @@ class Totals:
         self.apply([base, *early])
 
     def apply(self, changes: Iterable[TotalsChanges]) -> None:
-        """Apply the changes of a commit; before `begin` they are kept for it."""
+        """Apply the changes of a commit. Changes that come before `begin` are saved until it is called."""
         if self._early is not None:
             self._early += changes
             return
@@ -166,15 +166,18 @@ class Totals:
 
     @property
     def queued(self) -> int:
-        """Queued deliveries; 1 until they have been counted, so that somebody tries to claim them."""
+        """The number of queued deliveries.
+
+        It is 1 until the rows are counted, so that the dispatcher looks for mail.
+        """
         return self._states[DeliveryState.QUEUED.value] if self._early is None else 1
 
     def backlogs(self) -> dict[str, int]:
-        """Undelivered deliveries by class, held ones not counted."""
+        """Return the number of undelivered deliveries in each class, without held ones."""
         return dict(self._backlog)
 
     def summary(self) -> QueueSummary:
-        """All totals; the oldest time is rounded down to a second."""
+        """Return all totals. The time of the oldest delivery is rounded down to a second."""
         return QueueSummary(
             classes=tuple(self._class_backlog(class_id) for class_id in sorted(self._backlog)),
             held=self._states[DeliveryState.HELD.value],

@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from typing import Any
 
 PROBES_MAX = 200_000
-"""Pieces of a table that are tried; takes some ten seconds."""
+"""Most ranges of a table that are tried. Trying so many takes about ten seconds."""
 BEYOND = 1 << 20
-"""Rowids searched after the first damage if the end of the table cannot be read."""
+"""The number of rowids that are searched after the first damage, if the end of the table cannot be read."""
 ENDLESS = 1 << 62
 BEHIND_ALL = "\U0010ffff"
-"""Sorts after every queue id."""
+"""A string that sorts after every queue id."""
 COPIES_MAX = 64
-"""Deliveries of a message that are tried one by one."""
+"""Most deliveries of a message that are tried one by one."""
 
 WITHIN = "rowid > ? AND rowid <= ?"
 
@@ -31,7 +31,7 @@ Row = Sequence[Any]
 
 
 def read_rows(connection: sqlite3.Connection, table: str, columns: str) -> Iterator[Row]:
-    """All readable rows, each preceded by its rowid; in order up to the first damage."""
+    """Yield all readable rows of a table, each preceded by its rowid. They are in order up to the first damage."""
     select = f"SELECT rowid, {columns} FROM {table}"
     try:
         connection.execute(f"{select} LIMIT 0")
@@ -53,13 +53,13 @@ def read_rows(connection: sqlite3.Connection, table: str, columns: str) -> Itera
 
 @dataclass(slots=True)
 class _Piece:
-    """Rowids above `low` up to `high` that have not been read."""
+    """A range of rowids that has not been read yet, above `low` and up to `high`."""
 
     low: int
     high: int
 
     def ascend(self, connection: sqlite3.Connection, select: str) -> Generator[Row, None, bool]:
-        """Read from the low end; False if there is damage."""
+        """Yield rows from the low end upwards. Return False if damage stops the reading."""
         try:
             for row in connection.execute(f"{select} WHERE {WITHIN} ORDER BY rowid", (self.low, self.high)):
                 self.low = row[0]
@@ -69,7 +69,7 @@ class _Piece:
         return True
 
     def descend(self, connection: sqlite3.Connection, select: str) -> Generator[Row, None, bool]:
-        """From its end; False if there is damage."""
+        """Yield rows from the high end downwards. Return False if damage stops the reading."""
         try:
             for row in connection.execute(f"{select} WHERE {WITHIN} ORDER BY rowid DESC", (self.low, self.high)):
                 self.high = row[0] - 1
@@ -79,13 +79,13 @@ class _Piece:
         return True
 
     def halve(self) -> list[_Piece]:
-        """The two halves of what was not read."""
+        """Split the unread range into two halves."""
         middle = (self.low + self.high) // 2
         return [piece for piece in (_Piece(self.low, middle), _Piece(middle, self.high)) if piece.low < piece.high]
 
 
 def read_deliveries(connection: sqlite3.Connection, columns: str, queue_id: str) -> list[Row]:
-    """The deliveries of a message, in the order of their copies."""
+    """Return the readable deliveries of a message, in the order of their copy numbers."""
     select = f"SELECT {columns} FROM delivery WHERE queue_id = ?"
     try:
         return connection.execute(f"{select} ORDER BY copy", (queue_id,)).fetchall()
@@ -95,13 +95,13 @@ def read_deliveries(connection: sqlite3.Connection, columns: str, queue_id: str)
 
 
 def read_ends(connection: sqlite3.Connection, columns: str) -> Iterator[Row]:
-    """Deliveries before and after the damage; a few may come twice."""
+    """Yield the deliveries before and after the damage. Some may be yielded twice."""
     for order in ("ASC", "DESC"):
         yield from _read(connection, f"SELECT {columns} FROM delivery ORDER BY queue_id {order}, copy {order}", ())
 
 
 def find_gap(connection: sqlite3.Connection) -> tuple[str, str] | None:
-    """First and last queue id between which deliveries may be missing; None if none are.
+    """Return the first and last queue id between which deliveries may be missing, or None if none are missing.
 
     The table is sorted by queue id, so what is read from either end without an error is complete.
     """
@@ -117,7 +117,7 @@ def find_gap(connection: sqlite3.Connection) -> tuple[str, str] | None:
 
 
 def is_whole(connection: sqlite3.Connection, table: str, column: str) -> bool:
-    """True if this column can be read in every row."""
+    """Return True if a column can be read in every row of a table."""
     try:
         connection.execute(f"SELECT sum(length({column})) FROM {table} NOT INDEXED").fetchone()
     except sqlite3.Error:
@@ -126,7 +126,7 @@ def is_whole(connection: sqlite3.Connection, table: str, column: str) -> bool:
 
 
 def _read(connection: sqlite3.Connection, question: str, values: Sequence[Any]) -> Iterator[Row]:
-    """The rows up to the first error."""
+    """Yield the rows of a query up to the first error."""
     try:
         yield from connection.execute(question, values)
     except sqlite3.Error:

@@ -19,13 +19,13 @@ CREATE INDEX delivery_class_queued ON delivery (class_id, received_at) WHERE sta
 CREATE INDEX entry_spool ON entry (spool) WHERE spool IS NOT NULL;
 """,
 }
-"""Schema version -> the statements that upgrade it to the next one."""
+"""For each schema version, the statements that upgrade it to the next version."""
 
 
 def migrate(connection: Connection, place: str) -> int:
-    """Upgrade the database within the open transaction; returns the schema version that it had, 0 if it was empty.
+    """Upgrade the database in the open transaction. Return its former schema version, or 0 if it was empty.
 
-    StoreError, and no change, if a newer release wrote it.
+    Raises StoreError without changing anything if a newer release wrote the database.
     """
     found: int = connection.execute("PRAGMA user_version").fetchone()[0]
     if found > SCHEMA_VERSION:

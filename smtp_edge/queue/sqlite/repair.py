@@ -37,15 +37,15 @@ LOST_COMMITS = "transactions in the log cannot be read"
 
 
 def check(directory: Path) -> list[str]:
-    """The first problems that SQLite finds. StoreError if the queue is in use or does not exist."""
+    """Return the first problems that SQLite finds. Raises StoreError if the queue is in use or does not exist."""
     with _locked(directory):
         return _check(directory)
 
 
 def repair(directory: Path, *, class_of: Callable[[str], str], at: datetime, force: bool = False) -> SalvageReport:
-    """Repair a queue that has problems, or any if forced. `class_of` gives the class of a recipient's domain.
+    """Repair a queue that has problems, or any queue if `force` is set.
 
-    StoreError: nothing was changed.
+    `class_of` returns the class of a recipient's domain. If StoreError is raised, nothing was changed.
     """
     with _locked(directory):
         report = SalvageReport(problems=_check(directory))
@@ -82,7 +82,7 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def _check(directory: Path) -> list[str]:
-    """The problems of the files as they are. Opened read-only, so the log is not changed."""
+    """Return the problems of the database files. They are opened read-only, so that the log is not changed."""
     database = directory / DATABASE
     if find_ready(directory) is not None:
         return ["an earlier repair was interrupted"]
@@ -105,7 +105,7 @@ def _check(directory: Path) -> list[str]:
 
 
 def _build(directory: Path, folder: Path, report: SalvageReport, class_of: Callable[[str], str], at: datetime) -> Path:
-    """Build and sync the new database. OSError, StoreError: nothing was changed."""
+    """Build and sync the new database. If OSError or StoreError is raised, nothing was changed."""
     folder.mkdir(mode=0o700)
     try:
         create_directories(directory)
@@ -146,7 +146,7 @@ def _open_copy(directory: Path, work: Path) -> Iterator[sqlite3.Connection]:
 
 @contextlib.contextmanager
 def _open_new(path: Path) -> Iterator[sqlite3.Connection]:
-    """Open it without a log, which the rename would leave behind. It is synced once, when it is complete."""
+    """Open the new database without a log, which the rename would leave behind. It is synced when it is complete."""
     with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         connection.execute("PRAGMA journal_mode = MEMORY")
@@ -158,7 +158,7 @@ def _open_new(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 def _finish(directory: Path, folder: Path, ready: Path) -> int:
-    """The steps after the first rename; can be repeated. Returns how many spool files were moved to the folder."""
+    """Replace the old database with the new one, and return how many spool files were set aside. Safe to repeat."""
     strays = _find_strays(directory, ready)
     for file in strays:
         (folder / SPOOL).mkdir(exist_ok=True)
@@ -175,14 +175,14 @@ def _finish(directory: Path, folder: Path, ready: Path) -> int:
 
 
 def _find_strays(directory: Path, database: Path) -> list[Path]:
-    """Spool files that no message names. A start would remove them, but here their message may have been lost."""
+    """Return the spool files that no entry names. A start would remove them, but their entries may have been lost."""
     with contextlib.closing(sqlite3.connect(database)) as connection:
         named = {row[0] for row in connection.execute("SELECT spool FROM entry WHERE spool IS NOT NULL")}
     return sorted(file for file in (directory / SPOOL).iterdir() if file.is_file() and file.name not in named)
 
 
 def _give_to_owner(path: Path, directory: Path) -> None:
-    """Let the node's user open what root has repaired."""
+    """Give a file that root has created to the owner of the queue, so that the node can open it."""
     if os.geteuid() == 0:
         owner = directory.stat()
         os.chown(path, owner.st_uid, owner.st_gid)

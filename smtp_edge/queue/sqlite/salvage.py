@@ -56,20 +56,20 @@ class SalvageReport:
     """What a repair found and did."""
 
     folder: Path | None = None
-    """Where the old files are; None if nothing was changed."""
+    """The folder that has the old files, or None if nothing was changed."""
     problems: list[str] = field(default_factory=list)
     """Problems of the old database."""
     kept: int = 0
-    """Complete messages that wait for delivery."""
+    """The number of complete messages that wait for delivery."""
     history: int = 0
     held: list[str] = field(default_factory=list)
     damaged: list[str] = field(default_factory=list)
     lost: list[str] = field(default_factory=list)
     """One line for each message, with what is known of it."""
     files: int = 0
-    """Spool files that no message names."""
+    """The number of spool files that no message names."""
     holes: bool = False
-    """Rows of messages could not be read, so some may be lost without a trace."""
+    """True if some rows of messages could not be read, so that messages may be lost without a trace."""
 
     @property
     def clean(self) -> bool:
@@ -77,7 +77,7 @@ class SalvageReport:
         return not (self.held or self.damaged or self.lost or self.files or self.holes)
 
     def lines(self) -> Iterator[str]:
-        """The report as text."""
+        """Yield the lines of the report for the operator."""
         yield from (f"problem: {problem}" for problem in self.problems)
         if self.folder is None:
             return
@@ -108,7 +108,7 @@ class Salvage:
         self._old, self._new, self._spool, self._folder = old, new, spool, folder
         self._report, self._class_of, self._at = report, class_of, at
         self._gap = find_gap(old)
-        """First and last queue id between which deliveries may be missing."""
+        """The first and last queue id between which deliveries may be missing, or None."""
 
     def run(self) -> None:
         """Copy all tables."""
@@ -249,7 +249,7 @@ class Salvage:
 
 
 def _decode(row: Sequence[Any]) -> QueuedDelivery:
-    """A delivery from the columns `DELIVERY_ALL`. CorruptRow, ValueError, TypeError."""
+    """Decode a delivery from the columns `DELIVERY_ALL`. Raises CorruptRow, ValueError or TypeError."""
     state = QUEUED if row[STATE] == CORRUPT else row[STATE]
     columns = [row[index] for index in (0, 1, 2, 14, 4, 7, 8, 9, 10, 11, 12, 13)]  # the order of DELIVERY_COLUMNS
     columns[4] = state
@@ -265,7 +265,7 @@ def _read_addresses(packed: Any) -> set[str]:
 
 
 def _rest(row: Sequence[Any], *, whole: bool) -> list[Any]:
-    """The row without its claim. The next start reads which peer may have the message (peer_offers.py)."""
+    """Return the row of a delivery without its claim, and marked as corrupt unless its mail data is `whole`."""
     values = list(row)
     values[TOKEN], values[CLAIMED_BY] = row[TOKEN] + 1, ""
     if not whole and row[STATE] not in FINAL_STATES:

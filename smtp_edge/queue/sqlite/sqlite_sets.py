@@ -1,4 +1,4 @@
-"""The statements with which SQLite makes changes as a set (sql_sets.py).
+"""The statements with which SQLite makes many changes at once (see `sql.sets`).
 
 Rows go in as one JSON array, so that a statement is compiled once. They come out as one, too, because fetching a row
 costs a turn at the interpreter's lock.
@@ -17,9 +17,9 @@ from smtp_edge.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
 from smtp_edge.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
 
 VERSION_MIN = (3, 38)
-"""From here on SQLite always has JSON, and `->>`. An older one makes its changes one by one."""
+"""The first SQLite that always has JSON and `->>`. With an older one, changes are made one by one."""
 COUNT_MIN = 4
-"""Fewer changes are made sooner one by one."""
+"""Fewer changes than this are faster one by one."""
 
 _FIELDS = ", ".join(f"value ->> {index} AS {name}" for index, name in enumerate(END_COLUMNS.split(", ")))
 _ENDS = f"(SELECT {_FIELDS} FROM json_each(?)) s"
@@ -41,7 +41,7 @@ _FIND_FINISHED = f"""SELECT json_group_array(json_array(queue_id, size_bytes, sp
 
 
 def apply_sets(connection: sqlite3.Connection, batch: Sequence[Job[Any]]) -> Done:
-    """Make the changes that can be made together; the others are left."""
+    """Make the changes of a batch that can be made together, and return their results."""
     if sqlite3.sqlite_version_info < VERSION_MIN:
         return {}
     puts, ends = find_puts(batch), EndSet(batch)
