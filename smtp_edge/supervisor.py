@@ -34,7 +34,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker, list_workers
 from smtp_edge.lifecycle.retired_workers import QUEUE, find_stranded
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.folder.directory_lock import DirectoryLock
+from smtp_edge.queue.folder.layout import DirectoryLock
 from smtp_edge.runtime.logs import configure_logs
 from smtp_edge.runtime.service_manager import SOCKET, WATCHDOG, ChildReports, notify
 from smtp_edge.server.listeners.listen_address import ListenerError, demand_free

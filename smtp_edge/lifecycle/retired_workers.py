@@ -8,7 +8,7 @@ from pathlib import Path
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.worker_files import find_folders
 from smtp_edge.config.workers import Worker
-from smtp_edge.queue.folder.pending_count import count_mail
+from smtp_edge.queue.folder.remote import count_mail
 
 QUEUE = "queue"
 """In a data_dir."""

@@ -1,11 +1,11 @@
 """The files of a queue directory, and checks before a store opens it.
 
-    queue.db, -wal, -shm    the database (sqlite_store.py)
+    queue.db, -wal, -shm    the database (sqlite/store.py)
     spool/                  mail data above the inline limit (spool.py)
-    lock                    held by the process that has the queue open (directory_lock.py)
+    lock                    held by the process that has the queue open (this module)
     offers                  peers that may have mail whose transfer was interrupted (peer_offers.py)
     reserve                 disk space for settlements on a full disk (disk_reserve.py)
-    database                names the PostgreSQL database that has the mail instead (remote_queue.py)
+    database                names the PostgreSQL database that has the mail instead (remote.py)
     damaged-TIME/           old files after a repair; never read again (repair.py)
     damaged-TIME.ready      the database built by a repair, until it replaces the old one
 
@@ -13,6 +13,8 @@ Other files are ignored and left alone."""
 
 from __future__ import annotations
 
+import fcntl
+import os
 from pathlib import Path
 
 from smtp_edge.queue.errors import StoreError
@@ -54,3 +56,41 @@ def demand_fresh(directory: Path) -> None:
         count = f"{len(files)} spool file{'s' if len(files) > 1 else ''}"
         way_out = "restore the database, or run `smtpmesh queue repair --force` to begin a new one and keep the files"
         raise StoreError(f"{directory / DATABASE} is empty, but there is mail data of messages ({count}): {way_out}")
+
+
+# -- the lock ----------------------------------------------------------------------------------------------------------
+
+LOCK = "lock"
+
+
+class DirectoryLock:
+    """An exclusive lock on a queue directory, which the kernel releases when the process ends.
+
+    The lock file is never removed, because two processes could then lock two different files.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / LOCK
+        self._number = -1
+
+    def acquire(self, incarnation: str) -> None:
+        """Take the lock. Raises StoreError, which names the process that holds it."""
+        number = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            holder = os.read(number, 200).decode("ascii", "replace").partition(" ")[0] or "unknown"
+            os.close(number)
+            raise StoreError(
+                f"{self._path.parent} is in use by process {holder}: two nodes cannot share a queue; "
+                "stop the other one or give this one its own node.data_dir"
+            ) from error
+        self._number = number
+        os.ftruncate(number, 0)
+        os.write(number, f"{os.getpid()} {incarnation}\n".encode())
+
+    def release(self) -> None:
+        """Release the lock; harmless if it is not held."""
+        if self._number >= 0:
+            os.close(self._number)
+            self._number = -1

@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 from psycopg.types.json import Jsonb
 
-from smtp_edge.queue.sql import sql_history
+from smtp_edge.queue.sql import history
 from smtp_edge.queue.sql.changes import RecordHistory
 from smtp_edge.queue.sql.connection import Result
 from smtp_edge.queue.sql.group_commit import Job, JobResult
@@ -47,10 +47,10 @@ _ENTRIES = f"INSERT INTO entry ({ENTRY_COLUMNS}) {_select(ENTRY_COLUMNS, 'entrie
 _DELIVERIES = f"INSERT INTO delivery ({DELIVERY_COLUMNS}) {_select(DELIVERY_COLUMNS, 'deliveries')}"
 _NOTES = f"INSERT INTO note ({NOTE_COLUMNS}) {_select(NOTE_COLUMNS, 'notes')}"
 _RECORD = f"""WITH e AS (
-  INSERT INTO entry ({sql_history.ENTRY_COLUMNS}) {_select(sql_history.ENTRY_COLUMNS, "entries")}
+  INSERT INTO entry ({history.ENTRY_COLUMNS}) {_select(history.ENTRY_COLUMNS, "entries")}
  ), d AS (
-  INSERT INTO delivery ({sql_history.FIXED_COLUMNS}, {sql_history.DELIVERY_COLUMNS})
-  SELECT {sql_history.FIXED_VALUES}, * FROM ({_select(sql_history.DELIVERY_COLUMNS, "deliveries")}) s
+  INSERT INTO delivery ({history.FIXED_COLUMNS}, {history.DELIVERY_COLUMNS})
+  SELECT {history.FIXED_VALUES}, * FROM ({_select(history.DELIVERY_COLUMNS, "deliveries")}) s
  ) {_NOTES}"""
 _PUT = f"""WITH e AS ({_ENTRIES}), d AS ({_DELIVERIES}) INSERT INTO body
  SELECT r->>0, (r->>1)::int8, substr(%(contents)b, (r->>2)::int, (r->>3)::int)
@@ -125,7 +125,7 @@ def _execute(connection: PostgresConnection, statement: str, **values: object) -
 
 def _record(connection: PostgresConnection, change: RecordHistory) -> TotalsChanges:
     totals = TotalsChanges()
-    entries, deliveries, notes = sql_history.prepare_history(connection, totals, change.relayed)
+    entries, deliveries, notes = history.prepare_history(connection, totals, change.relayed)
     _execute(connection, _RECORD, entries=entries, deliveries=deliveries, notes=notes)
     return totals
 

@@ -2,11 +2,11 @@
 
 Every node has a schema of its own, so that several can use one database:
 
-    entry, delivery, note    the tables of sql_rows.py
-    writer                   one row: the process that owns the queue (postgres_writer.py)
+    entry, delivery, note    the tables of sql/rows.py
+    writer                   one row: the process that owns the queue (writer.py)
     queue_version            the version of these tables
 
-The relays watch each other there, and share the mail of one that has died (postgres_lease.py, postgres_takeover.py).
+The relays watch each other there, and share the mail of one that has died (lease.py, takeover.py).
 The process holds an advisory lock for as long as it is connected, so that a second one with the same name is refused.
 The spool folder in `node.data_dir` is a cache: a file that is missing is restored from the database.
 """
@@ -32,10 +32,8 @@ from psycopg import sql
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.queue.entry import Claim, HistoryNote
 from smtp_edge.queue.errors import StoreError, StoreFaultKind, StoreInUse
-from smtp_edge.queue.folder.directory_lock import DirectoryLock
-from smtp_edge.queue.folder.layout import DATABASE
-from smtp_edge.queue.folder.pending_count import count_local_mail
-from smtp_edge.queue.folder.remote import RemoteQueue
+from smtp_edge.queue.folder.layout import DATABASE, DirectoryLock
+from smtp_edge.queue.folder.remote import RemoteQueue, count_local_mail
 from smtp_edge.queue.postgres.lease import PostgresLease, create_shared_tables, register
 from smtp_edge.queue.postgres.sets import PostgresSets
 from smtp_edge.queue.postgres.takeover import HoldStopped, Remainder, TakeOver, find_owner, find_received, regain

@@ -30,6 +30,7 @@ from smtp_edge.queue.sql.insert import (
     accept_key,
     add_note,
 )
+from smtp_edge.queue.sql.maintain import forget
 from smtp_edge.queue.sql.postgres_connection import PostgresConnection, find_lock_key, quote
 from smtp_edge.queue.sql.rows import (
     CLAIMED,
@@ -42,7 +43,6 @@ from smtp_edge.queue.sql.rows import (
     split_rows,
 )
 from smtp_edge.queue.sql.settle import finish_if_done
-from smtp_edge.queue.sql.sql_prune import forget
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 STEP_COUNT = 1000

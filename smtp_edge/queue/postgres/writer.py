@@ -5,7 +5,7 @@ settles two questions:
 
     Was the batch committed?            After a lost connection nobody knows. The row has its number, or an earlier one,
                                         also on a standby that has been promoted since.
-    Is the queue still this process's?  Who declares this relay dead marks the row (postgres_lease.py), and from then on
+    Is the queue still this process's?  Who declares this relay dead marks the row (lease.py), and from then on
                                         it can commit nothing. It first has to `regain` what is left of its queue. A
                                         process of the same name that was started elsewhere removes the row.
 

@@ -25,13 +25,11 @@ from smtp_edge.queue.entry import (
 )
 from smtp_edge.queue.fair_share import FairShare
 from smtp_edge.queue.sql import claim as sql_claim
+from smtp_edge.queue.sql import history, maintain
 from smtp_edge.queue.sql import insert as sql_insert
-from smtp_edge.queue.sql import maintain as sql_operator
 from smtp_edge.queue.sql import settle as sql_settle
-from smtp_edge.queue.sql import sql_history, sql_prune, sql_reclassify
-from smtp_edge.queue.sql.claim import Claimant
+from smtp_edge.queue.sql.claim import Claimant, PickedRow, SearchMarks, pick
 from smtp_edge.queue.sql.connection import Connection
-from smtp_edge.queue.sql.sql_pick import PickedRow, SearchMarks, pick
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 T = TypeVar("T")
@@ -93,7 +91,7 @@ class RecordHistory(Change[None]):
     adds_mail: ClassVar[bool] = True
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> None:
-        sql_history.record(connection, totals, self.relayed)
+        history.record(connection, totals, self.relayed)
 
 
 class _Claiming(Change[list[Claim]]):
@@ -166,7 +164,7 @@ class Reclassify(Change[int]):
     at: datetime
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> int:
-        return sum(sql_reclassify.regroup(connection, totals, item, self.incarnation, self.at) for item in self.items)
+        return sum(maintain.regroup(connection, totals, item, self.incarnation, self.at) for item in self.items)
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,9 +188,7 @@ class Decide(Change[list[bool]]):
     at: datetime
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> list[bool]:
-        return [
-            sql_operator.apply(connection, totals, decision, self.incarnation, self.at) for decision in self.decisions
-        ]
+        return [maintain.apply(connection, totals, decision, self.incarnation, self.at) for decision in self.decisions]
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +199,7 @@ class RetryCorrupt(Change[int]):
     note: HistoryNote
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> int:
-        return sql_operator.retry_corrupt(connection, totals, self.queue_ids, self.note)
+        return maintain.retry_corrupt(connection, totals, self.queue_ids, self.note)
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +210,7 @@ class DiscardCorrupt(Change[int]):
     note: HistoryNote
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> int:
-        return sql_operator.discard_corrupt(connection, totals, self.queue_ids, self.note)
+        return maintain.discard_corrupt(connection, totals, self.queue_ids, self.note)
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,4 +222,4 @@ class PruneHistory(Change[tuple[int, int]]):
     limit: int
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> tuple[int, int]:
-        return sql_prune.prune(connection, totals, self.before, self.excess, self.limit)
+        return maintain.prune(connection, totals, self.before, self.excess, self.limit)

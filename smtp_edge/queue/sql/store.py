@@ -47,12 +47,11 @@ from smtp_edge.queue.spool import SPOOL, write_whole
 from smtp_edge.queue.sql import changes
 from smtp_edge.queue.sql import read as sql_read
 from smtp_edge.queue.sql import search as sql_search
-from smtp_edge.queue.sql.claim import Claimant
+from smtp_edge.queue.sql.claim import Claimant, SearchMarks
 from smtp_edge.queue.sql.connection import Connection
 from smtp_edge.queue.sql.group_commit import GroupCommitWriter
 from smtp_edge.queue.sql.peer_offers import PeerOffers
 from smtp_edge.queue.sql.runs import QueueRuns
-from smtp_edge.queue.sql.sql_pick import SearchMarks
 from smtp_edge.queue.sql.totals import Totals, TotalsChanges
 from smtp_edge.queue.sql.transfer import AddMessages, GiveUp, Message, decode_data, find_received, read_messages
 from smtp_edge.queue.store import MessageStore

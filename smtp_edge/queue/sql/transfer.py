@@ -28,6 +28,7 @@ from smtp_edge.queue.sql.insert import (
     insert_all,
     insert_into,
 )
+from smtp_edge.queue.sql.maintain import forget
 from smtp_edge.queue.sql.rows import (
     CLAIMED,
     FINAL_STATES,
@@ -40,7 +41,6 @@ from smtp_edge.queue.sql.rows import (
     split_rows,
 )
 from smtp_edge.queue.sql.settle import finish_if_done
-from smtp_edge.queue.sql.sql_prune import forget
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 Message: TypeAlias = "dict[str, Any]"

@@ -1,6 +1,6 @@
 """Upgrades the tables of an earlier release: one step for each schema version, all in one transaction.
 
-A released step never changes. The current tables are in sql_rows.py, and a test compares an upgraded old database with
+A released step never changes. The current tables are in sql/rows.py, and a test compares an upgraded old database with
 a new one. There is no downgrade: the release that wrote a database refuses it after the upgrade.
 """
 

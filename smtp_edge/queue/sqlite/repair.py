@@ -21,8 +21,7 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 
-from smtp_edge.queue.folder.directory_lock import LOCK, DirectoryLock
-from smtp_edge.queue.folder.layout import DAMAGED, DATABASE, PARTS, READY, find_ready
+from smtp_edge.queue.folder.layout import DAMAGED, DATABASE, LOCK, PARTS, READY, DirectoryLock, find_ready
 from smtp_edge.queue.folder.remote import find_remote
 from smtp_edge.queue.folder.wal_check import count_lost_commits
 from smtp_edge.queue.spool import INCOMING, SPOOL, create_directories, sync, sync_directory

@@ -26,8 +26,7 @@ import structlog
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.queue.disk_faults import translate
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.folder.directory_lock import DirectoryLock
-from smtp_edge.queue.folder.layout import DATABASE, demand_fresh, demand_no_repair, demand_whole_log
+from smtp_edge.queue.folder.layout import DATABASE, DirectoryLock, demand_fresh, demand_no_repair, demand_whole_log
 from smtp_edge.queue.folder.remote import FILE as REMOTE
 from smtp_edge.queue.folder.remote import find_remote, forget_remote
 from smtp_edge.queue.spool import (

@@ -17,7 +17,7 @@ from smtp_edge.config.worker_files import find_folders, move_port
 from smtp_edge.config.workers import SHARED, Worker, list_workers, share
 from smtp_edge.lifecycle.preflight import find_problems, find_warnings
 from smtp_edge.lifecycle.retired_workers import find_stranded
-from smtp_edge.queue.folder.pending_count import count_mail
+from smtp_edge.queue.folder.remote import count_mail
 from smtp_edge.queue.sql.rows import SCHEMA, SCHEMA_VERSION
 from tests.unit.smtp_edge.admin.views import make_identity
 

@@ -21,8 +21,8 @@ from smtp_edge.queue import cut_through, recent_transfers
 from smtp_edge.queue.cut_through import CutThroughMessage
 from smtp_edge.queue.entry import ClassGroup, DeliveryState, NewEntry, Reclassification
 from smtp_edge.queue.spool import SpoolWriter
+from smtp_edge.queue.sql import history as sql_history
 from smtp_edge.queue.sql import insert as sql_insert
-from smtp_edge.queue.sql import sql_history
 from smtp_edge.queue.sql.rows import ROWS_TOGETHER
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import StoreDoubt, StoreError, StoreFull

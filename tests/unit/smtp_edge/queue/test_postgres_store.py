@@ -17,7 +17,7 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.queue.errors import StoreDoubt, StoreError, StoreFaultKind
-from smtp_edge.queue.folder.pending_count import count_mail
+from smtp_edge.queue.folder.remote import count_mail
 from smtp_edge.queue.sql import read as sql_read
 from smtp_edge.queue.sql.totals import Totals
 from smtp_edge.queue.sqlite.repair import check

@@ -10,7 +10,7 @@ import pytest
 
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.queue.fair_share import FairShare
-from smtp_edge.queue.sql import sql_pick
+from smtp_edge.queue.sql import claim as sql_claim
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
@@ -69,7 +69,7 @@ async def test_those_that_could_go_longest_come_first_whatever_their_class(store
 async def test_with_more_classes_than_one_pick_asks_all_get_their_turn(
     store: SQLiteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_pick, "CLASSES_MAX", 3)
+    monkeypatch.setattr(sql_claim, "CLASSES_MAX", 3)
     classes = [f"mx:d{number}.example" for number in range(8)]
     for class_id in classes * 2:
         await put(store, class_id)
@@ -81,7 +81,7 @@ async def test_with_more_classes_than_one_pick_asks_all_get_their_turn(
 async def test_mail_that_lacked_a_way_is_found_among_any_number_of_retries(
     store: SQLiteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_pick, "PASSED_MAX", 10)
+    monkeypatch.setattr(sql_claim, "PASSED_MAX", 10)
     for number in range(60):
         (found,) = (await store.put(build_new("one"))).claims
         reply = "hold: no path" if number in (25, 26, 52) else "451 4.7.1 later"
