@@ -34,7 +34,7 @@ EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class DeliveryState(enum.StrEnum):
-    """State of a delivery; see the table above."""
+    """The state of a delivery, as in the table at the top of this module."""
 
     QUEUED = "queued"
     CLAIMED = "claimed"
@@ -52,7 +52,7 @@ class DeliveryState(enum.StrEnum):
 
 IS_CLAIMED: Final = DeliveryState.CLAIMED
 IS_RELAYED: Final = DeliveryState.RELAYED
-"""The states of nearly every message, as constants (see `router.decision.ACCEPTED`)."""
+"""The states of nearly every message, as constants, because reading a member of an enum class is slow."""
 
 
 @value
@@ -60,14 +60,14 @@ class QueueEntry:
     """One accepted message. Immutable: only its deliveries change."""
 
     queue_id: str
-    """Unique on this node, sortable by time, 12 to 20 characters of [0-9A-Za-z]."""
+    """The id on this node: 12 to 20 letters and digits, which sort by time."""
     received_at: datetime
-    """Aware UTC; when the first relay accepted it (its age is passed on between peers)."""
+    """The aware UTC time at which the first relay accepted the message. Peers pass its age on."""
     expires_at: datetime
     envelope: Envelope
     data: MailData
     trace: tuple[str, ...] = ()
-    """Node ids visited before this one, oldest first."""
+    """The ids of the nodes that the message visited before this one, oldest first."""
     origin: str = ""
     """`NODE_ID/QUEUE_ID` of the relay that first accepted it; identifies the message in the whole mesh."""
     received_field: bytes = b""
@@ -93,18 +93,18 @@ class QueuedDelivery:
     last_hop: str = ""
     last_reply: str = ""
     in_doubt_hop: str = ""
-    """Hop id that may already have the message (connection lost after the final dot)."""
+    """The id of a next hop that may have the message, because the connection was lost after the final dot."""
     delay_notified: bool = False
     transfer_token: str = ""
     """Identifies the transfer between peers; the same on all hops while the recipients are the same."""
 
     def but(self, **changes: object) -> QueuedDelivery:
-        """A copy with these fields changed."""
+        """Return a copy with the given fields changed."""
         return replace(self, **changes)  # type: ignore[arg-type]
 
 
 def as_sent(entry: QueueEntry, delivery: QueuedDelivery) -> QueueEntry:
-    """The entry as it is sent for this delivery: with VERP, the reverse-path is that of its one recipient."""
+    """Return the entry as it is sent for one delivery. With VERP, the reverse-path is built from the recipient."""
     if not entry.envelope.verp:
         return entry
     envelope = entry.envelope
@@ -140,7 +140,7 @@ class EarlyMark:
 
     @classmethod
     def of(cls, claim: Claim) -> EarlyMark:
-        """The position of a deferred delivery."""
+        """Return the position of a claimed delivery that has a time for its next attempt."""
         assert claim.delivery.next_attempt_at is not None
         return cls(claim.delivery.next_attempt_at, claim.delivery.queue_id, claim.delivery.copy)
 
@@ -168,28 +168,28 @@ class RecipientResult:
 
 @value
 class Settlement:
-    """The end of a claim: exactly one of relayed, failed, deferred, expired, released."""
+    """The outcome of a claim, as it is recorded in the queue."""
 
     queue_id: str
     copy: int
     token: int
     state: DeliveryState
-    """RELAYED, FAILED, EXPIRED, DEFERRED, HELD, or QUEUED: given back unchanged, and deferred if it is not yet due."""
+    """The new state. QUEUED releases the claim unchanged, and the delivery is deferred again if it is not yet due."""
     recipients: tuple[Recipient, ...] | None = None
-    """Recipients that remain, if others of the delivery have been delivered or have failed; None = all."""
+    """The recipients that remain after others were delivered or have failed. None means that all remain."""
     next_attempt_at: datetime | None = None
     hop: str = ""
     reply: str = ""
     attempted: bool = True
-    """Whether it counts as an attempt (waiting for an unreachable destination does not)."""
+    """True if the claim counts as an attempt. Waiting for an unreachable destination does not count."""
     in_doubt_hop: str = ""
     delay_notified: bool = False
     notes: tuple[HistoryNote, ...] = ()
-    """Added to the message's history in the same commit."""
+    """Lines for the history of the message, which are stored in the same commit."""
     reports: tuple[NewEntry, ...] = ()
-    """DSNs, stored in the same commit."""
+    """Bounces and other delivery status notifications, which are stored in the same commit."""
     class_id: str = ""
-    """New class; empty: unchanged."""
+    """The new class of the delivery, or an empty string to keep the class."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,13 +219,13 @@ class Reclassification:
     queue_id: str
     copy: int
     token: int
-    """Token of the claim; 0 = it is not claimed."""
+    """The fencing token of the claim, or 0 if the delivery is not claimed."""
     recipients: tuple[Recipient, ...]
-    """The recipients when this was planned."""
+    """The recipients that the delivery had when the change was planned."""
     groups: tuple[ClassGroup, ...]
-    """The same recipients in one or more parts."""
+    """The recipients, divided into one or more classes."""
     notes: tuple[HistoryNote, ...] = ()
-    """Added to the message's history in the same commit, before the line of the change."""
+    """Lines for the history of the message, which are stored before the line about the new class."""
 
 
 @value
@@ -253,7 +253,7 @@ class NewEntry:
 
 
 def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
-    """The claims of an entry that is stored claimed."""
+    """Return the claims of a new entry that is stored as claimed."""
     entry, claims = new.entry, []
     for delivery in new.deliveries:
         born = delivery if delivery.state is IS_CLAIMED else delivery.but(state=DeliveryState.CLAIMED)
@@ -263,7 +263,10 @@ def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
 
 @value
 class Stored:
-    """Result of `put`. `duplicate_of` is the queue id of the same transfer's entry; then nothing was stored."""
+    """The result of `put`.
+
+    If the transfer was a repeat, nothing was stored and `duplicate_of` names the earlier entry.
+    """
 
     claims: tuple[Claim, ...] = ()
     duplicate_of: str = ""
@@ -297,13 +300,13 @@ class RestoredMail:
     """What a start did with the deliveries of a restored queue."""
 
     ended: int = 0
-    """Not sent again: they had ended since the backup."""
+    """The number of deliveries that are not sent again, because they ended after the backup was made."""
     waiting: int = 0
-    """Delivered as usual."""
+    """The number of deliveries that are attempted as usual."""
     held: int = 0
-    """Held for the operator."""
+    """The number of deliveries that are held for the operator."""
     just_now: bool = False
-    """By the current run."""
+    """True if the running process has found the backup, and not an earlier one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,6 +319,6 @@ class MessageHistory:
 
 
 def to_us(at: datetime) -> int:
-    """Microseconds since 1970 of an aware time."""
+    """Convert an aware time to microseconds since 1970."""
     since = at - EPOCH_AT  # to divide it by a microsecond is slower
     return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
