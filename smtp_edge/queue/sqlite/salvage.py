@@ -198,7 +198,7 @@ class Salvage:
         for class_id, members in groups.items():
             copy += 1
             state, reason = (DeliveryState.HELD.value, HELD_REASON) if whole else (CORRUPT, NO_DATA)
-            token = f"{entry.origin}/salvaged-{copy}"
+            token = f"{entry.origin}/salvaged{copy}"
             received_us, packed = to_us(entry.received_at), encode_recipients(members)
             self._insert(
                 "delivery",

@@ -1,6 +1,8 @@
 """Damaged databases: what can be read is saved, what cannot is named, and nothing is thrown away."""
 
 from __future__ import annotations
+import re
+from smtp_edge.smtp.peer_extension import TOKEN
 
 import asyncio
 import contextlib
@@ -157,6 +159,8 @@ async def test_deliveries_that_are_lost_are_held_for_a_person(queue: Path) -> No
     claims = [claim for claim in await store.list(limit=1000) if claim.delivery.queue_id in held]
     assert {claim.delivery.class_id for claim in claims} == {"one", "two"}
     assert {claim.delivery.last_reply for claim in claims} == {HELD_REASON}
+    for claim in claims:
+        assert re.fullmatch(TOKEN, claim.delivery.transfer_token.replace("node-x", "a" * 32)), "a peer would refuse it"
     await store.close()
 
 
