@@ -13,6 +13,8 @@ from smtp_edge.queue.ownership import OwnershipObserver
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
 """Events after which a relay may be dead."""
+FAILURE_SHOWN_S = 25.0
+"""More than twice the pause after which a failed takeover is tried again."""
 
 
 class Takeovers(OwnershipObserver):
@@ -50,6 +52,10 @@ class Takeovers(OwnershipObserver):
         self._parts.counters.ownership_lost += 1
         self._parts.dispatcher.forget(lost)
         self._publish(f"was declared dead and is back; {left} messages are still its own")
+
+    def failed(self, key: str, reason: str) -> None:
+        """Show the failure in `health` until it has not been repeated for a while."""
+        self._parts.problems.report(key, reason, lasts_s=FAILURE_SHOWN_S)
 
     def resume_sending(self) -> None:
         """Look for mail to send: the store allows attempts again."""

@@ -28,3 +28,6 @@ class OwnershipObserver:
 
         `lost` returns True for each claim whose message another relay has taken over.
         """
+
+    def failed(self, key: str, reason: str) -> None:
+        """Note that mail cannot change its owner or be sent. The call is repeated while the failure lasts."""

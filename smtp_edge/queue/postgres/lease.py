@@ -19,10 +19,8 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
-import psycopg
 import structlog
 
-from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.postgres.heartbeats import BEAT_S, DEAD_S, SURE_S, Heartbeats
 from smtp_edge.queue.sql.postgres_connection import PostgresConnection, find_sessions, is_away, quote
 
@@ -56,8 +54,8 @@ READ = """SELECT r.name, r.counter, t.heir, t.messages FROM _smtpmesh.relay r
 class PostgresLease:
     """A thread that raises this relay's counter and watches the counters of the others.
 
-    `on_dead` is called on that thread with the name of a dead relay. The thread ends when `has_failed` returns True, so
-    that other relays take over the mail of a broken queue.
+    `on_dead` is called on that thread with the name of a dead relay, and `on_error` after each failed round. The thread
+    ends when `has_failed` returns True, so that other relays take over the mail of a broken queue.
     """
 
     def __init__(
@@ -67,9 +65,10 @@ class PostgresLease:
         name: str,
         incarnation: str,
         on_dead: Callable[[str], None],
+        on_error: Callable[[str], None],
         has_failed: Callable[[], bool],
     ) -> None:
-        self._has_failed = has_failed
+        self._on_error, self._has_failed = on_error, has_failed
         self._connect, self._name, self._incarnation, self._on_dead = connect, name, incarnation, on_dead
         self._connection: PostgresConnection | None = None
         self._heartbeats = Heartbeats()
@@ -110,10 +109,12 @@ class PostgresLease:
             try:
                 self._look()
                 failure = ""
-            except (psycopg.Error, StoreError, OSError) as error:
-                if not is_away(error) and str(error) != failure:  # the writer reports a database that is away
-                    failure = str(error)
-                    log.error("queue.lease_failed", reason=failure)
+            except Exception as error:  # also a bug: without this thread no stored mail would be sent again
+                if not is_away(error):  # the writer reports a database that is away
+                    self._on_error(str(error))
+                    if str(error) != failure:
+                        failure = str(error)
+                        log.error("queue.lease_failed", reason=failure)
                 self._close()
             self._wake.wait(SUSPECT_LOOK_S if self._suspects else BEAT_S)
             self._wake.clear()

@@ -98,7 +98,12 @@ class PostgresStore(DatabaseStore):
         self._lock = DirectoryLock(self._directory)
         self._connect = Connector(lambda: connect(self._settings.store, self._settings.store_password_file, name))
         self._lease = PostgresLease(
-            self._connect, name=name, incarnation=incarnation, on_dead=self._on_dead, has_failed=self._has_failed
+            self._connect,
+            name=name,
+            incarnation=incarnation,
+            on_dead=self._on_dead,
+            on_error=self._on_lease_error,
+            has_failed=self._has_failed,
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._takeovers: dict[str, asyncio.Task[None]] = {}
@@ -283,6 +288,12 @@ class PostgresStore(DatabaseStore):
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._begin_takeover, relay)
 
+    def _on_lease_error(self, reason: str) -> None:
+        """Report that the lease does not work. Called on the thread of the lease."""
+        if self._loop is not None:
+            text = f"the lease in the queue's database fails, which stops deliveries or takeovers: {reason}"
+            self._loop.call_soon_threadsafe(self.on_ownership.failed, "lease", text)
+
     def _begin_takeover(self, relay: str) -> None:
         if self._loop is not None and relay not in self._takeovers:
             task = self._takeovers[relay] = self._loop.create_task(self._take_over(relay))
@@ -305,6 +316,7 @@ class PostgresStore(DatabaseStore):
                 count, after = count + step.count, step.last
         except StoreError as error:
             log.error("queue.takeover_failed", relay=relay, reason=str(error))
+            self.on_ownership.failed(f"takeover:{relay}", f"the mail of {relay} cannot be taken over: {error}")
         if count:
             log.warning("queue.taken_over", relay=relay, messages=count)
             self.on_ownership.taken_over(relay, count, done=True)

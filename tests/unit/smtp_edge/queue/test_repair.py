@@ -1,13 +1,12 @@
 """Damaged databases: what can be read is saved, what cannot is named, and nothing is thrown away."""
 
 from __future__ import annotations
-import re
-from smtp_edge.smtp.peer_extension import TOKEN
 
 import asyncio
 import contextlib
 import itertools
 import os
+import re
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -27,6 +26,7 @@ from smtp_edge.queue.sqlite.repair import check, repair
 from smtp_edge.queue.sqlite.salvage import HELD_REASON, SalvageReport
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.store import StoreError
+from smtp_edge.smtp.peer_extension import TOKEN
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note, hold
 from tests.unit.smtp_edge.queue.test_migrations import make_old
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store, spooled

@@ -56,11 +56,15 @@ class Observer(OwnershipObserver):
 
     def __init__(self) -> None:
         self.taken: dict[str, int] = {}
+        self.failures: dict[str, str] = {}
         self.lost: Callable[[Claim], bool] | None = None
 
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
         if done:
             self.taken[relay] = count
+
+    def failed(self, key: str, reason: str) -> None:
+        self.failures[key] = reason
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
         self.lost = lost
@@ -161,6 +165,26 @@ async def test_a_hold_covers_the_relays_that_are_not_running(start: Start) -> No
     again = await start("mx1")
     assert await again.claim(10, AT) == []
     assert (await again.summary()).held == 2
+
+
+@pytest.mark.peer("initdb")
+async def test_a_takeover_that_fails_is_reported(start: Start) -> None:
+    dead, heir = await start("mx1"), await start("mx2")
+    await dead.put(build_new(), claim=False)
+    await heir._ask(lambda connection: connection.execute("ALTER TABLE note ADD CHECK (event != 'adopted')"))
+    await dead.close()
+    await until(lambda: "takeover:mx1" in heir.on_ownership.failures)
+    assert heir.on_ownership.failures["takeover:mx1"].startswith("the mail of mx1 cannot be taken over: ")
+
+
+@pytest.mark.peer("initdb")
+async def test_the_lease_outlives_a_bug_and_reports_it(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = await start("mx1")
+    with monkeypatch.context() as patch:
+        patch.setattr(Heartbeats, "look", lambda *_: 1 / 0)
+        await until(lambda: "lease" in store.on_ownership.failures)
+    confirmed_at = store._lease._confirmed_at
+    await until(lambda: store._lease._confirmed_at > confirmed_at)
 
 
 async def until_unlocked(store: DatabaseStore, name: str) -> None:
