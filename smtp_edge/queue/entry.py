@@ -13,7 +13,7 @@ sent together. Deliveries are what is claimed, attempted and settled.
     EXPIRED     nobody: the lifetime is over, and reported by a DSN      pruned with its history
 
 A settlement names the fencing token of its claim. If that is no longer current nothing changes, so an attempt that ends
-late does no harm. docs/delivery-guarantees.md has all steps between the states."""
+late does no harm. docs/queue-internals.md has all steps between the states."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps in docs/delivery-guarantees.md are those of the code: each is tried in every state."""
+"""The steps in docs/queue-internals.md are those of the code: each is tried in every state."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.smtp_edge.queue.builders import (
 )
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
 
-PAGE = Path(__file__).parents[4] / "docs" / "delivery-guarantees.md"
+PAGE = Path(__file__).parents[4] / "docs" / "queue-internals.md"
 ROW = re.compile(r"^\| (?!before)([a-z, -]+) \| ([a-z ]+) \| ([a-z, -]+) \|[^|]*\|$", re.MULTILINE)
 NONE = "-"
 EARLY = "claimed early"
