@@ -70,7 +70,12 @@ def order_hold(data_dir: Path) -> None:
 
 
 async def begin_run(
-    data_dir: Path, store: DatabaseStore, recall: Callable[[], Awaitable[list[Recalled]]], *, run: int
+    data_dir: Path,
+    store: DatabaseStore,
+    recall: Callable[[], Awaitable[list[Recalled]]],
+    *,
+    run: int,
+    clock: Callable[[], datetime] = utc_now,
 ) -> None:
     """Look for restored mail, before any is attempted or accepted. `run`: names this start. StoreError, OSError."""
     order, runs = data_dir / FILE, store.runs
@@ -83,7 +88,7 @@ async def begin_run(
     if ordered:
         await store.hold_stopped_relays(HistoryNote(utc_now(), "held", detail=ORDERED))
     if memos or ordered:
-        restored = await _sort(store, memos, hold=ordered)
+        restored = await _sort(store, memos, clock(), hold=ordered)
         counts = {"ended": restored.ended, "waiting": restored.waiting, "held": restored.held}
         log.warning("queue.restored", **counts, known_by=[item.keeper for item in memos])
     if runs is not None:
@@ -101,14 +106,14 @@ def _read(answers: Sequence[Recalled]) -> list[KeptMemo]:
     return found
 
 
-async def _sort(store: DatabaseStore, memos: Sequence[KeptMemo], *, hold: bool) -> RestoredMail:
+async def _sort(store: DatabaseStore, memos: Sequence[KeptMemo], at: datetime, *, hold: bool) -> RestoredMail:
     fates = Counter[Fate]()
     after: SearchPosition | None = FIRST
     while after is not None:
         page = await store.find(Selection(), PAGE, after=after)
         decisions = []
         for claim in page.found:
-            fate, decision = decide(claim, memos, utc_now(), hold=hold)
+            fate, decision = decide(claim, memos, at, hold=hold)
             fates[fate] += 1
             decisions += [decision] if decision is not None else []
         if decisions:

@@ -18,7 +18,7 @@ it gossip over such a world. Same arguments, same run, to the byte. No clock, no
 
 from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
 from smtp_edge.simulation.gossip import GossipWorld
-from smtp_edge.simulation.loop import VirtualTimeLoop, run
+from smtp_edge.simulation.machine.loop import VirtualTimeLoop, run
 from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.modelled_host import HostReply
 from smtp_edge.simulation.network import Network

@@ -14,7 +14,9 @@ from collections.abc import Callable, Sequence
 
 from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, Snapshot
 from gossip.protocol.effects import Effects
-from gossip.status import GossipEvent, GossipStats
+from gossip.protocol.lost_members import LostMembers
+from gossip.protocol.member_view import MemberView
+from gossip.status import GossipEvent, GossipStats, Standing
 from gossip.wire.sharding import shard_links
 from smtp_edge.simulation.gossip import GossipWorld
 
@@ -76,7 +78,9 @@ class SimulatedGossip:
         self._clock, self._node = clock, clock.world.by_id[node_id]
         self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
         self._distort = distort
-        self._told_soon = False
+        self._loop, self._began_at = asyncio.get_running_loop(), clock.now()
+        self._view: tuple[object, MemberView] | None = None
+        self._closed = self._told_soon = False
         self._node.on_effects = self._take
 
     def publish_info(self, info: NodeInfo) -> None:
@@ -96,24 +100,51 @@ class SimulatedGossip:
         """The database."""
         return self._node.machine.snapshot(self._clock.now())
 
+    def standing(self) -> Standing:
+        """Return which nodes hear this one, and which are away."""
+        return self._find_view().standing(self._clock.now())
+
+    def find_info(self, node: NodeId) -> NodeInfo | None:
+        """Return what a node advertises about itself, or None if it is unknown here."""
+        return self._node.machine.database.info(node)
+
+    def find_listeners(self) -> list[NodeId]:
+        """Return the peers that would receive a frame now."""
+        world, here = self._clock.world, self._node.node_id
+        return [
+            peer
+            for peer, stream in self._node.streams.items()
+            if world.by_id[peer].streams.get(here) is stream and not world.network.blocked(here, peer)
+        ]
+
     def stats(self) -> GossipStats:
         """Counters and gauges of the machine."""
         return self._node.machine.stats(self._clock.now())
 
     def close(self) -> None:
         """The process has ended: send nothing more."""
-        self._node.on_effects = None
+        self._node.on_effects, self._closed = None, True
+
+    def _find_view(self) -> MemberView:
+        """Return the view of the node's machine, which a restart of the node replaces."""
+        machine = self._node.machine
+        if self._view is None or self._view[0] is not machine:
+            self._view = machine, MemberView(self._node.node_id, machine, LostMembers(), self._began_at)
+        return self._view[1]
 
     def _publish(self, kind: Kind, payloads: Sequence[Payload]) -> None:
+        if self._closed:
+            return
         self._clock.catch_up()
         self._clock.world.publish(self._node.node_id, kind, payloads)
         self._clock.arm()
 
     def _take(self, effects: Effects) -> None:
-        loop = self._clock.loop
+        loop = self._loop
         for change in effects.peers:
             loop.call_soon(self._on_session, change.node_id, change.up, change.reason)
         for event in effects.events:
+            self._find_view().record_change(event.node_id, self._clock.world.now)
             loop.call_soon(self._on_event, event)
         if effects.changed and not self._told_soon:
             self._told_soon = True

@@ -97,7 +97,7 @@ class LoadGenerator:
             await asyncio.sleep(RATE_STEP_S)
 
     async def _submit(self, name: str) -> None:
-        message = build_message(name, self._load.sender or f"{name}@client.test", self._load.recipient, self._data)
+        message = build_message(name, self._load.sender or f"{name}@client.test", [self._load.recipient], self._data)
         at = self._now()
         for relay in self._relays:
             reply = await relay.accept(message)

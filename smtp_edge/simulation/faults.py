@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from smtp_edge.simulation.adapters import WorldClock
 from smtp_edge.simulation.modelled_host import HostReply
@@ -20,11 +20,8 @@ class FaultInjector:
         relays: Mapping[str, SimulatedRelay],
         clock: WorldClock,
         reroutes: RerouteTimer,
-        *,
-        spawn: Callable[[Coroutine[object, object, None]], None],
     ) -> None:
         self._topology, self._relays, self._clock, self._reroutes = topology, relays, clock, reroutes
-        self._spawn = spawn
 
     def kill(self, name: str) -> None:
         """The process ends: its connections are reset, new ones refused."""
@@ -32,28 +29,21 @@ class FaultInjector:
             host = self._topology.hosts[name]
             host.refusing = True
             host.break_connections()
-        elif self._relays[name].alive:
+        else:
             self._relays[name].kill()
-            self._clock.world.kill(self._relays[name].node_id)
-            self._clock.arm()
         self._reroutes.start(name, self._topology.hop_id(name))
 
     def destroy(self, name: str) -> None:
         """The machine of a relay is gone with its disk."""
         self.silence(name)
-        self._relays[name].lose_disk()
+        self._relays[name].replace_disk()
 
     def silence(self, name: str) -> None:
         """The machine is gone: packets to it are dropped."""
         if name in self._topology.hosts:
             self._topology.hosts[name].silent = True
         else:
-            relay = self._relays[name]
-            relay.server.silent = True
-            if relay.alive:
-                relay.kill()
-            self._clock.world.vanish(relay.node_id)
-            self._clock.arm()
+            self._relays[name].switch_off()
         self._reroutes.start(name, self._topology.hop_id(name))
 
     def restart(self, name: str) -> None:
@@ -64,16 +54,8 @@ class FaultInjector:
             host.refusing, host.silent = False, False
             host.break_connections()
             return
-        self._spawn(self._restart(self._relays[name]))
-
-    async def _restart(self, relay: SimulatedRelay) -> None:
-        if relay.alive:
-            relay.kill()
-            self._clock.world.kill(relay.node_id)
-        relay.server.silent = False
-        self._clock.world.restart(relay.node_id, keeps_state=not relay.is_new)
-        self._clock.arm()
-        await relay.start()
+        self._relays[name].kill()
+        self._relays[name].start()
 
     def degrade(self, name: str, to: str, speed: float, error_rate: float) -> None:
         """Slow down a host, or the link from a relay to a next hop, and let a share of its transactions fail."""

@@ -100,7 +100,8 @@ class Measurements:
         return len(self._find_lost() & self.ledger.destroyed)
 
     def _find_lost(self) -> set[str]:
-        waiting = {name for relay in self.relays.values() for name in relay.messages()}
+        waiting = {item.parcel.name for relay in self.relays.values() for item in relay.read_queue()}
+        waiting.update(parcel.name for relay in self.relays.values() for parcel in relay.read_copies())
         return self.ledger.accepted.keys() - (self.ledger.deliveries.keys() | self.ledger.bounced.keys() | waiting)
 
     def queue(self, relay: str = "") -> list[tuple[float, int]]:

@@ -23,22 +23,24 @@ import asyncio
 import math
 import random
 from collections.abc import Callable, Iterable
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from gossip.linkstate import NodeId
-from router.decision import Hop, HopKind
+from router.decision import Hop
 from router.settings import RouterSettings
-from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation.adapters import WorldClock
 from smtp_edge.simulation.clients import ClientLoad, LoadGenerator
 from smtp_edge.simulation.declaration import MeshDeclaration
 from smtp_edge.simulation.faults import FaultInjector
 from smtp_edge.simulation.gossip import GossipWorld
+from smtp_edge.simulation.machine.disk import create_root
 from smtp_edge.simulation.measurements import ROUNDING_S, MeshSample
-from smtp_edge.simulation.message import read_name
 from smtp_edge.simulation.modelled_host import HostReply
 from smtp_edge.simulation.network import Network
-from smtp_edge.simulation.relay import RelayEnvironment, SimulatedRelay, Strategy
+from smtp_edge.simulation.node import RelayEnvironment, Strategy
+from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.relay_configuration import QUEUE
 from smtp_edge.simulation.rerouting import RerouteTimer
 from smtp_edge.simulation.runner import Runner
@@ -79,6 +81,7 @@ class Mesh(MeshDeclaration):
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
         self._began = 0.0
+        self._root: TemporaryDirectory[str] | None = None
 
     # -- failures ------------------------------------------------------------------------------------------------------
 
@@ -100,7 +103,8 @@ class Mesh(MeshDeclaration):
         known = self._topology.check_relay(relay)
 
         def act() -> None:
-            self.ledger.destroyed.update(self.relays[known].messages())
+            self.ledger.destroyed.update(item.parcel.name for item in self.relays[known].read_queue())
+            self.ledger.destroyed.update(parcel.name for parcel in self.relays[known].read_copies())
             self._faults.destroy(known)
 
         self._at(at, act, f"destroy {relay}", fails=True)
@@ -230,11 +234,12 @@ class Mesh(MeshDeclaration):
         if self._runner.closed:
             return
         for relay in self.relays.values():
-            if relay.alive:
-                relay.kill()
+            relay.close()
         if self._built:
             self._clock.close()
         self._runner.close()
+        if self._root is not None:
+            self._root.cleanup()
 
     def __enter__(self) -> Mesh:
         return self
@@ -257,16 +262,19 @@ class Mesh(MeshDeclaration):
         )
         world.keeps_events = False
         self._clock = WorldClock(world)
-        environment = self._build_environment()
+        machines: dict[NodeId, SimulatedRelay] = {}
+        environment = self._build_environment(machines)
+        self._root = create_root()
         for plan in self._topology.relays.values():
-            relay = SimulatedRelay(plan, environment, random.Random(self._rng.getrandbits(64)))
-            self.relays[plan.name] = relay
+            configuration, rng = plan.configuration or self._configuration, random.Random(self._rng.getrandbits(64))
+            relay = SimulatedRelay(plan, configuration, environment, Path(self._root.name), rng)
+            self.relays[plan.name] = machines[plan.node_id] = relay
             self._topology.servers[relay.server.hop.id] = relay.server
         spawn = self._runner.spawn
         reroutes = RerouteTimer(self.relays, self.rerouted, self._leaving, now=lambda: self.now, spawn=spawn)
-        self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes, spawn=spawn)
+        self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes)
         for relay in self.relays.values():
-            await relay.start()
+            relay.start()
         await asyncio.sleep(WARM_UP_S)
         self._built, self._began = True, self._runner.loop.time()
         for load in self._loads:
@@ -276,15 +284,13 @@ class Mesh(MeshDeclaration):
         if self._sample_s:
             spawn(self._take_samples())
 
-    def _build_environment(self) -> RelayEnvironment:
+    def _build_environment(self, machines: dict[NodeId, SimulatedRelay]) -> RelayEnvironment:
         return RelayEnvironment(
             self._clock,
-            self._configuration,
+            machines,
             self._topology.servers.get,
             self._topology.link_to,
-            self._count_attempt,
-            self._count_transfer,
-            self._count_unanswered,
+            self.ledger,
             strategy=self._strategy,
             records=self._records,
             capacity_noise=self._capacity_noise,
@@ -333,13 +339,3 @@ class Mesh(MeshDeclaration):
         self._runner.loop.call_at(self._began + (now if at is None else at), act_and_note)
         if at is None:
             self.run(0)
-
-    def _count_attempt(self, node: NodeId, hop_id: str, at: float) -> None:
-        self.ledger.attempts += 1
-
-    def _count_transfer(self, node: NodeId, job: DeliveryJob) -> None:
-        self.ledger.transferred(job.transfer.trace if job.transfer is not None else (), node)
-
-    def _count_unanswered(self, hop_id: str, job: DeliveryJob) -> None:
-        if hop_id.startswith(f"{HopKind.SMART_HOST}:"):
-            self.ledger.unanswered[read_name(job.envelope, job.data)] += 1

@@ -6,19 +6,32 @@ The name travels as the envelope id (ENVID, RFC 3461), which a relay repeats in 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 
 HEADER = b"Subject: simulated\r\n\r\n"
 _ORIGINAL_ID = re.compile(rb"^Original-Envelope-Id: ([^\r]*)", re.MULTILINE)
 _FAILED = b"\r\nAction: failed\r\n"
+_FINAL_RECIPIENT = re.compile(rb"^Final-Recipient: rfc822; ?([^\r]*)", re.MULTILINE)
 
 
-def build_message(name: str, sender: str, recipient: str, data: bytes) -> ReceivedMessage:
+class Parcel(NamedTuple):
+    """One message for one of its recipients. This is the unit for which a relay is responsible."""
+
+    name: str
+    recipient: str
+
+    def __str__(self) -> str:
+        return f"{self.name} to {self.recipient}"
+
+
+def build_message(name: str, sender: str, recipients: Sequence[str], data: bytes) -> ReceivedMessage:
     """A message as a client submits it."""
     return ReceivedMessage(
         Client("192.0.2.9", helo="client.test", protocol="ESMTP"),
-        Envelope(sender, (Recipient(recipient),), envid=name),
+        Envelope(sender, tuple(map(Recipient, recipients)), envid=name),
         MailData(len(data), inline=data, header=HEADER),
     )
 
@@ -34,6 +47,21 @@ def read_name(envelope: Envelope, data: MailData) -> str:
         return envelope.envid
     found = _ORIGINAL_ID.search(data.inline or b"")
     return found[1].decode() if found else ""
+
+
+def read_parcels(envelope: Envelope, data: MailData) -> list[Parcel]:
+    """Return the parcels of a message. For a bounce, return the parcels that have failed."""
+    if envelope.envid:
+        return [Parcel(envelope.envid, recipient.address) for recipient in envelope.recipients]
+    return read_bounced(data.inline or b"")
+
+
+def read_bounced(content: bytes) -> list[Parcel]:
+    """Return the parcels whose failure a bounce reports. A notice of a delay reports none."""
+    found = _ORIGINAL_ID.search(content)
+    if found is None or _FAILED not in content:
+        return []
+    return [Parcel(found[1].decode(), address.decode()) for address in _FINAL_RECIPIENT.findall(content)]
 
 
 def is_report(envelope: Envelope) -> bool:

@@ -8,9 +8,11 @@ import asyncio
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from typing import Protocol
 
 from router.decision import Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.client.connection.reply_stream import WITHHELD
 from smtp_edge.client.transaction.fault import find_fault
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer, finish
@@ -25,6 +27,19 @@ GREETINGS = 2
 BUSY = Reply(451, "Try again later", "4.3.0")
 
 
+class AttemptWatcher(Protocol):
+    """Observes the attempts of all relays. `client` is the node id of the relay that sends."""
+
+    def count_attempt(self) -> None:
+        """Count an attempt that begins."""
+
+    def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
+        """Record that a next hop has accepted a message. Its reply is not at the client yet."""
+
+    def record_doubt(self, hop: Hop, job: DeliveryJob) -> None:
+        """Record that a next hop may have accepted a message, and that the client will not learn whether it has."""
+
+
 class ModelledClient:
     """The outbound client of one relay: `smtp_edge.dispatch.dispatcher.Attempter`, and probes."""
 
@@ -34,16 +49,14 @@ class ModelledClient:
         find_server: Callable[[str], ModelledServer | None],
         find_link: Callable[[str], ModelledLink],
         rng: random.Random,
+        watcher: AttemptWatcher,
         *,
         connect_timeout_s: float,
         attempt_timeout_s: float,
-        on_attempt: Callable[[str, float], None],
-        on_unanswered: Callable[[str, DeliveryJob], None],
     ) -> None:
-        """`on_unanswered`: a next hop accepted a message, and its reply did not arrive here."""
         self._node_id, self._find_server, self._find_link, self._rng = node_id, find_server, find_link, rng
         self._connect_timeout_s, self._attempt_timeout_s = connect_timeout_s, attempt_timeout_s
-        self._on_attempt, self._on_unanswered = on_attempt, on_unanswered
+        self._watcher = watcher
         self._late: set[asyncio.Task[None]] = set()
         """Messages on their way when this relay died."""
         self._idle: dict[str, tuple[int, int]] = {}
@@ -57,9 +70,8 @@ class ModelledClient:
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """One delivery."""
-        loop = asyncio.get_running_loop()
         hop = target.hop.id
-        self._on_attempt(hop, loop.time())
+        self._watcher.count_attempt()
         server, link = self._find_server(hop), self._find_link(hop)
         if server is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="no such host")
@@ -131,7 +143,9 @@ class ModelledClient:
         if failure is not None:
             return failure
         generation = server.generation  # it may have been restarted while the transaction was stalled
-        reply = await server.accept(job, self._node_id)
+        if not job.is_own():
+            return AttemptResult(OutcomeKind.CANCELLED, reason=f"DATA: {WITHHELD}")
+        reply = await self._send_dot(server, job)
         if reply is None:
             return AttemptResult(OutcomeKind.IN_DOUBT, reason="final dot: connection reset")
         link.taken += reply.positive
@@ -140,11 +154,23 @@ class ModelledClient:
             fault = await self._await_reply(server, link, generation, began + self._attempt_timeout_s)
         finally:
             if fault is not None and reply.positive:
-                self._on_unanswered(server.hop.id, job)
+                self._watcher.record_doubt(server.hop, job)
         if fault is not None:
             return AttemptResult(OutcomeKind.IN_DOUBT, reason=f"final dot: {fault}")
         replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
         return _read_reply(server.hop, reply, "final dot", replies, loop.time() - began)
+
+    async def _send_dot(self, server: ModelledServer, job: DeliveryJob) -> Reply | None:
+        """Return the reply to the final dot, or None if the server dies before it replies."""
+        reply = None
+        try:
+            reply = await server.accept(job, self._node_id)
+        finally:
+            if reply is None:
+                self._watcher.record_doubt(server.hop, job)
+        if reply is not None and reply.positive:
+            self._watcher.record_reply(self._node_id, server.hop, job, reply)
+        return reply
 
     async def _send_data(
         self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, began: float
@@ -159,8 +185,9 @@ class ModelledClient:
         try:
             alive = await sent
         except asyncio.CancelledError:
-            if loop.time() >= began + duration_s - link.latency_s:
-                loop.call_at(began + duration_s, self._arrive_late, server, link, job, generation)
+            if 0 <= began + duration_s - loop.time() <= link.latency_s and job.is_own() and job.data.path is None:
+                world = getattr(loop, "world", loop)  # no timer of a dead process fires
+                world.call_at(began + duration_s, self._arrive_late, server, link, job, generation)
             raise
         finally:
             timer.cancel()
@@ -185,9 +212,9 @@ class ModelledClient:
             return
 
         async def accept() -> None:
-            reply = await server.accept(job, self._node_id)
+            reply = await self._send_dot(server, job)
             if reply is not None and reply.positive:
-                self._on_unanswered(server.hop.id, job)
+                self._watcher.record_doubt(server.hop, job)
 
         task = asyncio.get_running_loop().create_task(accept())
         self._late.add(task)

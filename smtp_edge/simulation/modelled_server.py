@@ -112,6 +112,10 @@ class ModelledLink:
     def unblock(self) -> None:
         """Packets pass again, when the senders' retransmission timers send them again."""
         self.blocked = False
+        self.retransmit()
+
+    def retransmit(self) -> None:
+        """Let stalled transactions try again."""
         for waiting in list(self.stalled):
             finish(waiting, True)
 

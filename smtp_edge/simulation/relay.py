@@ -1,370 +1,340 @@
-"""One relay of a simulated mesh: the real acceptor, queue logic, dispatcher, routing shell and engine, connected as in
-`smtp_edge.node`, with a store in memory, modelled SMTP and simulated gossip.
-
-`kill` loses what a process loses: tasks, connections, estimates, its view of the cluster. The store stays, like a disk.
-"""
+"""The machine of a simulated relay: its disk, its wall clock, the orders of its operator, and one process at a time."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field, replace
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
-from gossip.linkstate import LinkState, NodeId
+from gossip.linkstate import LinkState
 from router.decision import Hop, HopKind, HopState, Pin
 from router.engine import RoutingEngine
-from router.planning.plan import JointPlan
-from router.planning.plan_input import PlanInput
-from smtp_edge.client.attempt import DeliveryJob, DeliveryTarget
-from smtp_edge.config.routes import find_classes
-from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
-from smtp_edge.dispatch.drain import DrainHandover, may_leave
-from smtp_edge.dispatch.routing_shell import RoutingShell
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dsn import Reporter
+from smtp_edge.client.attempt import DeliveryJob
+from smtp_edge.copies.keeper import Keeper
 from smtp_edge.envelope import Client, ReceivedMessage
-from smtp_edge.queue.classify import Classifier
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.retry_schedule import RetryPolicy
-from smtp_edge.queue.spool import Spool
+from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.errors import StoreError
 from smtp_edge.reply import Reply
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.server.listeners.listener_socket import DRAINED
-from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
-from smtp_edge.simulation.message import read_name
-from smtp_edge.simulation.modelled_client import ModelledClient
-from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer
-from smtp_edge.simulation.recording import Origin, Recorder
+from smtp_edge.simulation.machine.contents import StoredParcel, read_claims, read_copies, read_queue
+from smtp_edge.simulation.machine.disk import Backup, Disk
+from smtp_edge.simulation.machine.loop import VirtualTimeLoop
+from smtp_edge.simulation.machine.process import Process
+from smtp_edge.simulation.machine.store import SimulatedStore
+from smtp_edge.simulation.message import Parcel
+from smtp_edge.simulation.modelled_server import ModelledServer
+from smtp_edge.simulation.node import RelayEnvironment, SimulatedNode
+from smtp_edge.simulation.recording import Recorder
 from smtp_edge.simulation.relay_configuration import RelayConfiguration
-from smtp_edge.simulation.store import MemoryStore
 from smtp_edge.simulation.topology import RelayPlan
-from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
-Strategy = Callable[[RoutingEngine, Callable[[], float], random.Random], Sink]
-"""Builds a routing sink to compare with the product's, from a relay's engine, clock and random generator."""
+T = TypeVar("T")
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
-COMMIT_S = 0.002
-"""Duration of one group commit on the modelled disk."""
-PRUNE_S = 3600.0
-"""Time between two removals of finished messages whose history has expired."""
-NOWHERE = Path("/nonexistent")
-"""No spool folder: a simulated relay keeps mail data inline."""
-
-
-@dataclass(frozen=True, slots=True)
-class RelayEnvironment:
-    """The clock, servers and links that all relays of a mesh share."""
-
-    clock: WorldClock
-    configuration: RelayConfiguration
-    """Of relays that have none of their own."""
-    find_server: Callable[[str], ModelledServer | None]
-    """By hop id."""
-    find_link: Callable[[str, str], ModelledLink]
-    """From a relay (name) to a next hop (id)."""
-    on_attempt: Callable[[NodeId, str, float], None]
-    on_transfer: Callable[[NodeId, DeliveryJob], None]
-    """A relay accepted a message from another one."""
-    on_unanswered: Callable[[str, DeliveryJob], None]
-    """A next hop accepted a message, and its reply did not reach the relay."""
-    strategy: Strategy | None = None
-    records: bool = False
-    """Keep the calls and answers of every engine (`smtp_edge.simulation.recording`)."""
-    capacity_noise: float = 0.0
-    """Error of advertised capacities: standard deviation of its logarithm."""
-    solved: dict[PlanInput, JointPlan] = field(default_factory=dict)
-    """Joint plans computed so far: the relays share them, because all compute the same ones."""
+RESTART_S = 1.0
+"""The time after which a service manager repeats a start that has failed."""
+SESSIONS_GRACE_S = 5.0
+"""How long an orderly stop waits for the replies that clients and peers still expect."""
 
 
 class SimulatedRelay:
-    """`start` begins a process, `kill` ends it."""
+    """One relay of a mesh. Its methods are called from outside its process."""
 
-    def __init__(self, plan: RelayPlan, environment: RelayEnvironment, rng: random.Random) -> None:
+    def __init__(
+        self,
+        plan: RelayPlan,
+        configuration: RelayConfiguration,
+        environment: RelayEnvironment,
+        root: Path,
+        rng: random.Random,
+    ) -> None:
         self.node_id, self.name, self.exits, self.tags = plan.node_id, plan.name, plan.exits, plan.tags
-        self.alive = False
+        self.configuration, self._environment, self._rng = configuration, environment, rng
+        self.disk = Disk(root)
+        self.wall_offset_s = 0.0
         self.draining = False
         self.drained: set[str] = set()
-        """Hosts that an operator took out of service. Like `draining` and `pins` this survives a kill."""
+        """The hosts that an operator took out of service. Like `draining` and `pins`, this survives a kill."""
         self.pins: dict[str, Pin] = {}
-        self._environment, self._rng = environment, rng
-        self._configuration = plan.configuration or environment.configuration
-        self._starts = 0
-        self.is_new = True
-        """It has no state that a process could find."""
-        self._capacity_errors: dict[str, float] = {}
-        """Hop id -> factor on the capacity that the relay advertises."""
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.store = self._new_store()
         self.counters = Counters()
         self.recordings: list[Recorder] = []
         """One for each start, if the mesh keeps recordings."""
         self.server = PeerListener(self)
+        self.alive = False
+        """True from the end of a start to the beginning of a stop."""
+        self.silent = False
+        """True while the machine is off."""
+        self.had_keeper = False
+        """True if another relay had copies of all waiting mail when the last process ended or began to stop."""
+        self.node: SimulatedNode
+        """The parts of the current process, or of the last one."""
+        self._process: Process | None = None
+        self._gossips = True
+        self._knows_cluster = True
+        self._stopping = False
+        self._calls = 0
+        self._capacity_errors: dict[str, float] = {}
+        self._last_contents: tuple[list[StoredParcel], set[Parcel], list[Claim]] | None = None
 
     # -- the process ---------------------------------------------------------------------------------------------------
 
-    async def start(self) -> None:
-        """Start the process, for the first time or after a kill."""
-        self._starts += 1
-        self.is_new = False
-        await self.store.open()
-        self._build_process()
-        self.alive, self.server.refusing = True, False
-        self._spawn(self._shell.run())
-        self._spawn(self._handover.run())
-        self._spawn(self._prune_regularly())
-        await self._dispatcher.start()
-        self._restore()
-        self._shell.on_snapshot(self._gossip.snapshot())
-        self._drain_missing_links()
-        self._publish_info()
-        self._gossip.publish_links(self.engine.links(self.now()))
+    @property
+    def running(self) -> bool:
+        """True while there is a process, which may be starting, stopping or frozen."""
+        return self._process is not None
+
+    def start(self) -> None:
+        """Start a process, unless one is running. The relay is `alive` a few virtual milliseconds later."""
+        if self._process is None:
+            self._process = process = self._create_process()
+            self.silent = self.server.silent = self._stopping = False
+            process.call_now(self._build_node, process)
+
+    def stop(self) -> None:
+        """Begin an orderly stop, as SIGTERM does. A process that has not finished its start is killed."""
+        if self.alive:
+            self.had_keeper = self.has_keeper
+            self.alive, self.server.refusing, self._stopping = False, True, True
+            self.node.spawn(self._stop(self.node))
+        elif not self._stopping:
+            self.kill()
 
     def kill(self) -> None:
-        """kill -9."""
-        self.alive, self.server.refusing = False, True
+        """End the process at once, as `kill -9` does. Its connections are reset."""
+        if self._process is None:
+            return
+        self.had_keeper = self.has_keeper
+        process, self._process = self._process, None
+        self.alive, self.server.refusing, self.server.silent = False, True, self.silent
         self.server.break_connections()
-        self._dispatcher.abandon()
-        for task in self._tasks:
-            task.cancel()
-        self._gossip.close()
-        self.store.crash()
+        self.node.gossip.close()
+        self._leave_gossip(self._environment.clock.world.kill)
+        self.disk.detach()
+        process.end(self.node.clean_up)
 
-    def lose_disk(self) -> None:
-        """The queue is gone, and all that an operator ordered: the next start is that of a new machine."""
-        self.store = self._new_store()
-        self.draining, self.drained, self.pins, self.is_new = False, set(), {}, True
+    def switch_off(self) -> None:
+        """Cut the power. Nothing answers, and writes that were not synced are lost."""
+        self.silent = self.server.silent = True
+        self._gossips = True
+        self._leave_gossip(self._environment.clock.world.vanish)
+        self.kill()
+        self.disk.forget_unsynced()
+
+    def freeze(self, duration_s: float) -> None:
+        """Let the process stand still for some time."""
+        process, clock = self._process, self._environment.clock
+        if process is None:
+            return
+        process.freeze(duration_s)
+        clock.catch_up()
+        clock.world.freeze(self.node_id, duration_s)
+        self.server.silent = True
+        process.call_soon(self._answer_again, process)
+
+    def replace_disk(self, backup: Backup | None = None) -> None:
+        """Give the machine, which has no process, a restored or an empty disk. The operator's orders are lost."""
+        self.disk.replace(backup)
+        self.draining, self.drained, self.pins, self._knows_cluster = False, set(), {}, backup is not None
+        self.had_keeper = False
+
+    def close(self) -> None:
+        """End the process, and remember what is on the disk, which is about to be removed."""
+        self._last_contents = self.read_queue(), self.read_copies(), self.unfinished()
+        self.kill()
+
+    async def call(self, work: Callable[[SimulatedNode], Awaitable[T]]) -> T | None:
+        """Run `work` in the process and return its result. Returns None if the relay is not alive, or dies first."""
+        if not self.alive:
+            return None
+        node = self.node
+        answer: asyncio.Future[T | None] = asyncio.get_running_loop().create_future()
+
+        def finish(result: T | None = None) -> None:
+            if node.process.on_end.pop(finish, True) is None:
+                self._calls -= 1
+            if not answer.done():
+                answer.set_result(result)
+
+        async def run() -> None:
+            finish(await work(node))
+
+        self._calls += 1
+        node.process.on_end[finish] = None
+        node.spawn(run())
+        return await answer
+
+    async def use_queue(self, work: Callable[[SimulatedStore], Awaitable[T]]) -> T:
+        """Open the queue of the stopped relay for `work`, as an offline command does. Raises StoreError."""
+        process = self._create_process()
+        store = SimulatedStore(self.disk, self.configuration.queue, incarnation="command", clock=self.wall)
+        answer: asyncio.Future[asyncio.Task[T]] = asyncio.get_running_loop().create_future()
+
+        async def run() -> T:
+            try:
+                await store.open()
+                return await work(store)
+            finally:
+                await store.close()
+
+        process.create_task(run()).add_done_callback(lambda task: answer.done() or answer.set_result(task))
+        return (await answer).result()
+
+    def find_keeper(self) -> tuple[Process, Keeper] | None:
+        """Return the process that listens for calls of other relays, and its keeper."""
+        return (self._process, self.node.copies.keeper) if self._process is not None and self._gossips else None
+
+    def _create_process(self) -> Process:
+        world = self._environment.clock.loop
+        assert isinstance(world, VirtualTimeLoop)
+        return Process(world, self.disk, self.name)
+
+    def _build_node(self, process: Process) -> None:
+        self.node = SimulatedNode(self, process, self._environment, random.Random(self._rng.getrandbits(64)))
+        self.node.spawn(self._start(self.node))
+
+    async def _start(self, node: SimulatedNode) -> None:
+        try:
+            await node.start(self._join_gossip)
+        except (StoreError, OSError):
+            if self.disk.fault is None and node.store.trouble is None:
+                raise
+            await asyncio.sleep(RESTART_S)
+            self.kill()
+            node.process.world.call_soon(self.start)
+        else:
+            if not node.process.ended:
+                self.alive, self.server.refusing = True, False
+                node.apply_drain()  # it may have been ordered during the start
+
+    async def _stop(self, node: SimulatedNode) -> None:
+        until = self.now() + SESSIONS_GRACE_S
+        while self._calls and self.now() < until:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        await node.stop(lambda: node.process.ended or self._leave_gossip(self._environment.clock.world.stop))
+        if not node.process.ended:
+            self.kill()
+
+    def _join_gossip(self) -> None:
+        clock = self._environment.clock
+        if not self._gossips and self._process is asyncio.get_running_loop():
+            clock.catch_up()
+            clock.world.restart(self.node_id, keeps_state=self._knows_cluster)
+            clock.arm()
+            self._gossips = self._knows_cluster = True
+
+    def _leave_gossip(self, leave: Callable[..., None]) -> None:
+        if self._gossips:
+            self._gossips = False
+            self._environment.clock.catch_up()
+            leave(self.node_id)
+            self._environment.clock.arm()
+
+    def _answer_again(self, process: Process) -> None:
+        if process is self._process:
+            self.server.silent = False
+            for other in self._environment.machines.values():
+                self._environment.find_link(other.name, self.server.hop.id).retransmit()
 
     # -- what an operator orders ---------------------------------------------------------------------------------------
 
     def drain(self, draining: bool) -> None:
-        """Accept no mail and hand the queue to other relays; False ends it."""
+        """Refuse new mail and hand the queue to other relays, or end that."""
         self.draining = draining
-        if not self.alive:
-            return
-        self._apply_drain()
-        self._publish_info()
-        self._dispatcher.ask_again(news=True)
+        self._order(lambda node: node.apply_drain())
 
     def drain_host(self, name: str, drained: bool) -> None:
-        """Send nothing new to a host; False ends it."""
+        """Send nothing new to a host, or use it again."""
         (self.drained.add if drained else self.drained.discard)(name)
-        if self.alive:
-            change = self.engine.drain_hop if drained else self.engine.undrain_hop
-            self._shell.act(change(Hop(HopKind.SMART_HOST, name), "by the scenario", self.now()))
+        self._order(lambda node: node.drain_host(name, drained))
 
     def pin(self, class_id: str, hop: Hop, for_s: float) -> None:
-        """Send all mail of the class to this hop."""
-        self.pins[class_id] = Pin(hop, self.now() + for_s)
-        if self.alive:
-            self._shell.act(self.engine.pin(class_id, hop, self.now() + for_s, self.now()))
+        """Send all mail of a class to one next hop."""
+        self.pins[class_id] = pin = Pin(hop, self.now() + for_s)
+        self._order(lambda node: node.pin(class_id, pin))
 
-    def _restore(self) -> None:
-        for name in sorted(self.drained):
-            self.drain_host(name, True)
-        for class_id, pin in self.pins.items():
-            self._shell.act(self.engine.pin(class_id, pin.hop, pin.until, self.now()))
-        self._apply_drain()
+    def reload(self, configuration: RelayConfiguration) -> None:
+        """Change the routes of the relay."""
+        self.configuration = configuration
+        self._order(lambda node: node.reload())
 
-    def _drain_missing_links(self) -> None:
-        """Never try peers without a link to them, as if the operator had drained them here."""
-        for edge in self.engine.edges():
-            if self._environment.find_link(self.name, edge.hop.id).missing:
-                self._shell.act(self.engine.drain_hop(edge.hop, "there is no link", self.now()))
+    def _order(self, apply: Callable[[SimulatedNode], None]) -> None:
+        if self._process is not None and self._gossips and not self._stopping:
+            self._process.call_now(apply, self.node)
 
-    def _apply_drain(self) -> None:
-        self.engine.draining = self._acceptor.draining = self.draining
-        (self._handover.begin if self.draining else self._handover.end)()
-
-    def _publish_info(self) -> None:
-        """Advertise tags and draining, if that is news."""
-        current = next(node.info for node in self._gossip.snapshot().nodes if node.node_id == self.node_id)
-        info = replace(current, tags=self.tags, draining=self.draining)
-        if info != current:
-            self._gossip.publish_info(info)
-
-    # -- building ------------------------------------------------------------------------------------------------------
-
-    def now(self) -> float:
-        """Virtual seconds."""
-        return self._environment.clock.now()
-
-    def wall(self) -> datetime:
-        """Virtual wall clock."""
-        return WALL_AT + timedelta(seconds=self.now())
-
-    def _new_store(self) -> MemoryStore:
-        return MemoryStore(self._configuration.queue, name=self.name, clock=self.wall)
-
-    def _build_process(self) -> None:
-        environment, configuration = self._environment, self._configuration
-        origin = Origin(
-            node_id=self.node_id,
-            node_name=self.name,
-            rules=configuration.table.rules,
-            exits=tuple(configuration.exit_hops[host] for host in self.exits),
-            settings=configuration.router,
-            seed=self._rng.getrandbits(64),
-            now=self.now(),
-            tags=self.tags,
-        )
-        if environment.records:
-            self.recordings.append(Recorder(origin))
-            self.engine = self.recordings[-1].engine
-        else:
-            self.engine = origin.build()
-            self.engine.planning.solved = environment.solved
-        self._client = ModelledClient(
-            self.node_id,
-            environment.find_server,
-            lambda hop: environment.find_link(self.name, hop),
-            random.Random(self._rng.getrandbits(64)),
-            connect_timeout_s=configuration.queue.connect_timeout_s,
-            attempt_timeout_s=configuration.queue.attempt_timeout_s,
-            on_attempt=lambda hop, at: environment.on_attempt(self.node_id, hop, at),
-            on_unanswered=environment.on_unanswered,
-        )
-        self._shell = RoutingShell(
-            self.engine,
-            ServerDirectory(environment.find_server),
-            self._client,
-            backlogs=self.store.moving,
-            classes_of=lambda hop: find_classes(configuration.table, hop, self.store.backlog_counts()),
-            now=self.now,
-        )
-        self._gossip = SimulatedGossip(
-            environment.clock,
-            self.node_id,
-            on_change=self._shell.on_snapshot,
-            on_session=self._shell.on_session,
-            distort=self._distort if environment.capacity_noise else lambda link: link,
-        )
-        self._build_queue()
-
-    def _build_queue(self) -> None:
-        environment, configuration = self._environment, self._configuration
-        queue = configuration.queue
-        ids = QueueIds(self.node_id, random.Random(self._starts))
-        if environment.strategy is None:
-            sink: Sink = MeshRouter(self.engine, self.now)
-        else:
-            sink = environment.strategy(self.engine, self.now, random.Random(self._rng.getrandbits(64)))
-            self.engine.planning.relays_max = 0
-        classifier = Classifier(configuration.table, "")
-        self._dispatcher = Dispatcher(
-            self.store,
-            SinkChain([Binding("mesh", sink)]),
-            self._client,
-            self._shell,
-            node_id=self.node_id,
-            target_of=ServerDirectory(environment.find_server).find,
-            reporting=Reporting(
-                policy=RetryPolicy.from_settings(queue),
-                reporter=Reporter(
-                    hostname=f"{self.name}.test",
-                    node_id=self.node_id,
-                    new_queue_id=ids.new,
-                    class_of=lambda recipient: classifier.class_of(recipient.domain),
-                    lifetime=timedelta(seconds=queue.lifetime_s),
-                ),
-            ),
-            limits=DispatcherLimits(queue.active_max, queue.in_doubt_hold_s, queue.retry_first_s),
-            counters=self.counters,
-            now=self.now,
-            clock=self.wall,
-            rng=random.Random(self._rng.getrandbits(64)),
-        )
-        self._shell.connect(self._dispatcher, self._gossip)
-        self._handover = DrainHandover(
-            self.store,
-            self._dispatcher,
-            may_leave=lambda class_id: may_leave(self.engine, class_id, self.now()),
-            clock=self.wall,
-        )
-        self._acceptor = QueueAcceptor(
-            self.store,
-            Spool(NOWHERE),
-            configuration.table,
-            self._dispatcher,
-            self._shell,
-            node_id=self.node_id,
-            hostname=f"{self.name}.test",
-            settings=queue,
-            counters=self.counters,
-            backlogs=self.store.moving,
-            new_queue_id=ids.new,
-            refuse=lambda _: None,
-            now=self.now,
-            clock=self.wall,
-        )
-
-    # -- mail in -------------------------------------------------------------------------------------------------------
+    # -- incoming mail -------------------------------------------------------------------------------------------------
 
     async def accept(self, message: ReceivedMessage) -> Reply | None:
-        """The reply to the final dot; None if the process died before it."""
-        if not self.alive:
-            return None
-        start = self._starts
-        await asyncio.sleep(COMMIT_S)
-        if not self.alive or start != self._starts:
-            return None
-        if self.draining and not message.client.peer_id:
+        """Return the reply to the final dot, or None if the relay is not alive or dies before it replies."""
+        if self.alive and self.draining and not message.client.peer_id:
             return DRAINED
-        return await self._acceptor.accept(message)
+        return await self.call(lambda node: node.acceptor.accept(message))
 
     async def accept_transfer(self, job: DeliveryJob, peer: str) -> Reply | None:
-        """Accept a message of another relay."""
+        """Accept a message from another relay."""
         client = Client("192.0.2.1", helo=peer[:8], protocol="ESMTPS", peer_id=peer)
-        reply = await self.accept(ReceivedMessage(client, job.envelope, job.data, job.transfer))
-        if reply is not None and reply.positive:
-            self._environment.on_transfer(self.node_id, job)
-        return reply
+        data = job.data
+        if data.path is not None:  # the spool file belongs to the sender
+            data = replace(data, inline=data.path.read_bytes(), path=None)
+        return await self.accept(ReceivedMessage(client, job.envelope, data, job.transfer))
 
     # -- state ---------------------------------------------------------------------------------------------------------
 
+    def now(self) -> float:
+        """Return the virtual time in seconds."""
+        return self._environment.clock.now()
+
+    def wall(self) -> datetime:
+        """Return the time on the wall clock of the machine."""
+        return WALL_AT + timedelta(seconds=self.now() + self.wall_offset_s)
+
+    @property
+    def engine(self) -> RoutingEngine:
+        """The routing engine of the current process, or of the last one."""
+        return self.node.engine
+
+    @property
+    def has_keeper(self) -> bool:
+        """True if `health` says that another relay has copies of all waiting mail, or said so last."""
+        if self._process is None or self._stopping or not self._gossips:
+            return self.had_keeper
+        return bool(self.node.copies.status().keeper)
+
     def edge_state(self, hop: str) -> HopState | None:
-        """State of the link to a hop, as the engine sees it; None if it has none."""
+        """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""
         return self.engine.state_of(Hop.parse(hop))
 
-    def messages(self) -> list[str]:
-        """Names of the stored messages that are not finished."""
-        return [read_name(claim.entry.envelope, claim.entry.data) for claim in self.store.unfinished()]
+    def read_queue(self) -> list[StoredParcel]:
+        """Return the mail that waits in the queue."""
+        return read_queue(self.disk.folder) if self._last_contents is None else self._last_contents[0]
+
+    def read_copies(self) -> set[Parcel]:
+        """Return the mail of other relays of which this one keeps copies."""
+        return read_copies(self.disk.folder) if self._last_contents is None else self._last_contents[1]
+
+    def unfinished(self) -> list[Claim]:
+        """Return the stored deliveries that are not final."""
+        return read_claims(self.disk.folder) if self._last_contents is None else self._last_contents[2]
 
     def inflight(self, hop: str) -> int:
-        """Transactions in flight there; of a relay that died: at that moment."""
-        return self._dispatcher.inflight_count(hop)
+        """Return the number of transactions under way with a next hop."""
+        return self.node.dispatcher.inflight_count(hop)
 
     def backlog(self) -> int:
-        """Deliveries in the queue."""
-        return sum(self.store.backlog_counts().values())
+        """Return the number of deliveries in the queue."""
+        return sum(self.node.store.backlog_counts().values()) if self.alive else len(self.unfinished())
 
-    def _distort(self, link: LinkState) -> LinkState:
-        factor = self._capacity_errors.get(link.hop)
-        if factor is None:
-            factor = self._capacity_errors[link.hop] = self._rng.lognormvariate(0, self._environment.capacity_noise)
-        return replace(link, capacity_mmps=round(link.capacity_mmps * factor))
-
-    async def _prune_regularly(self) -> None:
-        while True:
-            await asyncio.sleep(PRUNE_S)
-            await self.store.prune(self.wall())
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._finish)
-
-    def _finish(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        with contextlib.suppress(asyncio.CancelledError):
-            task.result()
+    def distort(self, link: LinkState) -> LinkState:
+        """Return a link as the relay advertises it, with the mesh's `capacity_noise`."""
+        noise = self._environment.capacity_noise
+        if not noise:
+            return link
+        if link.hop not in self._capacity_errors:
+            self._capacity_errors[link.hop] = self._rng.lognormvariate(0, noise)
+        return replace(link, capacity_mmps=round(link.capacity_mmps * self._capacity_errors[link.hop]))
 
 
 class PeerListener(ModelledServer):
@@ -375,22 +345,5 @@ class PeerListener(ModelledServer):
         self._relay = relay
 
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:
-        """Hand a peer's message to the relay; None if that died before its reply."""
+        """Hand a peer's message to the relay. Returns None if the relay dies before it replies."""
         return await self._relay.accept_transfer(job, client)
-
-
-class ServerDirectory:
-    """Delivery targets by hop id. Modelled servers have no address."""
-
-    def __init__(self, find_server: Callable[[str], ModelledServer | None]) -> None:
-        self._find_server = find_server
-
-    def learn(self, snapshot: object) -> None:
-        """There are no addresses to learn."""
-
-    def find(self, hop_id: str) -> DeliveryTarget | None:
-        """The target of a hop id."""
-        server = self._find_server(hop_id)
-        if server is None:
-            return None
-        return DeliveryTarget(server.hop, server.hop.name, 25, connections_max=server.connections_max)

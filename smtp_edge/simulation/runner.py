@@ -16,7 +16,8 @@ from typing import Any, NoReturn
 
 import structlog
 
-from smtp_edge.simulation.loop import VirtualTimeLoop
+from smtp_edge.simulation.gossip import BEGIN_S
+from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.topology import MeshError
 
 GC_THRESHOLDS = (20_000, 20, 50)
@@ -28,7 +29,7 @@ class Runner:
 
     def __init__(self, *, logs: bool) -> None:
         """`logs`: relays log as the process has configured it; otherwise they say nothing."""
-        self.loop = VirtualTimeLoop()
+        self.loop = VirtualTimeLoop(BEGIN_S)  # the time of the gossip
         self.loop.set_exception_handler(lambda _, context: self._fail(context.get("exception")))
         self._logs = logs
         self._main: asyncio.Task[None] | None = None
@@ -110,6 +111,8 @@ class Runner:
                 structlog.configure(**previous)
 
     def _read_event(self, _logger: object, _method: str, event: structlog.typing.EventDict) -> NoReturn:
+        if getattr(asyncio._get_running_loop(), "ended", False):  # a killed process logs nothing
+            raise structlog.DropEvent
         error = event.get("exc_info")
         if event["event"] == "sink.wrong_answer":
             self._fail(MeshError(f"the strategy gave {event.get('answer') or event.get('reason')} for an answer"))
@@ -145,3 +148,4 @@ def _call_in_thread(call: Callable[[], None]) -> None:
 
 async def _gather(tasks: set[asyncio.Task[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
+    await asyncio.sleep(1e-6)  # time passes only when the tasks of killed processes have ended

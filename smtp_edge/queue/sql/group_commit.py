@@ -98,11 +98,15 @@ class GroupCommitWriter(ABC):
             raise self.fault.error
         job: Job[T] = Job(change, self._loop.create_future())
         self._pending.add(job)
-        self._waiting.put(job)
+        self._enqueue(job)
         try:
             return await job.future
         finally:
             self._pending.discard(job)
+
+    def _enqueue(self, job: Job[Any]) -> None:
+        """Pass a job to the thread. The simulator has no thread, and overrides this."""
+        self._waiting.put(job)
 
     def stop(self) -> None:
         """Commit what waits and end the thread; blocks."""

@@ -110,6 +110,10 @@ class SQLiteWriter(GroupCommitWriter):
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
+    def now(self) -> float:
+        """Return monotonic seconds. The simulator overrides this."""
+        return time.monotonic()
+
     def note_error(self, error: Exception) -> None:
         """Remember the fault that an error shows, also one of a reader; damage stays until the next start."""
         found, known = find_fault(error), self.fault
@@ -122,7 +126,7 @@ class SQLiteWriter(GroupCommitWriter):
         log.error("queue.trouble", kind=found.kind.value, reason=found.reason)
         self.fault = found
         if known is None:
-            self._tested_at = time.monotonic()
+            self._tested_at = self.now()
 
     @property
     def wait_s(self) -> float | None:
@@ -130,7 +134,7 @@ class SQLiteWriter(GroupCommitWriter):
 
     def recover(self) -> None:
         """Test a failing disk, at most every `TRIAL_S`."""
-        fault, now = self.fault, time.monotonic()
+        fault, now = self.fault, self.now()
         if fault is None or fault.kind is StoreFaultKind.DAMAGED or now - self._tested_at < TRIAL_S:
             return
         self._tested_at = now

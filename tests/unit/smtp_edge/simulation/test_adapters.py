@@ -22,7 +22,7 @@ from smtp_edge.config.settings import NodeSettings, Settings, SmartHostSettings
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.routing_shell import DeliveryTargets, RoutingShell
 from smtp_edge.simulation import GossipWorld, SimulatedGossip, WorldClock, run
-from smtp_edge.simulation.loop import NothingDueError
+from smtp_edge.simulation.machine.loop import NothingDueError
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.reports import Reports
 

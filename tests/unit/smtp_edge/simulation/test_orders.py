@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -77,11 +79,11 @@ def test_greylisted_mail_moves_with_its_time_and_its_attempts(mesh: Mesh) -> Non
     mesh.load("a", rate_mps=5, until=4)
     mesh.run(6)
     relay = mesh.relays["a"]
-    before = {claim.entry.origin: claim.delivery for claim in relay.store.unfinished()}
+    before = {claim.entry.origin: claim.delivery for claim in relay.unfinished()}
     assert {delivery.state for delivery in before.values()} == {DeliveryState.DEFERRED}
     mesh.drain("a")
     assert mesh.run_until(lambda: relay.backlog() == 0, 5)
-    after = {claim.entry.origin: claim.delivery for name in "bc" for claim in mesh.relays[name].store.unfinished()}
+    after = {claim.entry.origin: claim.delivery for name in "bc" for claim in mesh.relays[name].unfinished()}
     assert set(after) == set(before)
     for origin, delivery in after.items():
         was = before[origin]
@@ -158,7 +160,8 @@ def test_a_drained_host_gets_nothing_new_from_anybody_until_the_order_is_taken_b
     assert arrivals(mesh, "s2", 5.2, 12) == 0
     assert arrivals(mesh, "s2", 13, 20) > 60
     assert mesh.run_until(lambda: mesh.queued < 10, 10), "b's mail left by a's other host"
-    assert_sound(mesh)
+    assert (mesh.lost, mesh.ledger.revisits) == (0, 0)
+    assert mesh.doubled == mesh.ledger.unanswered.total(), "only mail whose reply the kill has cut off arrives twice"
 
 
 def test_pinned_mail_goes_one_way_and_waits_for_it(mesh: Mesh) -> None:
@@ -196,17 +199,15 @@ def test_mail_with_a_region_passes_no_relay_and_no_exit_outside_of_it(mesh: Mesh
     assert_sound(mesh)
     secret = [name for name in mesh.ledger.deliveries if "secret.test" in name]
     assert len(secret) > 90
-    histories = [mesh.relays["u"].store._connection.execute("SELECT document FROM entry").fetchall()]
+    with closing(sqlite3.connect(mesh.relays["u"].disk.folder / "queue" / "queue.db")) as connection:
+        histories = [connection.execute("SELECT document FROM entry").fetchall()]
     taken = [document for rows in histories for (document,) in rows if "secret.test" in document]
     assert all('"trace":[]' in document for document in taken), "u took secret mail from clients alone"
-    attempts = (
-        mesh.relays["e"]
-        .store._connection.execute(
+    with closing(sqlite3.connect(mesh.relays["e"].disk.folder / "queue" / "queue.db")) as connection:
+        attempts = connection.execute(
             "SELECT count(*) FROM note n JOIN delivery d USING (queue_id)"
             " WHERE d.class_id = 'secret' AND n.hop = 'host:us1'"
-        )
-        .fetchone()
-    )
+        ).fetchone()
     assert attempts == (0,)
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Executor
 from contextvars import Context
 from heapq import heappop, heappush
@@ -57,7 +57,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.TimerHandle:
         """See `asyncio`."""
         timer = asyncio.TimerHandle(when, callback, args, self, context)
-        heappush(self._timers, (when, next(self._numbers), timer))
+        self.add_timer(timer)
         return timer
 
     def call_later(  # type: ignore[override]
@@ -65,6 +65,17 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.TimerHandle:
         """See `asyncio`."""
         return self.call_at(self._now_s + delay, callback, *args, context=context)
+
+    def add_ready(self, handles: Sequence[asyncio.Handle], *, first: bool = False) -> None:
+        """Run callbacks of a `Process` in the next turn, after the others or `first`."""
+        if first:
+            self._ready.extendleft(reversed(handles))
+        else:
+            self._ready.extend(handles)
+
+    def add_timer(self, timer: asyncio.TimerHandle) -> None:
+        """Run a timer of this loop or of a `Process` when it is due."""
+        heappush(self._timers, (timer.when(), next(self._numbers), timer))
 
     def _run_once(self) -> None:
         """One turn of `run_forever`: everything that is ready now, or else what is due next."""
@@ -77,9 +88,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         if not ready:
             raise NothingDueError("nothing is due, and the main task is not done: it would wait for ever")
         for _ in range(len(ready)):
-            handle = ready.popleft()
-            if not handle.cancelled():
+            handle: Any = ready.popleft()
+            if handle._cancelled:
+                continue
+            if handle._loop is self:
                 handle._run()
+            else:
+                handle._loop.run_handle(handle)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """A cancelled timer is dropped when it would be due."""

@@ -1,0 +1,81 @@
+"""Reads which mail is on a simulated disk. It looks at the files, and asks no code of the relay."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from smtp_edge.copies.kept_queue import SUFFIX
+from smtp_edge.copies.second_copies import FOLDER
+from smtp_edge.queue.entry import Claim, DeliveryState
+from smtp_edge.queue.folder.layout import DATABASE
+from smtp_edge.queue.sql.read import list_deliveries
+from smtp_edge.queue.sql.rows import FINAL_STATES
+from smtp_edge.simulation.message import Parcel, read_bounced
+
+UNFINISHED = tuple(state for state in DeliveryState if not state.final)
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredParcel:
+    """A recipient for whom a queue has the message, or its bounce."""
+
+    parcel: Parcel
+    queue_id: str
+    state: str
+
+
+def read_queue(folder: Path) -> list[StoredParcel]:
+    """Return the mail that waits in the queue of a data folder."""
+    rows = _query(
+        folder / "queue" / DATABASE,
+        "SELECT d.queue_id, d.state, json_extract(e.document, '$.envid'), d.recipients, b.content FROM body b"
+        f" CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id) WHERE d.state NOT IN ({_FINAL})",
+    )
+    return [
+        StoredParcel(parcel, queue_id, state)
+        for queue_id, state, name, recipients, content in rows
+        for parcel in _list_parcels(name, recipients, content)
+    ]
+
+
+def read_copies(folder: Path) -> set[Parcel]:
+    """Return the mail of other relays of which a data folder has copies."""
+    query = (
+        "SELECT json_extract(json_extract(m.columns, '$.document'), '$.envid'),"
+        " json_extract(d.columns, '$.recipients'), p.content FROM message m JOIN delivery d USING (queue_id)"
+        " JOIN piece p USING (queue_id)"
+        f" WHERE m.columns != '' AND p.number = 0 AND json_extract(d.columns, '$.state') NOT IN ({_FINAL})"
+    )
+    rows = [row for path in (folder / FOLDER).glob(f"*{SUFFIX}") for row in _query(path, query)]
+    return {parcel for name, recipients, content in rows for parcel in _list_parcels(name, recipients, content)}
+
+
+def read_claims(folder: Path) -> list[Claim]:
+    """Return all deliveries in the queue of a data folder that are not final, without their mail data."""
+    path = folder / "queue" / DATABASE
+    if not _query(path, "SELECT 1 FROM body LIMIT 1"):
+        return []
+    with closing(sqlite3.connect(path)) as connection:
+        return list_deliveries(connection, UNFINISHED, "", 2**31, folder.joinpath)
+
+
+def _list_parcels(name: str, recipients: str, content: bytes) -> Iterator[Parcel]:
+    if name:
+        yield from (Parcel(name, item[0]) for item in json.loads(recipients))
+    else:
+        yield from read_bounced(content)
+
+
+def _query(path: Path, query: str) -> list[sqlite3.Row]:
+    if not path.exists():
+        return []
+    with closing(sqlite3.connect(path)) as connection:
+        if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'delivery'").fetchone() is None:
+            return []
+        return connection.execute(query).fetchall()

@@ -1,0 +1,115 @@
+"""The disk of a simulated relay: a real folder, and the faults that a test can give it.
+
+Each process gets its own copy of the folder. A copy that is made between two callbacks is exactly what `kill -9` leaves
+behind, and nothing that the dead process still does can change it.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from gossip.linkstate import NodeId
+from smtp_edge.queue.sql.peer_offers import FILE as OFFERS
+
+COMMIT_S = 0.002
+"""The duration of a commit on a healthy disk."""
+MEMORY_FOLDER = "/dev/shm"
+"""Where Linux keeps files in memory, so that a sync costs nothing."""
+
+
+class DiskFault(enum.Enum):
+    """Why a disk refuses writes."""
+
+    FULL = errno.ENOSPC, sqlite3.SQLITE_FULL
+    FAILING = errno.EIO, sqlite3.SQLITE_IOERR
+
+    def build_os_error(self) -> OSError:
+        """Return the error that a write to a file would raise."""
+        return OSError(self.value[0], os.strerror(self.value[0]))
+
+    def build_sqlite_error(self) -> sqlite3.Error:
+        """Return the error that a commit would raise."""
+        error = sqlite3.OperationalError(os.strerror(self.value[0]))
+        error.sqlite_errorcode = self.value[1]
+        return error
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """A snapshot of a disk."""
+
+    folder: Path
+    memos: dict[NodeId, bytes] = field(default_factory=dict)
+
+
+def create_root() -> tempfile.TemporaryDirectory[str]:
+    """Create the temporary folder for all disks of a mesh, in memory if the system can do that."""
+    parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else None
+    return tempfile.TemporaryDirectory(prefix="smtpmesh-simulation-", dir=parent, ignore_cleanup_errors=True)
+
+
+class Disk:
+    """The data folder of one relay, below `root`."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.folder = self._create_folder()
+        """The current contents. The path changes whenever a process ends."""
+        self.memos: dict[NodeId, bytes] = {}
+        """The memos that other relays have left here. A real relay keeps them in the state file of its gossip."""
+        self.commit_s = COMMIT_S
+        self.fault: DiskFault | None = None
+
+    def detach(self) -> Path:
+        """Continue with a copy of the folder. Returns the old folder, which the caller removes."""
+        old, self.folder = self.folder, self._copy(self.folder)
+        return old
+
+    def forget_unsynced(self) -> None:
+        """Lose what was written without a sync, as a power cut does."""
+        (self.folder / "queue" / OFFERS).unlink(missing_ok=True)
+
+    def back_up(self) -> Backup:
+        """Take a snapshot. The relay may be running."""
+        return Backup(self._copy(self.folder), dict(self.memos))
+
+    def replace(self, backup: Backup | None) -> None:
+        """Replace the contents with those of a backup, or with nothing. No process may be running."""
+        shutil.rmtree(self.folder)
+        self.folder = self._create_folder() if backup is None else self._copy(backup.folder)
+        self.memos = {} if backup is None else dict(backup.memos)
+
+    @contextmanager
+    def refuse_writes(self, owner: object) -> Iterator[None]:
+        """Make the SQLite connections among the attributes of `owner` refuse writes, if the disk has a fault."""
+        values = getattr(owner, "__dict__", {}).values() if self.fault is not None else ()
+        connections = [value for value in values if isinstance(value, sqlite3.Connection)]
+        _set_read_only(connections, True)
+        try:
+            yield
+        finally:
+            _set_read_only(connections, False)
+
+    def _create_folder(self) -> Path:
+        return Path(tempfile.mkdtemp(dir=self._root))
+
+    def _copy(self, folder: Path) -> Path:
+        target, ignore = self._create_folder(), shutil.ignore_patterns("*-shm")
+        return shutil.copytree(folder, target, ignore=ignore, copy_function=shutil.copyfile, dirs_exist_ok=True)
+
+
+def _set_read_only(connections: list[sqlite3.Connection], on: bool) -> None:
+    for connection in connections:
+        try:
+            connection.execute(f"PRAGMA query_only = {int(on)}")
+        except sqlite3.ProgrammingError:  # the connection is closed
+            continue

@@ -1,0 +1,168 @@
+"""A process in virtual time: an event loop of its own that can be frozen and killed.
+
+All processes of a mesh share the clock and the order of callbacks of one `VirtualTimeLoop`. The code of a process sees
+only its `Process` as the running loop, so every task, timer and executor job that it creates belongs to that process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor
+from contextvars import Context
+from typing import Any, TypeVar
+
+from smtp_edge.simulation.machine.disk import COMMIT_S, Disk
+from smtp_edge.simulation.machine.loop import VirtualTimeLoop
+
+T = TypeVar("T")
+JOB_SHARE = 0.1
+"""An executor job takes this share of the time of a commit on a healthy disk, and all that a slow disk adds to it."""
+CANCELS_MAX = 20
+"""How often the tasks of a dead process are cancelled. A task may catch one cancellation and wait again."""
+
+
+class Process(asyncio.AbstractEventLoop):
+    """The part of an event loop that code without sockets needs."""
+
+    def __init__(self, world: VirtualTimeLoop, disk: Disk, name: str) -> None:
+        self.world, self.disk, self.name = world, disk, name
+        self.ended = False
+        self.on_end: dict[Callable[[], None], None] = {}
+        """Called in this order when the process ends, as the kernel closes its connections."""
+        self._frozen_until = 0.0
+        self._held: list[asyncio.Handle] = []
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._free_at: dict[Executor, float] = {}
+
+    # -- what happens to a process -------------------------------------------------------------------------------------
+
+    @property
+    def frozen(self) -> bool:
+        """True while the process stands still."""
+        return self.world.time() < self._frozen_until
+
+    def freeze(self, duration_s: float) -> None:
+        """Run nothing for some time, like SIGSTOP followed by SIGCONT."""
+        self._frozen_until = max(self._frozen_until, self.world.time() + duration_s)
+        self.world.call_at(self._frozen_until, self._thaw)
+
+    def end(self, clean_up: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """End the process at once. No timer of it fires any more, and its errors are ignored.
+
+        Python cannot stop a task without running its `finally` blocks. So the tasks are cancelled, and the caller has
+        to take the disk and the network away from them. `clean_up` runs after them, to close files.
+        """
+        self.ended, self._frozen_until = True, 0.0
+        self._thaw()
+        for notify in list(self.on_end):
+            notify()
+        self.call_soon(self._cancel_tasks, CANCELS_MAX, clean_up)
+
+    def call_now(self, callback: Callable[..., object], *args: Any) -> None:
+        """Run a callback in the process before returning, or after the thaw if the process is frozen."""
+        self.run_handle(asyncio.Handle(callback, args, self))
+
+    def run_handle(self, handle: asyncio.Handle) -> None:
+        """Run a callback that is due, with this process as the running loop."""
+        if self.ended and isinstance(handle, asyncio.TimerHandle):
+            return
+        if self._held or self.frozen:
+            self._held.append(handle)
+            return
+        outer = asyncio._get_running_loop()
+        asyncio._set_running_loop(self)
+        try:
+            handle._run()
+        finally:
+            asyncio._set_running_loop(outer)
+
+    def _thaw(self) -> None:
+        if not self.frozen:
+            held, self._held = self._held, []
+            self.world.add_ready(held, first=True)
+
+    def _cancel_tasks(self, rounds: int, clean_up: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if not self._tasks or not rounds:
+            self.create_task(clean_up())
+            return
+        for task in list(self._tasks):
+            task.cancel()
+        self.call_soon(self.call_soon, self._cancel_tasks, rounds - 1, clean_up)
+
+    # -- the interface of asyncio --------------------------------------------------------------------------------------
+
+    def time(self) -> float:
+        return self.world.time()
+
+    def call_soon(  # type: ignore[override]  # asyncio's is generic over a tuple of types
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        handle = asyncio.Handle(callback, args, self, context)
+        self.world.add_ready((handle,))
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        timer = asyncio.TimerHandle(when, callback, args, self, context)
+        self.world.add_timer(timer)
+        return timer
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        return self.call_at(self.world.time() + delay, callback, *args, context=context)
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+        task = asyncio.Task(coro, loop=self, **options)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Executor | None, func: Callable[..., T], *args: Any
+    ) -> asyncio.Future[T]:
+        """Run a job a little later, without a thread. The jobs of one executor keep their order."""
+        done: asyncio.Future[T] = self.create_future()
+        if self.ended:
+            self.call_soon(self._run_job, done, func, args)
+            return done
+        at = self.time() + max(0.0, self.disk.commit_s - (1 - JOB_SHARE) * COMMIT_S)
+        if executor is not None:
+            at = self._free_at[executor] = max(at, self._free_at.get(executor, 0.0))
+        self.call_at(at, self._run_job, done, func, args)
+        return done
+
+    def _run_job(self, done: asyncio.Future[T], function: Callable[..., T], args: tuple[Any, ...]) -> None:
+        """Run the job also if its caller was cancelled, as a thread that has begun would."""
+        try:
+            with self.disk.refuse_writes(getattr(function, "__self__", None)):
+                result = function(*args)
+        except Exception as error:
+            if not done.cancelled():
+                done.set_exception(error)
+        else:
+            if not done.cancelled():
+                done.set_result(result)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self.ended:
+            self.world.call_exception_handler(context)
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_closed(self) -> bool:
+        return False
+
+    def is_running(self) -> bool:
+        return True
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        """Do nothing: a cancelled timer is dropped when it would be due."""

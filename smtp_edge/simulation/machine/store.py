@@ -1,0 +1,136 @@
+"""The real SQLite queue on a simulated disk. Only the writer's thread is replaced, by timers of the process.
+
+A commit happens in the middle of the time that it takes, so a kill can come before it, or between it and its answer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.queue.sql.group_commit import Job, JobResult
+from smtp_edge.queue.sqlite.copied import CopiedStore, CopyingWriter
+from smtp_edge.queue.sqlite.disk_reserve import DiskReserve
+from smtp_edge.queue.sqlite.store import SQLiteStore
+from smtp_edge.queue.sqlite.writer import SQLiteWriter
+from smtp_edge.simulation.machine.disk import Disk, DiskFault
+
+LOG_PAGES_MAX = 64
+"""The write-ahead log is kept short, because each kill copies it."""
+
+
+class SteppedWriter(SQLiteWriter):
+    """Commits a batch in a timer instead of a thread, and fails when its disk does."""
+
+    disk: Disk
+    _busy = _closed = False
+    _half_s = 0.0
+
+    def start(self) -> None:
+        """Do nothing: there is no thread."""
+
+    def stop(self) -> None:
+        """Commit what waits, and close the connection."""
+        self._waiting.put(None)
+        self._run()
+
+    def now(self) -> float:
+        return self._loop.time()
+
+    def _enqueue(self, job: Job[Any]) -> None:
+        super()._enqueue(job)
+        self._plan_step()
+
+    def _plan_step(self) -> None:
+        if not self._busy:
+            self._busy, self._half_s = True, self.disk.commit_s / 2
+            self._loop.call_later(self._half_s, self._take_step)
+
+    def _take_step(self) -> None:
+        self._step()
+        self._loop.call_later(self._half_s, self._end_step)
+
+    def _end_step(self) -> None:
+        self._busy = False
+        if not self._waiting.empty():
+            self._plan_step()
+        elif self.wait_s is not None and not self._closed:
+            self._loop.call_later(self.wait_s, self._plan_step)
+
+    def close(self) -> None:
+        self._closed = True
+        super().close()
+
+    def _collect(self) -> tuple[list[Job[Any]], bool]:
+        return ([], True) if self._waiting.empty() else super()._collect()
+
+    def _call(self, function: Callable[[], None]) -> None:
+        self._loop.call_later(self._half_s, function)
+
+    def _commit_once(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        fault = self.disk.fault
+        if fault is DiskFault.FAILING or (fault is DiskFault.FULL and any(job.change.adds_mail for job in batch)):
+            raise fault.build_sqlite_error()  # on a full disk the reserve has room for the other changes
+        return super()._commit_once(batch)
+
+
+class SteppedCopyingWriter(SteppedWriter, CopyingWriter):
+    """A `SteppedWriter` that passes its changes to the feed."""
+
+
+class _NoReserve(DiskReserve):
+    def hold(self) -> None:
+        """Do nothing: a simulated disk is full only when a test says so."""
+
+
+class SimulatedStore(SQLiteStore):
+    """The queue in the folder of a simulated disk."""
+
+    _writer_type: type[SQLiteWriter] = SteppedWriter
+
+    def __init__(self, disk: Disk, settings: QueueSettings, *, incarnation: str, clock: Callable[[], datetime]) -> None:
+        directory = disk.folder / "queue"
+        super().__init__(directory, settings, incarnation=incarnation, clock=clock)
+        self._disk, self._reserve = disk, _NoReserve(directory)
+        self._connections: list[sqlite3.Connection] = []
+
+    @property
+    def directory(self) -> Path:
+        """The folder of the queue."""
+        return self._directory
+
+    def close_files(self) -> None:
+        """Close all files without writing what is in memory, after the process was killed."""
+        for connection in self._connections:
+            with contextlib.suppress(sqlite3.Error):
+                connection.close()
+        self._offers.close()
+        self._lock.release()
+
+    def _create_writer(self, connection: sqlite3.Connection) -> SQLiteWriter:
+        writer = super()._create_writer(connection)
+        assert isinstance(writer, SteppedWriter)
+        writer.disk = self._disk
+        return writer
+
+    def _connect(self) -> sqlite3.Connection:
+        connection = super()._connect()
+        connection.execute("PRAGMA synchronous = OFF")
+        connection.execute(f"PRAGMA wal_autocheckpoint = {LOG_PAGES_MAX}")
+        self._connections.append(connection)
+        return connection
+
+    def _test_disk(self) -> None:
+        if self._disk.fault is not None:
+            raise self._disk.fault.build_os_error()
+
+
+class SimulatedCopiedStore(SimulatedStore, CopiedStore):
+    """A `SimulatedStore` with `copies = 2`."""
+
+    _writer_type = SteppedCopyingWriter

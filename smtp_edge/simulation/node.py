@@ -1,0 +1,422 @@
+"""One process of a simulated relay: the real parts of a node, connected, started and stopped as in `smtp_edge.node`.
+
+The queue, second copies, cut-through, the dispatcher, the routing engine and the gossip protocol are production code.
+SMTP is modelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import shutil
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Protocol
+
+from gossip.linkstate import LinkState, NodeId
+from gossip.transport.recall import Recalled
+from router.decision import Hop, HopKind, Pin
+from router.engine import RoutingEngine
+from router.planning.plan import JointPlan
+from router.planning.plan_input import PlanInput
+from smtp_edge.client.attempt import DeliveryTarget
+from smtp_edge.config.routes import find_classes
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
+from smtp_edge.control.memo_writer import MemoWriter
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.restored_queue import begin_run
+from smtp_edge.copies.record import CopiesRecord, load_record
+from smtp_edge.copies.second_copies import SecondCopies
+from smtp_edge.dispatch.acceptor import QueueAcceptor
+from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
+from smtp_edge.dispatch.drain import DrainHandover, may_leave
+from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
+from smtp_edge.dispatch.reclassify import Reclassifier
+from smtp_edge.dispatch.routing_shell import RoutingShell
+from smtp_edge.dispatch.settlement import Reporting
+from smtp_edge.dsn import Reporter
+from smtp_edge.queue.entry import Claim
+from smtp_edge.queue.errors import StoreError
+from smtp_edge.queue.queue_ids import QueueIds
+from smtp_edge.queue.retry_schedule import RetryPolicy
+from smtp_edge.queue.spool import Spool
+from smtp_edge.runtime.counters import Counters
+from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
+from smtp_edge.simulation.machine.calls import Host, SimulatedCluster
+from smtp_edge.simulation.machine.disk import Disk
+from smtp_edge.simulation.machine.process import Process
+from smtp_edge.simulation.machine.store import SimulatedCopiedStore, SimulatedStore
+from smtp_edge.simulation.modelled_client import AttemptWatcher, ModelledClient
+from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer
+from smtp_edge.simulation.recording import Origin, Recorder
+from smtp_edge.simulation.relay_configuration import RelayConfiguration
+from smtp_edge.sinks.api import Sink
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
+
+Strategy = Callable[[RoutingEngine, Callable[[], float], random.Random], Sink]
+"""Builds a routing sink to compare with the product's, from a relay's engine, clock and random generator."""
+PRUNE_S = 3600.0
+"""The time between two removals of finished messages whose history has expired."""
+STOP_GRACE_S, SETTLE_S = 10.0, 3.0
+"""How long an orderly stop waits for attempts, and then for their settlements."""
+
+
+class Machine(Host, Protocol):
+    """What a relay keeps from one process to the next."""
+
+    exits: tuple[str, ...]
+    tags: tuple[str, ...]
+    configuration: RelayConfiguration
+    disk: Disk
+    counters: Counters
+    recordings: list[Recorder]
+    draining: bool
+    drained: set[str]
+    pins: dict[str, Pin]
+
+    def wall(self) -> datetime:
+        """Return the time on the wall clock of the machine."""
+
+    def distort(self, link: LinkState) -> LinkState:
+        """Return a link as the relay advertises it."""
+
+
+@dataclass(frozen=True, slots=True)
+class RelayEnvironment:
+    """The clock, servers and links that all relays of a mesh share."""
+
+    clock: WorldClock
+    machines: Mapping[NodeId, Machine]
+    find_server: Callable[[str], ModelledServer | None]
+    """Finds a server by its hop id."""
+    find_link: Callable[[str, str], ModelledLink]
+    """Finds the link from a relay (by name) to a next hop (by id)."""
+    watcher: AttemptWatcher
+    strategy: Strategy | None = None
+    records: bool = False
+    """Keep the calls and answers of every engine (`smtp_edge.simulation.recording`)."""
+    capacity_noise: float = 0.0
+    """The error of advertised capacities, as the standard deviation of its logarithm."""
+    solved: dict[PlanInput, JointPlan] = field(default_factory=dict)
+    """The joint plans computed so far. The relays share them, because all compute the same ones."""
+
+
+class SimulatedNode:
+    """The parts of one process. Create and use it with `process` as the running loop."""
+
+    def __init__(self, machine: Machine, process: Process, environment: RelayEnvironment, rng: random.Random) -> None:
+        self._machine, self.process, self._environment, self._rng = machine, process, environment, rng
+        self._configuration, self._folder = machine.configuration, machine.disk.folder
+        self._now = environment.clock.now
+        self._ids = QueueIds(machine.node_id, self._derive_rng())
+        self._loops: list[asyncio.Task[None]] = []
+        self._memo = b""
+        self._build_routing()
+        self._build_dispatch()
+        self._build_copies()
+
+    # -- building ------------------------------------------------------------------------------------------------------
+
+    def _derive_rng(self) -> random.Random:
+        return random.Random(self._rng.getrandbits(64))
+
+    def _build_routing(self) -> None:
+        machine, environment, queue = self._machine, self._environment, self._configuration.queue
+        self._record = load_record(self._folder / "queue")
+        if queue.copies > 1 and self._record is None:
+            self._record = CopiesRecord(queue=f"{self._rng.getrandbits(128):032x}")
+        copied = queue.copies > 1 or (self._record is not None and bool(self._record.keepers))
+        kind = SimulatedCopiedStore if copied else SimulatedStore
+        self.store = kind(machine.disk, queue, incarnation=f"{self._ids.run:08x}", clock=machine.wall)
+        origin = Origin(
+            node_id=machine.node_id,
+            node_name=machine.name,
+            rules=self._configuration.table.rules,
+            exits=tuple(self._configuration.exit_hops[host] for host in machine.exits),
+            settings=self._configuration.router,
+            seed=self._rng.getrandbits(64),
+            now=self._now(),
+            tags=machine.tags,
+        )
+        if environment.records:
+            machine.recordings.append(Recorder(origin))
+            self.engine = machine.recordings[-1].engine
+        else:
+            self.engine = origin.build()
+            self.engine.planning.solved = environment.solved
+        self._client = ModelledClient(
+            machine.node_id,
+            environment.find_server,
+            lambda hop: environment.find_link(machine.name, hop),
+            self._derive_rng(),
+            environment.watcher,
+            connect_timeout_s=queue.connect_timeout_s,
+            attempt_timeout_s=queue.attempt_timeout_s,
+        )
+        self._targets = ServerDirectory(environment.find_server)
+        self._shell = RoutingShell(
+            self.engine,
+            self._targets,
+            self._client,
+            backlogs=self.store.moving,
+            classes_of=lambda hop: find_classes(self._configuration.table, hop, self.store.backlog_counts()),
+            now=self._now,
+        )
+        self.gossip = SimulatedGossip(
+            environment.clock,
+            machine.node_id,
+            on_change=self._shell.on_snapshot,
+            on_session=self._on_session,
+            distort=machine.distort,
+        )
+        self._memos = MemoWriter(self.store.runs, lambda: self.store.commits_count, self._leave_memo)
+
+    def _build_dispatch(self) -> None:
+        machine, strategy, queue = self._machine, self._environment.strategy, self._configuration.queue
+        if strategy is None:
+            sink: Sink = MeshRouter(self.engine, self._now)
+        else:
+            sink = strategy(self.engine, self._now, self._derive_rng())
+            self.engine.planning.relays_max = 0
+        reporting = self._build_reporting()
+        self.dispatcher = Dispatcher(
+            self.store,
+            SinkChain([Binding("mesh", sink)]),
+            self._client,
+            self._shell,
+            node_id=machine.node_id,
+            target_of=self._targets.find,
+            reporting=reporting,
+            limits=DispatcherLimits(queue.active_max, queue.in_doubt_hold_s, queue.retry_first_s),
+            counters=machine.counters,
+            now=self._now,
+            clock=machine.wall,
+            rng=self._derive_rng(),
+            on_late=self._reclassify,
+        )
+        self._shell.connect(self.dispatcher, self.gossip)
+        self.commands = QueueCommands(self.store, self.dispatcher, reporting, self._reclassify, clock=machine.wall)
+        self._handover = DrainHandover(
+            self.store,
+            self.dispatcher,
+            may_leave=lambda class_id: may_leave(self.engine, class_id, self._now()),
+            clock=machine.wall,
+        )
+        self.acceptor = QueueAcceptor(
+            self.store,
+            Spool(self.store.directory),
+            self._configuration.table,
+            self.dispatcher,
+            self._shell,
+            node_id=machine.node_id,
+            hostname=f"{machine.name}.test",
+            settings=queue,
+            counters=machine.counters,
+            backlogs=self.store.moving,
+            new_queue_id=self._ids.new,
+            refuse=lambda _: None,
+            now=self._now,
+            clock=machine.wall,
+            on_late=self._reclassify,
+        )
+        self._reclassifier = Reclassifier(
+            self.store,
+            self.dispatcher,
+            sorter=lambda: self.acceptor.sorter,
+            path=self._folder / ROUTES_FILE,
+            doubt_s=lambda: queue.in_doubt_hold_s,
+            now=self._now,
+        )
+
+    def _build_reporting(self) -> Reporting:
+        queue = self._configuration.queue
+        reporter = Reporter(
+            hostname=f"{self._machine.name}.test",
+            node_id=self._machine.node_id,
+            new_queue_id=self._ids.new,
+            class_of=lambda recipient: self.acceptor.class_of(recipient),
+            lifetime=timedelta(seconds=queue.lifetime_s),
+        )
+        return Reporting(policy=RetryPolicy.from_settings(queue), reporter=reporter)
+
+    def _build_copies(self) -> None:
+        machine, environment = self._machine, self._environment
+        network = environment.clock.world.network
+        self.cluster = SimulatedCluster(self.process, self.gossip, network, machine, environment.machines)
+        self._doubts = DoubtfulTransfers(self.store, self.dispatcher)
+        self.copies = SecondCopies(
+            self.cluster,
+            self.store,
+            self,
+            name=machine.name,
+            data_dir=self._folder,
+            source=self.store if isinstance(self.store, SimulatedCopiedStore) else None,
+            record=self._record,
+            settings=lambda: self._configuration.queue,
+            clock=machine.wall,
+        )
+
+    # -- starting and stopping -----------------------------------------------------------------------------------------
+
+    async def start(self, start_gossip: Callable[[], None]) -> None:
+        """Open the queue, join the cluster and begin to deliver. Raises StoreError or OSError."""
+        machine = self._machine
+        await self.store.open()
+        await begin_run(self._folder, self.store, self._recall, run=self._ids.run, clock=machine.wall)
+        start_gossip()
+        if any(other.configuration.queue.copies > 1 for other in self._environment.machines.values()):
+            self.copies.start()  # otherwise a keeper has nothing to do, and would only cost time
+        for name in sorted(machine.drained):
+            self.drain_host(name, True)
+        for class_id, pin in machine.pins.items():
+            self.pin(class_id, pin)
+        self._shell.on_snapshot(self.gossip.snapshot())
+        for edge in self.engine.edges():
+            if self._environment.find_link(machine.name, edge.hop.id).missing:
+                self._shell.act(self.engine.drain_hop(edge.hop, "there is no link", self._now()))
+        self.apply_drain()
+        self.gossip.publish_links(self.engine.links(self._now()))
+        for work in (self._shell.run, self._handover.run, self._reclassifier.run, self._memos.run, self._prune):
+            self._loops.append(self.spawn(work()))
+        await self._reclassifier.begin_if_changed()
+        await self.dispatcher.start()
+
+    async def stop(self, stop_gossip: Callable[[], None]) -> None:
+        """Let attempts finish, leave the cluster and close the queue."""
+        await self.dispatcher.finish(STOP_GRACE_S)
+        await self.dispatcher.stop(SETTLE_S)
+        for loop in self._loops:
+            loop.cancel()
+        await asyncio.gather(*self._loops, return_exceptions=True)
+        await self._memos.write()
+        await self.copies.stop()
+        await self._doubts.stop()
+        stop_gossip()
+        await self.copies.keeper.close()
+        await self.store.close()
+
+    async def clean_up(self) -> None:
+        """Close and remove the files of the process, which has ended. The disk has a copy of them."""
+        self.store.close_files()
+        try:
+            await self.copies.keeper.close()
+        finally:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task whose exception ends the run of the mesh."""
+        task = self.process.create_task(work)
+        task.add_done_callback(lambda done: done.cancelled() or done.result())
+        return task
+
+    async def _prune(self) -> None:
+        while True:
+            await asyncio.sleep(PRUNE_S)
+            with contextlib.suppress(StoreError):
+                await self.store.prune(self._machine.wall())
+
+    # -- what an operator orders ---------------------------------------------------------------------------------------
+
+    def apply_drain(self) -> None:
+        """Begin or end a drain, as the machine says, and advertise that."""
+        machine = self._machine
+        self.engine.draining = self.acceptor.draining = machine.draining
+        (self._handover.begin if machine.draining else self._handover.end)()
+        current = self.gossip.find_info(machine.node_id)
+        assert current is not None
+        info = replace(current, tags=machine.tags, draining=machine.draining)
+        if info != current:
+            self.gossip.publish_info(info)
+        self.dispatcher.ask_again(news=True)
+
+    def drain_host(self, name: str, drained: bool) -> None:
+        """Send nothing new to a host, or use it again."""
+        change = self.engine.drain_hop if drained else self.engine.undrain_hop
+        self._shell.act(change(Hop(HopKind.SMART_HOST, name), "by the scenario", self._now()))
+
+    def pin(self, class_id: str, pin: Pin) -> None:
+        """Send all mail of a class to one next hop."""
+        self._shell.act(self.engine.pin(class_id, pin.hop, pin.until, self._now()))
+
+    def reload(self) -> None:
+        """Apply the routes that the machine has now, as `smtpmesh reload` does."""
+        machine = self._machine
+        self._configuration = configuration = machine.configuration
+        self.commands.reporting = reporting = self._build_reporting()
+        queue = configuration.queue
+        self.dispatcher.configure(
+            reporting, DispatcherLimits(queue.active_max, queue.in_doubt_hold_s, queue.retry_first_s)
+        )
+        self.acceptor.configure(configuration.table, hostname=f"{machine.name}.test", settings=queue)
+        exits = [configuration.exit_hops[host] for host in machine.exits]
+        self._shell.act(self.engine.reconfigure(configuration.table.rules, exits, self._now(), tags=machine.tags))
+        self._reclassify()
+
+    def _reclassify(self) -> None:
+        self._reclassifier.begin()
+
+    # -- memos, by which a restored queue is recognised ----------------------------------------------------------------
+
+    def _on_session(self, node: NodeId, up: bool, reason: str) -> None:
+        self._shell.on_session(node, up, reason)
+        if up and self._memo:
+            self._leave_memo(self._memo)
+
+    def _leave_memo(self, body: bytes) -> None:
+        self._memo, here = body, self._machine.node_id
+        for node in self.gossip.find_listeners() if not self.process.ended else ():
+            self._environment.machines[node].disk.memos[here] = body
+
+    async def _recall(self) -> list[Recalled]:
+        here = self._machine.node_id
+        others = [machine for machine in self._environment.machines.values() if machine.node_id != here]
+        asking = (self.cluster.fetch(other.node_id, partial(other.disk.memos.get, here, b"")) for other in others)
+        answers = await asyncio.gather(*asking, return_exceptions=True)
+        return [
+            Recalled(other.name, body) for other, body in zip(others, answers, strict=True) if isinstance(body, bytes)
+        ]
+
+    # -- `CopiesObserver` ----------------------------------------------------------------------------------------------
+
+    def taken_over(self, relay: str, count: int, *, done: bool) -> None:
+        """Deliver mail of a dead relay."""
+        if not done:
+            self._machine.counters.messages_taken_over += count
+            self.dispatcher.note_unclaimed()
+            return
+        self._machine.counters.takeovers += 1
+        self._reclassify()
+
+    def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
+        """Forget the claims of mail that another relay has taken over."""
+        self._machine.counters.ownership_lost += 1
+        self.dispatcher.forget(lost)
+
+    def resume_sending(self) -> None:
+        """Look for mail to send."""
+        self.dispatcher.ask_again(news=True)
+
+    def resolve_doubts(self, relay: NodeId, find_received: FindReceived) -> None:
+        """Ask the heir of a dead relay which unanswered transfers had arrived."""
+        self._doubts.look(relay, find_received)
+
+
+class ServerDirectory:
+    """Delivery targets by hop id. Modelled servers have no address."""
+
+    def __init__(self, find_server: Callable[[str], ModelledServer | None]) -> None:
+        self._find_server = find_server
+
+    def learn(self, snapshot: object) -> None:
+        """Do nothing: there are no addresses to learn."""
+
+    def find(self, hop_id: str) -> DeliveryTarget | None:
+        """Return the target for a hop id, or None if there is no such server."""
+        server = self._find_server(hop_id)
+        if server is None:
+            return None
+        return DeliveryTarget(server.hop, server.hop.name, 25, connections_max=server.connections_max)
