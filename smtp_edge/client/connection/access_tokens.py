@@ -128,10 +128,7 @@ async def _ask_endpoint(settings: OAuthSettings) -> tuple[str, float]:
         form |= {"grant_type": "refresh_token", "refresh_token": read_password(settings.refresh_token_file)}
     else:
         form["grant_type"] = "client_credentials"
-    await import_late("aiohttp")
-    from smtp_edge.client.connection.form_post import post_form
-
-    status, body = await post_form(settings.token_url, form, timeout_s=TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX)
+    status, body = await _post_form(settings.token_url, form)
     answer = _parse(body)
     if status != 200:
         words = [str(answer.get(key, "")) for key in ("error", "error_description")]
@@ -145,6 +142,25 @@ async def _ask_endpoint(settings: OAuthSettings) -> tuple[str, float]:
     except (TypeError, ValueError):
         lifetime_s = LIFETIME_S
     return str(answer.get("access_token", "")), max(1.0, lifetime_s)
+
+
+async def _post_form(url: str, form: dict[str, str]) -> tuple[int, bytes]:
+    """The status and the beginning of the answer. OSError or TimeoutError if there is none."""
+    await import_late("aiohttp")  # it is large, so it is imported for the first token
+    import aiohttp
+
+    limit = aiohttp.ClientTimeout(total=TIMEOUT_S)
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=limit, trust_env=True) as session,
+            session.post(url, data=form, allow_redirects=False) as response,
+        ):
+            body = await response.content.read(RESPONSE_BYTES_MAX)
+            while not response.content.at_eof() and len(body) < RESPONSE_BYTES_MAX:
+                body += await response.content.read(RESPONSE_BYTES_MAX)
+            return response.status, body
+    except aiohttp.ClientError as error:
+        raise OSError(str(error) or type(error).__name__) from error
 
 
 def _parse(body: bytes) -> dict[str, Any]:

@@ -22,7 +22,6 @@ from typing import Protocol
 from router.decision import HopKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.connection.connector import ServerAddress
-from smtp_edge.client.connection.failed_addresses import FailedAddresses
 from smtp_edge.client.dns.answer import LookupFailed, Tlsa
 from smtp_edge.client.dns.mx import NO_ADDRESS, NO_HOST, Exchangers, NoExchanger, find_exchangers
 from smtp_edge.client.dns.resolver import ResolvedAddresses, Resolver
@@ -44,6 +43,30 @@ LEVELS = {
 }
 """Words of the configuration."""
 REFUSED = "mail may not go to its addresses"
+SHUN_S = 60.0
+ADDRESSES_MAX = 10_000
+"""Remembered addresses; beyond it the list starts again, so that remotes cannot make it grow."""
+
+
+class FailedAddresses:
+    """The addresses that failed within `SHUN_S`."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+
+    def note_failure(self, address: str, now: float) -> None:
+        """No session came about there."""
+        if len(self._until) >= ADDRESSES_MAX:
+            self._until.clear()
+        self._until[address] = now + SHUN_S
+
+    def note_session(self, address: str) -> None:
+        """A session with the address was opened."""
+        self._until.pop(address, None)
+
+    def order(self, addresses: Sequence[str], now: float) -> list[str]:
+        """The same addresses, with recently failed ones last."""
+        return sorted(addresses, key=lambda address: self._until.get(address, 0.0) > now)
 
 
 class Policies(Protocol):

@@ -23,7 +23,6 @@ from gossip.pki.identity import Identity
 from router.decision import HopKind, OutcomeKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.connection.access_tokens import AccessTokens, TokenFault
-from smtp_edge.client.connection.connect_timeouts import ConnectTimeouts
 from smtp_edge.client.connection.handshake import HandshakeRefused, ask_for_tls, log_in, log_in_by_token, say_hello
 from smtp_edge.client.connection.limits_extension import NO_LIMITS, PeerLimits, read_limits
 from smtp_edge.client.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream, as_transport
@@ -44,6 +43,14 @@ KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 127}
 """A host that was restarted resets a connection only when it hears of it, and nothing is sent after a final dot.
 
 So many probes may go unanswered that the timeouts of the transaction come first."""
+ALLOWED_MIN_S = 1.0
+USUAL_FACTOR = 4.0
+USUAL_WEIGHT = 0.2
+"""Of a faster session than usual; a slower one counts at once."""
+ENDPOINTS_MAX = 10_000
+"""Remembered; past it the memory starts again: strangers' exchangers cannot grow it."""
+
+Endpoint = tuple[str, int]
 
 
 class ConnectFailed(Exception):
@@ -98,6 +105,43 @@ class SmtpConnection:
         with contextlib.suppress(ConnectionLost):
             self.stream.write(b"QUIT\r\n")
         self.stream.close()
+
+
+class ConnectTimeouts:
+    """The time allowed for each step of opening a session, by address.
+
+    It is a few times the usual duration, so that a dead host is recognised early. A host without history gets
+    `first_s`. After a timeout the time doubles: up to `first_s` if the connection was not accepted, and up to `most_s`
+    if it was, because some hosts greet late.
+    """
+
+    def __init__(self, first_s: float, most_s: float = 0.0) -> None:
+        self.first_s, self.most_s = first_s, max(first_s, most_s)
+        self._usual_s: dict[Endpoint, float] = {}
+
+    def allow(self, endpoint: Endpoint) -> float:
+        """Seconds for each step."""
+        usual_s = self._usual_s.get(endpoint)
+        if usual_s is None:
+            return self.first_s
+        return min(self.most_s, max(ALLOWED_MIN_S, USUAL_FACTOR * usual_s))
+
+    def note_session(self, endpoint: Endpoint, took_s: float) -> None:
+        """A session came about."""
+        usual_s = self._usual_s.get(endpoint, took_s)
+        self._note(endpoint, max(took_s, usual_s + USUAL_WEIGHT * (took_s - usual_s)))
+
+    def note_timeout(self, endpoint: Endpoint, *, accepted: bool = False) -> None:
+        """None came about in the time that was allowed. `accepted`: the connection was, and then nothing came."""
+        allowed_s = self.allow(endpoint)
+        if accepted or (endpoint in self._usual_s and allowed_s < self.first_s):
+            most_s = self.most_s if accepted else self.first_s
+            self._note(endpoint, min(most_s, 2 * allowed_s) / USUAL_FACTOR)
+
+    def _note(self, endpoint: Endpoint, usual_s: float) -> None:
+        if len(self._usual_s) >= ENDPOINTS_MAX:
+            self._usual_s.clear()
+        self._usual_s[endpoint] = usual_s
 
 
 class Connector:

@@ -23,8 +23,7 @@ from router.decision import Hop, OutcomeKind
 from router.policy import RoutePolicy as RoutePolicy
 from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
-from smtp_edge.client.connection.addresses import AddressFinder
-from smtp_edge.client.connection.failed_addresses import SHUN_S, FailedAddresses
+from smtp_edge.client.connection.addresses import SHUN_S, AddressFinder, FailedAddresses
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.dns.resolver import Resolver
 from smtp_edge.client.outbound import find_floor

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from router.decision import HopKind, OutcomeKind
-from smtp_edge.client.connection import connect_timeouts
-from smtp_edge.client.connection.connect_timeouts import ConnectTimeouts
+from smtp_edge.client.connection import connector
+from smtp_edge.client.connection.connector import ConnectTimeouts
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.transaction.fault import Subject, find_fault, read_subject
 from smtp_edge.reply import Reply
@@ -76,7 +76,7 @@ def test_a_known_host_gets_a_few_usual_times_and_more_after_a_timeout() -> None:
     told.note_timeout(HERE)
     assert told.allow(HERE) == 10, "a timeout of a stranger says nothing of what is usual"
     told.note_session(HERE, 0.01)
-    assert told.allow(HERE) == connect_timeouts.ALLOWED_MIN_S
+    assert told.allow(HERE) == connector.ALLOWED_MIN_S
     told.note_timeout(HERE)
     assert told.allow(HERE) == 2
     for _ in range(5):
@@ -89,7 +89,7 @@ def test_a_known_host_gets_a_few_usual_times_and_more_after_a_timeout() -> None:
 
 
 def test_the_memory_for_hosts_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connect_timeouts, "ENDPOINTS_MAX", 3)
+    monkeypatch.setattr(connector, "ENDPOINTS_MAX", 3)
     told = ConnectTimeouts(10)
     for port in range(10):
         told.note_session(("192.0.2.1", port), 0.01)
