@@ -1,11 +1,12 @@
-"""One mail transaction of the command `send`, and its message. Blocking."""
+"""Builds a test message and submits it with aiosmtplib, for the commands `send` and `sendmail`."""
 
 from __future__ import annotations
 
+import asyncio
 import re
-import smtplib
+import socket
 import ssl
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from email.message import EmailMessage
@@ -13,6 +14,8 @@ from email.policy import SMTP
 from email.utils import format_datetime, make_msgid
 from pathlib import Path
 from typing import Any
+
+import aiosmtplib
 
 from smtp_edge.config.endpoints import Endpoint
 
@@ -65,45 +68,57 @@ def submit(
     message_id: str,
     login: tuple[str, str] | None,
 ) -> TestMail:
-    """Make one transaction. SubmitError."""
+    """Submit a message in one transaction and return the replies. Blocks. Raises SubmitError."""
+    server = f"{endpoint.host}:{endpoint.port}"
     try:
-        return _submit(endpoint, sender, recipients, content, message_id, login)
-    except (OSError, smtplib.SMTPException) as error:
-        raise SubmitError(f"{endpoint.host}:{endpoint.port}: {_explain(error)}") from error
+        replies = asyncio.run(_submit(endpoint, sender, recipients, content, login))
+    except (OSError, ValueError, aiosmtplib.SMTPException) as error:
+        raise SubmitError(f"{server}: {_explain(error)}") from error
+    match = _QUEUED.search(replies[-1][2])
+    return TestMail(server, message_id, replies, match[1] if match is not None else "")
 
 
-def _submit(
-    endpoint: SubmissionEndpoint,
-    sender: str,
-    recipients: Sequence[str],
-    content: bytes,
-    message_id: str,
-    login: tuple[str, str] | None,
-) -> TestMail:
-    done = TestMail(f"{endpoint.host}:{endpoint.port}", message_id)
-    with _connect(endpoint) as client:
-        client.ehlo_or_helo_if_needed()
+async def _submit(
+    endpoint: SubmissionEndpoint, sender: str, recipients: Sequence[str], content: bytes, login: tuple[str, str] | None
+) -> list[tuple[str, int, str]]:
+    name = socket.getfqdn()
+    client = aiosmtplib.SMTP(
+        hostname=endpoint.host,
+        port=endpoint.port,
+        local_hostname=name if "." in name and name.isascii() else "[127.0.0.1]",  # RFC 5321 section 4.1.4
+        timeout=TIMEOUT_S,
+        use_tls=endpoint.tls == "implicit",
+        start_tls=endpoint.tls == "starttls",
+        tls_context=endpoint.context,
+        validate_certs=endpoint.context is not None,
+    )
+    async with client:
         if login is not None:
-            client.login(*login)
-        extended = ["SMTPUTF8"] if not "".join([sender, *recipients]).isascii() else []
-        steps: list[tuple[str, int, bytes]] = [(f"MAIL FROM:<{sender}>", *client.mail(sender, extended))]
-        if steps[0][1] < 400:
-            steps += [(f"RCPT TO:<{recipient}>", *client.rcpt(recipient)) for recipient in recipients]
-        if any(code < 400 for _, code, _ in steps[1:]):
-            steps.append(("the final dot", *client.data(content)))
-        done.replies = [(step, code, text.decode("utf-8", "replace")) for step, code, text in steps]
-    match = _QUEUED.search(done.replies[-1][2])
-    done.queue_id = match[1] if match is not None else ""
-    return done
+            await client.login(*login)
+        options = [] if "".join([sender, *recipients]).isascii() else ["SMTPUTF8"]
+        if options and client.is_ehlo_or_helo_needed:
+            await client.ehlo()
+        if options and not client.supports_extension("smtputf8"):
+            raise aiosmtplib.SMTPNotSupported("an address is not ASCII, and the server does not offer SMTPUTF8")
+        replies = [await _record(f"MAIL FROM:<{sender}>", client.mail(sender, options=options, encoding="utf-8"))]
+        if replies[0][1] < 400:
+            replies += [await _record(f"RCPT TO:<{to}>", client.rcpt(to, encoding="utf-8")) for to in recipients]
+        if any(code < 400 for _, code, _ in replies[1:]):
+            replies.append(await _record("the final dot", client.data(content)))
+    return replies
 
 
-def _connect(endpoint: SubmissionEndpoint) -> smtplib.SMTP:
-    if endpoint.tls == "implicit":
-        return smtplib.SMTP_SSL(endpoint.host, endpoint.port, timeout=TIMEOUT_S, context=endpoint.context)
-    client = smtplib.SMTP(endpoint.host, endpoint.port, timeout=TIMEOUT_S)
-    if endpoint.tls == "starttls":
-        client.starttls(context=endpoint.context)
-    return client
+async def _record(step: str, command: Awaitable[aiosmtplib.SMTPResponse]) -> tuple[str, int, str]:
+    """Run a command and return the step with the code and text of its reply, whether positive or negative."""
+    try:
+        code, text = await command
+    except aiosmtplib.SMTPResponseException as error:
+        if error.code < 400 or isinstance(error, aiosmtplib.SMTPHeloError):  # not a refusal of this command
+            raise
+        code, text = error.code, error.message
+    except ValueError as error:  # aiosmtplib does not send an address that could be read as a parameter
+        code, text = 501, str(error)
+    return step, code, _printable(text)
 
 
 def find_submission_endpoint(settings: Any, server: str | None, tls: str | None) -> SubmissionEndpoint:
@@ -153,14 +168,15 @@ def build_message(
 
 def _explain(error: Exception) -> str:
     match error:
-        case smtplib.SMTPAuthenticationError():
-            return f"AUTH was refused: {error.smtp_code} {_text(error.smtp_error)}"
-        case smtplib.SMTPResponseException():
-            return f"{error.smtp_code} {_text(error.smtp_error)}"
-        case ConnectionRefusedError():
+        case aiosmtplib.SMTPAuthenticationError():
+            return f"AUTH was refused: {error.code} {_printable(error.message)}"
+        case aiosmtplib.SMTPResponseException():
+            return f"{error.code} {_printable(error.message)}"
+        case OSError(__cause__=ConnectionRefusedError()):
             return "connection refused: is the node running, is this its listener?"
     return str(error)
 
 
-def _text(said: bytes | str) -> str:
-    return said.decode("utf-8", "replace") if isinstance(said, bytes) else said
+def _printable(text: str) -> str:
+    """Replace the bytes that were not UTF-8, which aiosmtplib keeps as surrogates."""
+    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")

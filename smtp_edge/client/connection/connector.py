@@ -23,9 +23,9 @@ from gossip.pki.identity import Identity
 from router.decision import HopKind, OutcomeKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.connection.access_tokens import AccessTokens, TokenFault
-from smtp_edge.client.connection.handshake import HandshakeRefused, ask_for_tls, log_in, log_in_by_token, say_hello
+from smtp_edge.client.connection.handshake import Handshake, HandshakeRefused
 from smtp_edge.client.connection.limits_extension import NO_LIMITS, PeerLimits, read_limits
-from smtp_edge.client.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream, as_transport
+from smtp_edge.client.connection.reply_stream import OUT_OF_TURN, ConnectionLost, ReplyStream
 from smtp_edge.client.tls.contexts import TlsContexts, TlsRefused, describe_session, judge_session
 from smtp_edge.client.tls.policy import CLEAR, Level, TlsDemand
 from smtp_edge.client.tls.sessions import TlsEndpoint, TlsSessions, offering
@@ -222,13 +222,13 @@ class Connector:
         self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
     ) -> SmtpConnection:
         """`stage` holds what is being done."""
-        stream = None
+        handshake = None
         try:
-            stream = await self._greet(target, place, demand, allowed_s, stage)
-            return await self._prepare(stream, target, place, demand, stage)
+            handshake = await self._greet(target, place, demand, allowed_s, stage)
+            return await self._prepare(handshake, target, place, demand, stage)
         except BaseException as error:
-            if stream is not None:
-                stream.abort()
+            if handshake is not None:
+                handshake.stream.abort()
             ours = _translate(error, stage[0])
             if ours is error:
                 raise
@@ -236,7 +236,7 @@ class Connector:
 
     async def _greet(
         self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
-    ) -> ReplyStream:
+    ) -> Handshake:
         """TCP (and TLS, where it is implicit) up to the greeting."""
         context, connected = None, None
         if target.tls == "mesh":
@@ -247,7 +247,7 @@ class Connector:
             async with asyncio.timeout(min(allowed_s, self._patience.first_s)):
                 connected = await _call(place.address, target.port, target.source)
             stage[0] = GREETING
-        client = aiosmtplib.SMTP(
+        handshake = Handshake(
             hostname=place.host,
             socket_path=target.socket,
             sock=connected,
@@ -258,48 +258,48 @@ class Connector:
             tls_context=context,
         )
         async with asyncio.timeout(allowed_s):
-            greeting = await client.connect()
-        if target.hop.kind is HopKind.MX and greeting.message.partition(" ")[0].lower() == self._hostname.lower():
-            client.close()
+            greeting = await handshake.open()
+        if target.hop.kind is HopKind.MX and greeting.partition(" ")[0].lower() == self._hostname.lower():
+            handshake.stream.close()
             raise ConnectFailed(OutcomeKind.CONNECT_FAILED, "connect: the host there has our own name, mail would loop")
-        return ReplyStream(as_transport(client.transport))
+        return handshake
 
     async def _prepare(
-        self, stream: ReplyStream, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, stage: list[str]
+        self, handshake: Handshake, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, stage: list[str]
     ) -> SmtpConnection:
         """EHLO, STARTTLS, AUTH; `stage` holds what is being done."""
-        checked, lmtp = "", target.protocol == "lmtp"
+        stream, checked, lmtp = handshake.stream, "", target.protocol == "lmtp"
         if target.tls == "mesh":
             self._contexts.check_peer(stream.info("ssl_object"), target.hop.name)
         elif target.tls == "implicit":
             checked = judge_session(stream.info("ssl_object"), demand)
         stage[0] = "EHLO"
         name = choose_name(target.helo or self._hostname, stream.info("sockname"), stream.info("peername"))
-        extensions = await say_hello(stream, name, lmtp=lmtp)
+        extensions = await handshake.say_hello(name, lmtp=lmtp)
         if target.tls not in ("mesh", "implicit") and demand.level > Level.NONE:
             if "starttls" in extensions:
                 stage[0] = "STARTTLS"
-                await ask_for_tls(stream)
+                await handshake.ask_for_tls()
                 await stream.secure(self._contexts.find(demand), demand.host)
                 checked = judge_session(stream.info("ssl_object"), demand)
                 stage[0] = "EHLO"
-                extensions = await say_hello(stream, name, lmtp=lmtp)
+                extensions = await handshake.say_hello(name, lmtp=lmtp)
             elif demand.level > Level.OPPORTUNISTIC:
                 raise TlsRefused("STARTTLS is not offered, and TLS is demanded for this host")
         if target.user:
             stage[0] = "AUTH"
-            await self._log_in(stream, target, extensions)
+            await self._log_in(handshake, target)
         if not stream.usable:  # an extra reply would be taken for the answer to MAIL
             raise ConnectionLost(OUT_OF_TURN)
         return _adopt(stream, target, place, extensions, checked)
 
-    async def _log_in(self, stream: ReplyStream, target: DeliveryTarget, extensions: dict[str, str]) -> None:
-        if stream.info("ssl_object") is None:
+    async def _log_in(self, handshake: Handshake, target: DeliveryTarget) -> None:
+        if handshake.stream.info("ssl_object") is None:
             raise TlsRefused("the session is in the clear, where no password goes")
         if target.oauth is None:
-            await _log_in_by_password(stream, target, extensions)
+            await handshake.log_in(target.user, _read_password(target))
             return
-        offered, endpoint, refused = extensions.get("auth", ""), (target.host, target.port), ""
+        endpoint, refused = (target.host, target.port), ""
         while True:
             try:
                 token = await self._tokens.get(target.oauth, refused=refused)
@@ -308,7 +308,7 @@ class Connector:
                     OutcomeKind.CONNECT_FAILED, f"AUTH: [[oauth]] {target.oauth.name}: {error}"
                 ) from error
             try:
-                await log_in_by_token(stream, offered, target.user, token, endpoint)
+                await handshake.log_in_by_token(target.user, token, endpoint)
             except HandshakeRefused as error:
                 if refused or error.own or not error.reply.permanent:
                     raise
@@ -357,12 +357,11 @@ def _keep_alive(connection: socket.socket) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-async def _log_in_by_password(stream: ReplyStream, target: DeliveryTarget, extensions: dict[str, str]) -> None:
+def _read_password(target: DeliveryTarget) -> str:
     try:
-        password = read_password(target.password_file) if target.password_file else ""
+        return read_password(target.password_file) if target.password_file else ""
     except (OSError, TextFileError) as error:
         raise ConnectFailed(OutcomeKind.CONNECT_FAILED, f"AUTH: {target.password_file}: {error}") from error
-    await log_in(stream, extensions.get("auth", ""), target.user, password)
 
 
 def _adopt(

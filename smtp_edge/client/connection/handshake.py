@@ -1,108 +1,143 @@
-"""The words before the first MAIL: EHLO (HELO where that is unknown, LHLO for LMTP), STARTTLS, AUTH.
+"""Opens a session with aiosmtplib: the greeting, EHLO, STARTTLS and AUTH.
 
-aiosmtplib has these too, and is not used for them: it goes on after a STARTTLS reply with more behind it, has no LHLO
-and does not fall back to HELO. Its parsers and AUTH encoders are.
+`Handshake` adds to `aiosmtplib.SMTP` what a relay needs:
+
+    aiosmtplib                                       `Handshake`
+    discards data that follows the STARTTLS reply    ends the session (RFC 3207 section 6)
+    discards replies that no command waits for       keeps them, so that the session is known to be out of step
+    has no LHLO                                      sends it to LMTP servers
+    tries HELO after any refusal of EHLO             tries it only if EHLO is unknown
+    tries every mechanism after a refused login      tries one, because providers lock accounts after a few failures
+    sends the user name with AUTH LOGIN              waits for the prompt, because some servers ignore that name
+    has no OAUTHBEARER                               uses it where XOAUTH2 is not offered
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Awaitable
+from itertools import islice
 
-from aiosmtplib.auth import auth_crammd5_verify, auth_login_encode, auth_plain_encode
-from aiosmtplib.errors import SMTPAuthenticationError
-from aiosmtplib.esmtp import parse_esmtp_extensions
+import aiosmtplib
+from aiosmtplib.auth import auth_login_encode
 
-from smtp_edge.client.connection.reply_stream import HELLO_TEXT_MAX, ReplyStream
+from smtp_edge.client.connection.reply_stream import HELLO_TEXT_MAX, ReplyStream, as_transport
 from smtp_edge.reply import TEXT_MAX, Reply
 
 EXTENSIONS_MAX = 100
 UNKNOWN_COMMAND = frozenset({500, 501, 502, 504, 550, 554})
-"""Replies to EHLO after which HELO is tried (RFC 5321 section 3.2, and what old servers say)."""
+"""Replies to EHLO after which HELO is tried (RFC 5321 section 3.2, and the habits of old servers)."""
+NO_MECHANISM = Reply(504, "the host offers no mechanism that we have", "5.5.4")
+NO_TOKEN_MECHANISM = Reply(504, "the host offers neither XOAUTH2 nor OAUTHBEARER", "5.5.4")
+BAD_CHALLENGE = Reply(535, "the challenge makes no sense", "5.7.0")
 
 
 class HandshakeRefused(Exception):
-    """The remote answered a step with a refusal, or with something (`own`) that we cannot go on with."""
+    """The remote refused a step. If `own` is true, this node cannot continue and has made up the reply."""
 
     def __init__(self, stage: str, reply: Reply, *, own: bool = False) -> None:
         super().__init__(f"{stage}: {reply}")
         self.stage, self.reply, self.own = stage, reply, own
 
 
-async def say_hello(stream: ReplyStream, hostname: str, *, lmtp: bool) -> dict[str, str]:
-    """Introduce ourselves; the extensions offered, keywords in lower case. HandshakeRefused."""
-    verb = "LHLO" if lmtp else "EHLO"
-    stream.text_max = HELLO_TEXT_MAX
-    reply = await _ask(stream, f"{verb} {hostname}")
-    stream.text_max = TEXT_MAX
-    if reply.code == 250:
-        words, _ = parse_esmtp_extensions(reply.text)
-        return dict(list(words.items())[:EXTENSIONS_MAX])
-    if lmtp or reply.code not in UNKNOWN_COMMAND:
-        raise HandshakeRefused(verb, reply)
-    reply = await _ask(stream, f"HELO {hostname}")
-    if reply.code != 250:
-        raise HandshakeRefused("HELO", reply)
-    return {}
+class Handshake(aiosmtplib.SMTP):
+    """An SMTP client up to the first MAIL command. After the greeting, its replies are read by `stream`."""
 
+    AUTH_METHODS = ("plain", "login", "cram-md5")
+    """In order of preference. The session is under TLS, and many servers cannot check CRAM-MD5 for every account."""
+    stream: ReplyStream
+    _last_reply: Reply
 
-async def ask_for_tls(stream: ReplyStream) -> None:
-    """STARTTLS up to its reply. HandshakeRefused."""
-    reply = await _ask(stream, "STARTTLS")
-    if reply.code != 220:
-        raise HandshakeRefused("STARTTLS", reply)
+    async def open(self) -> str:
+        """Connect and return the text of the greeting. Raises aiosmtplib's exceptions."""
+        greeting = await self.connect()
+        self.stream = ReplyStream(as_transport(self.transport))
+        return greeting.message
 
+    async def execute_command(self, *args: bytes, timeout: object = None) -> aiosmtplib.SMTPResponse:
+        """Send a command and return its reply. The caller limits the time. Raises ConnectionLost."""
+        self.stream.write(b" ".join(args) + b"\r\n")
+        self._last_reply = reply = await self.stream.read_reply()
+        return aiosmtplib.SMTPResponse(reply.code, reply.text)
 
-async def log_in(stream: ReplyStream, offered: str, user: str, password: str) -> None:
-    """AUTH by the first of PLAIN, LOGIN, CRAM-MD5 that is offered (the session is under TLS). HandshakeRefused."""
-    mechanisms = offered.upper().split()
-    if "PLAIN" in mechanisms:
-        reply = await _ask(stream, f"AUTH PLAIN {auth_plain_encode(user, password).decode('ascii')}")
-    elif "LOGIN" in mechanisms:
-        name, secret = auth_login_encode(user, password)
-        reply = await _answer(stream, "AUTH LOGIN", name, secret)
-    elif "CRAM-MD5" in mechanisms:
-        reply = await _ask(stream, "AUTH CRAM-MD5")
-        if reply.code == 334:
-            try:
-                reply = await _ask(stream, auth_crammd5_verify(user, password, reply.text).decode("ascii"))
-            except SMTPAuthenticationError:
-                raise HandshakeRefused("AUTH", Reply(535, "the challenge makes no sense", "5.7.0"), own=True) from None
-    else:
-        raise HandshakeRefused("AUTH", Reply(504, "the host offers no mechanism that we have", "5.5.4"), own=True)
-    if reply.code != 235:
-        raise HandshakeRefused("AUTH", reply)
+    async def say_hello(self, hostname: str, *, lmtp: bool) -> dict[str, str]:
+        """Send EHLO, HELO or LHLO, and return the extensions by lower-case keyword. Raises HandshakeRefused."""
+        self.esmtp_extensions, self.server_auth_methods = {}, []
+        self.stream.text_max = HELLO_TEXT_MAX
+        try:
+            if lmtp:
+                self.last_ehlo_response = await self._command("LHLO", 250, b"LHLO", hostname.encode())
+            else:
+                await self._check("EHLO", self.ehlo(hostname=hostname))
+        except HandshakeRefused as error:
+            if lmtp or error.reply.code not in UNKNOWN_COMMAND:
+                raise
+            await self._check("HELO", self.helo(hostname=hostname))
+        finally:
+            self.stream.text_max = TEXT_MAX
+        return dict(islice(self.esmtp_extensions.items(), EXTENSIONS_MAX))
 
+    async def ask_for_tls(self) -> None:
+        """Send STARTTLS and read its reply. `stream.secure` must follow. Raises HandshakeRefused."""
+        await self._command("STARTTLS", 220, b"STARTTLS")
 
-async def log_in_by_token(stream: ReplyStream, offered: str, user: str, token: str, endpoint: tuple[str, int]) -> None:
-    """AUTH by XOAUTH2, or by OAUTHBEARER (RFC 7628) where only that is offered. HandshakeRefused.
+    @property
+    def supported_auth_methods(self) -> list[str]:
+        """The one mechanism that `login` tries, or none."""
+        return super().supported_auth_methods[:1]
 
-    A server explains a refusal in a challenge, which wants an answer before the 535 comes.
-    """
-    mechanisms = offered.upper().split()
-    if "XOAUTH2" in mechanisms:
-        verb, words, end = "XOAUTH2", f"user={user}\1auth=Bearer {token}\1\1", b""
-    elif "OAUTHBEARER" in mechanisms:
-        host, port = endpoint
-        name = user.replace("=", "=3D").replace(",", "=2C")
-        words = f"n,a={name},\1host={host}\1port={port}\1auth=Bearer {token}\1\1"
-        verb, end = "OAUTHBEARER", b"AQ=="
-    else:
-        raise HandshakeRefused("AUTH", Reply(504, "the host offers neither XOAUTH2 nor OAUTHBEARER", "5.5.4"), own=True)
-    reply = await _answer(stream, f"AUTH {verb} {b64encode(words.encode()).decode()}", end)
-    if reply.code != 235:
-        raise HandshakeRefused("AUTH", reply)
+    async def log_in(self, user: str, password: str) -> None:
+        """Log in with a password. Raises HandshakeRefused."""
+        if not self.supported_auth_methods:
+            raise HandshakeRefused("AUTH", NO_MECHANISM, own=True)
+        await self._check("AUTH", self.login(user, password))
 
+    async def auth_login(
+        self,
+        username: str | bytes,
+        password: str | bytes,
+        /,
+        *,
+        timeout: object = None,
+    ) -> aiosmtplib.SMTPResponse:
+        """Log in by the LOGIN mechanism without an initial response. Raises HandshakeRefused."""
+        return await self._answer_challenges(b"AUTH LOGIN", *auth_login_encode(username, password))
 
-async def _answer(stream: ReplyStream, command: str, *answers: bytes) -> Reply:
-    """A command and what its challenges are answered with."""
-    reply = await _ask(stream, command)
-    for answer in answers:
-        if reply.code != 334:
-            break
-        reply = await _ask(stream, answer.decode("ascii"))
-    return reply
+    async def log_in_by_token(self, user: str, token: str, endpoint: tuple[str, int]) -> None:
+        """Log in by XOAUTH2, or by OAUTHBEARER (RFC 7628) where only that is offered. Raises HandshakeRefused."""
+        if "xoauth2" in self.server_auth_methods:
+            await self._check("AUTH", self.auth_xoauth2(user, token))
+        elif "oauthbearer" in self.server_auth_methods:
+            host, port = endpoint
+            name = user.replace("=", "=3D").replace(",", "=2C")
+            words = f"n,a={name},\1host={host}\1port={port}\1auth=Bearer {token}\1\1"
+            # A server explains a refusal in a challenge, and sends the 535 only after an answer to it.
+            await self._answer_challenges(b"AUTH OAUTHBEARER " + b64encode(words.encode()), b64encode(b"\1"))
+        else:
+            raise HandshakeRefused("AUTH", NO_TOKEN_MECHANISM, own=True)
 
+    async def _answer_challenges(self, *lines: bytes) -> aiosmtplib.SMTPResponse:
+        """Send an AUTH command, and one more line for each challenge. Raises HandshakeRefused."""
+        for line in lines:
+            response = await self.execute_command(line)
+            if response.code != 334:
+                break
+        if response.code != 235:
+            raise HandshakeRefused("AUTH", self._last_reply)
+        return response
 
-async def _ask(stream: ReplyStream, line: str) -> Reply:
-    stream.write(f"{line}\r\n".encode())
-    return await stream.read_reply()
+    async def _command(self, stage: str, expected: int, *words: bytes) -> aiosmtplib.SMTPResponse:
+        """Send a command. Raises HandshakeRefused unless the reply has the expected code."""
+        response = await self.execute_command(*words)
+        if response.code != expected:
+            raise HandshakeRefused(stage, self._last_reply)
+        return response
+
+    async def _check(self, stage: str, step: Awaitable[object]) -> None:
+        """Await a method of aiosmtplib, and translate its refusal into HandshakeRefused."""
+        try:
+            await step
+        except aiosmtplib.SMTPResponseException as error:
+            if error.message != self._last_reply.text:  # the library could not decode a CRAM-MD5 challenge
+                raise HandshakeRefused(stage, BAD_CHALLENGE, own=True) from None
+            raise HandshakeRefused(stage, self._last_reply) from None

@@ -92,6 +92,36 @@ def test_a_refusal_is_shown_and_decides_the_exit_code(script: Script, code: int)
         assert str(result.stdout.split()[-1])
 
 
+@pytest.mark.parametrize(("reply", "code"), [("451 4.3.0 later", 75), ("554 5.6.0 no", 1), ("250 2.0.0 what", 3)])
+def test_no_reply_to_data_but_354_counts_as_success(reply: str, code: int) -> None:
+    with serving(Script(data=reply)) as server:
+        result = send(server, "ann@example.org")
+        assert (result.exit_code, server.seen.bodies) == (code, [])
+        assert reply in result.output
+
+
+def test_addresses_beyond_ascii_and_lines_with_dots_arrive_as_they_were_given(tmp_path: Path) -> None:
+    (tmp_path / "mail").write_bytes(b"Subject: x\n\n.\n.a")
+    with serving(Script(final="250 2.0.0 gr\udcfc\udcdfe")) as server:
+        result = send(server, "j\xf6rg@example.org", "--from", "sue@example.net", "--file", str(tmp_path / "mail"))
+        assert result.exit_code == 0, result.output
+        assert server.seen.commands[1:3] == ["MAIL FROM:<sue@example.net> SMTPUTF8", "RCPT TO:<j\xf6rg@example.org>"]
+        assert server.seen.bodies == [b"Subject: x\r\n\r\n..\r\n..a\r\n"]
+
+
+def test_an_address_beyond_ascii_is_not_sent_to_a_server_without_smtputf8() -> None:
+    with serving(Script(keywords=())) as server:
+        result = send(server, "j\xf6rg@example.org")
+        assert (result.exit_code, server.seen.said("MAIL")) == (3, [])
+        assert "does not offer SMTPUTF8" in result.stderr
+
+
+def test_a_malformed_recipient_fails_for_good_and_the_others_get_the_message() -> None:
+    with serving() as server:
+        assert send(server, "a b@example.org", "ann@example.org").exit_code == 1
+        assert server.seen.accepted == [("ann@example.org",)]
+
+
 def test_nobody_there_is_told_apart() -> None:
     with serving() as server:
         port = server.port

@@ -71,5 +71,5 @@ async def test_the_command_submits_and_its_exit_code_says_whether_to_try_again(r
             check=False,
         )
         assert done.returncode == code, done.stderr
-        assert server.seen.said("MAIL")[0].startswith("mail FROM:<a@b.example>")
+        assert server.seen.said("MAIL")[0].startswith("MAIL FROM:<a@b.example>")
         assert len(server.seen.bodies) == (code == 0)
