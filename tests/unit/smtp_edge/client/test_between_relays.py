@@ -79,3 +79,20 @@ async def test_no_wish_is_lost(tmp_path: Path, notify: Notify) -> None:
     envelope = Envelope("sue@example.net", (replace(ANN, notify=notify), Recipient("bob@example.org")), envid="E1")
     arrived, _ = await transfer(tmp_path, envelope, b"Subject: x\r\n\r\nx\r\n")
     assert arrived == envelope
+
+
+@pytest.mark.parametrize(
+    ("chunk", "stored"), [(b".\r\nx\r\n", b"..\r\nx\r\n"), (b".a: b\r\n\r\nx\r\n", b"..a: b\r\n\r\nx\r\n")]
+)
+async def test_a_single_bdat_that_begins_with_a_dot_is_stored_stuffed(
+    tmp_path: Path, chunk: bytes, stored: bytes
+) -> None:
+    """Unstuffed, the first line would end the message, or lose its dot, at a next hop that gets it by DATA."""
+    authority = Authority.create("test", at=datetime.now(UTC))
+    us, them = build_identity(authority, "us"), build_identity(authority, "them")
+    async with open_peer_listener(tmp_path, them) as door:
+        raw = await (await door.dial(us.client_context())).hello()
+        mail = f"MAIL FROM:<sue@example.net> XTOKEN={us.node_id}/Q1/0 XTRACE={us.node_id} XAGE=3"
+        raw.write(f"{mail}\r\nRCPT TO:<ann@example.org>\r\nBDAT {len(chunk)} LAST\r\n".encode() + chunk)
+        assert [reply[:3] for reply in await raw.replies(3)] == ["250"] * 3
+        assert door.acceptor.bodies() == [stored]
