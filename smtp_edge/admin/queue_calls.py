@@ -203,7 +203,7 @@ class QueueService(OrdersService):
                 if owner := await self._view.store.find_elsewhere(name):
                     text = f"there is no message {name!r} here: {owner} has it"
             await fail(context, grpc.StatusCode.NOT_FOUND, text)
-        return history
+        return replace(history, entry=history.entry.with_lifetime(self._view.settings.queue.lifetime_s))
 
     def _read_context(self, history: MessageHistory, delivery: QueuedDelivery, at: datetime) -> DeliveryContext:
         view, decision = self._view, None

@@ -277,6 +277,7 @@ class QueueSettings(Section):
     cut_through: bool = True
     """Mail that the next hop takes at once, while its client waits, is not written to disk (queue/cut_through.py)."""
     lifetime_s: Annotated[float, Meta(ge=60)] = 5 * 86400
+    """Undelivered mail is bounced at this age. A longer value also applies to waiting mail; a shorter one does not."""
     delay_notice_s: Seconds = 4 * 3600
     retry_first_s: Annotated[float, Meta(gt=0)] = 10
     retry_factor: Annotated[float, Meta(ge=1, le=10)] = 2

@@ -101,6 +101,7 @@ def plan_settlement(
             delay_notified=delivery.delay_notified,
             notes=(*notes, note),
         )
+    claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     if _goes_on_at_once(claim, hop, result, tries, notes, at):
         return None
     relayed, refused, remaining = _sort_recipients(claim, hop, result, spared=spared)
@@ -177,6 +178,7 @@ def plan_parking(
 
     `for_good`: bounce it with this status instead; empty = do not.
     """
+    claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     state, action, delayed = DeliveryState.DEFERRED, RecipientAction.FAILED, False
     if for_good:
         state, reply = DeliveryState.FAILED, Reply(550, reason, for_good)

@@ -20,7 +20,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -76,6 +76,11 @@ class QueueEntry:
     """Address, HELO name and user of the client, for people to read."""
     user: str = ""
     """The authenticated user who submitted it; empty without authentication, or if another relay sent it."""
+
+    def with_lifetime(self, lifetime_s: float) -> QueueEntry:
+        """Apply the current `queue.lifetime_s` if it is longer than the one under which the message was accepted."""
+        expires_at = self.received_at + timedelta(seconds=lifetime_s)
+        return replace(self, expires_at=expires_at) if expires_at > self.expires_at else self
 
 
 @value

@@ -196,6 +196,14 @@ def test_unreachable_for_good_bounces() -> None:
     assert (done.state, len(done.reports)) == (DeliveryState.FAILED, 1)
 
 
+@pytest.mark.parametrize(("accepted_for", "age"), [(1, 2), (14, 6)], ids=["raised", "lowered"])
+def test_the_longer_of_the_old_and_the_current_lifetime_applies(accepted_for: int, age: int) -> None:
+    old = claim(received_at=AT - timedelta(days=age))
+    old = replace(old, entry=replace(old.entry, expires_at=old.entry.received_at + timedelta(days=accepted_for)))
+    assert park(old).state is DeliveryState.DEFERRED
+    assert settle(old, AttemptResult(OutcomeKind.MESSAGE_REFUSED, (LATER,), LATER)).state is DeliveryState.DEFERRED
+
+
 def test_parked_beyond_its_lifetime_expires() -> None:
     done = park(claim(received_at=AT - timedelta(days=6)))
     assert (done.state, len(done.reports)) == (DeliveryState.EXPIRED, 1)
