@@ -13,7 +13,6 @@ from datetime import datetime
 from gossip.pki.identity import Identity, Member
 
 WARNING_DAYS = 30
-CRITICAL_DAYS = 7
 AUTHORITY_WARNING_DAYS = 180
 """To replace an authority takes a step on every node, several times."""
 

@@ -30,7 +30,6 @@ class Contact:
     dialling: bool = False
     failures: int = 0
     lost_at: float | None = None
-    reset_at: float | None = None
     lingers_until: float | None = None
     """Until then its link is still advertised as up."""
     reason: str = ""

@@ -14,11 +14,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Protocol
 
 import structlog
 
 from router.decision import Hop, HopKind, RoutingChanges
+from router.engine import RoutingEngine
 from smtp_edge.control.overrides_file import (
     OrdersError,
     OverrideOrder,
@@ -43,16 +43,6 @@ class OrderError(Exception):
     """The order is not valid; `str()` says why, and lists what there is."""
 
 
-class Engine(Protocol):
-    """The part of the routing engine that overrides use."""
-
-    def drain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges: ...
-    def undrain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges: ...
-    def pin(self, class_id: str, hop: Hop, until: float, now: float) -> RoutingChanges: ...
-    def unpin(self, class_id: str, now: float) -> RoutingChanges: ...
-    def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str: ...
-
-
 class Overrides:
     """Keeps and applies the overrides of one node.
 
@@ -63,7 +53,7 @@ class Overrides:
     def __init__(
         self,
         path: Path,
-        engine: Engine,
+        engine: RoutingEngine,
         *,
         hosts: Collection[str],
         act: Callable[[RoutingChanges], None],
