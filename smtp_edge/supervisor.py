@@ -37,7 +37,7 @@ from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.folder.layout import DirectoryLock
 from smtp_edge.runtime.logs import configure_logs
 from smtp_edge.runtime.service_manager import SOCKET, WATCHDOG, ChildReports, notify
-from smtp_edge.server.listeners.listen_address import ListenerError, demand_free
+from smtp_edge.server.listeners.listen_address import ListenerError, demand_free, is_missing
 
 log = structlog.get_logger()
 
@@ -156,7 +156,7 @@ class Supervisor:
         processes = {item.process.pid: item for item in self._workers if item.process is not None}
         for process, lines in reports.read():
             item = processes.get(process)
-            if item is not None:
+            if item is not None and not all(line.startswith("STATUS=") for line in lines):  # else it still starts
                 item.heard_at = self._clock()
                 item.ready |= "READY=1" in lines
 
@@ -322,7 +322,8 @@ def _take_place(settings: Settings, lock: DirectoryLock, signals: Signals) -> bo
         raise SupervisorError(f"node.data_dir: {error}") from error
     for listener in settings.listener:
         try:
-            demand_free(listener.listen)
+            if not is_missing(listener.listen):  # the workers wait for it
+                demand_free(listener.listen)
         except ListenerError as error:
             raise SupervisorError(f"listener {listener.name}: {error}") from error
     return True

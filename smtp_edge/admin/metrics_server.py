@@ -2,10 +2,11 @@
 
     /metrics    text or OpenMetrics, as the scraper asks
     /livez      200 while the event loop turns
-    /readyz     200 while the node takes mail, else 503 with the reason
+    /readyz     200 while the node accepts mail, otherwise 503 with the reason
 
-The server of the prometheus_client library answers on threads, which must not read what the event loop changes. This
-small one runs on the loop, knows GET and HEAD, and closes the connection after each answer.
+This small server runs on the event loop, knows GET and HEAD, and closes the connection after each answer. The server
+of prometheus_client answers on threads, which must not read what the event loop changes. aiohttp.web would add about
+9 MiB of memory to every worker, and does not limit the number of connections.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ log = structlog.get_logger()
 PATH = "/metrics"
 LIVE, READY = "/livez", "/readyz"
 """For Kubernetes and load balancers: the event loop turns; the node takes mail."""
+STOPPING = "stopping"
 TEXT = "text/plain; charset=utf-8"
 CONNECTIONS_MAX = 16
 """Scrapes at once; further ones are answered 503."""
@@ -60,6 +62,8 @@ class MetricsServer:
 
     def __init__(self, view: NodeView, listen: str) -> None:
         self._view, self._listen = view, listen
+        self.closed_because = ""
+        """Set while the node starts or stops. /readyz answers 503 with this text."""
         self._server: asyncio.Server | None = None
         self._answering: set[asyncio.Task[None]] = set()
         self._process = ProcessCollector(registry=None)
@@ -124,6 +128,8 @@ class MetricsServer:
             return _build_answer(status, TEXT, f"{reason or 'ok'}\n".encode(), with_body=with_body)
         if path != PATH:
             return _refuse(HTTPStatus.NOT_FOUND)
+        if self.closed_because not in ("", STOPPING):  # the queue is not open yet
+            return _refuse(HTTPStatus.SERVICE_UNAVAILABLE)
         try:
             body, kind = await self._scrape(_find_field(fields, "accept"))
         except Exception:
@@ -133,10 +139,15 @@ class MetricsServer:
 
     def _find_obstacle(self) -> str:
         """Why the node takes no mail; empty if it does."""
+        if self.closed_because:
+            return self.closed_because
         if self._view.overrides.draining:
             return "draining"
         overload = self._view.overload.pressure
-        return f"overloaded: {overload}" if overload.overloaded else ""
+        if overload.overloaded:
+            return f"overloaded: {overload}"
+        trouble = self._view.store.trouble
+        return trouble.reason if trouble is not None else ""
 
     async def _scrape(self, accept: str) -> tuple[bytes, str]:
         registry = CollectorRegistry(auto_describe=False)

@@ -21,6 +21,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.node.errors import NodeError
 from smtp_edge.node.running import Node
+from smtp_edge.queue.errors import StoreAway
 from smtp_edge.runtime.background import BackgroundTasks
 from smtp_edge.runtime.descriptors import raise_limit
 from smtp_edge.runtime.logs import configure_logs, flush_logs
@@ -38,6 +39,7 @@ EMPTY_CHECK_S = 1.0
 """Between two looks whether a retiring worker still holds mail."""
 
 EXIT_DONE = 0
+EXIT_TRY_AGAIN = 75
 EXIT_BAD_CONFIGURATION = 78
 
 
@@ -56,7 +58,7 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
         return _run_loop(_serve(settings, config_path, worker))
     except NodeError as error:
         print(f"smtpmesh: {config_path}: {error}", file=sys.stderr)  # noqa: T201
-        return EXIT_BAD_CONFIGURATION
+        return EXIT_TRY_AGAIN if isinstance(error.__cause__, StoreAway) else EXIT_BAD_CONFIGURATION
     finally:
         flush_logs()
 
@@ -78,7 +80,8 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, node.reloader.hang_up)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `supervisor.end_with` has blocked it in a worker
-    await node.start()
+    if not await node.start(stop):
+        return EXIT_DONE
     _tune_garbage_collector()
     notify("READY=1")
     background = BackgroundTasks()

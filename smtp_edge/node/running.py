@@ -7,6 +7,7 @@ no mail is accepted that will not be delivered.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -30,6 +31,7 @@ from smtp_edge.node.reconfigure import Reconfiguration
 from smtp_edge.node.second_copies import build_second_copies
 from smtp_edge.node.takeovers import Takeovers
 from smtp_edge.node.view import RunningNodeView
+from smtp_edge.node.waiting import wait_for_start
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.background import BackgroundTasks, handle_loop_errors
 from smtp_edge.runtime.clock_steps import watch_clock
@@ -81,15 +83,22 @@ class Node:
 
         return MetricsServer(self.view, listen)
 
-    async def start(self) -> None:
-        """Queue, listener for peers, gossip, listeners for clients, metrics, admin service. NodeError.
+    async def start(self, stop: asyncio.Event) -> bool:
+        """Open the queue, then start the listeners, gossip and the admin service. Raises NodeError.
 
-        A node that was draining when it stopped goes on draining: it listens, and greets clients with 421.
+        If the database or a listen address does not exist yet, wait for it. Return False if `stop` is set meanwhile;
+        then nothing runs. A node that was draining when it stopped goes on draining: it greets clients with 421.
         """
         parts = self._parts
         settings, addresses = parts.settings, parts.addresses
         handle_loop_errors(parts.problems)
-        await blame_async("queue.store" if settings.queue.store else "node.data_dir", parts.store.open())
+        waiting = wait_for_start(settings, parts.store, stop, self._show_waiting)
+        if not await blame_async("queue.store" if settings.queue.store else "node.data_dir", waiting):
+            if self._metrics is not None:
+                await self._metrics.stop()
+            log.info("node.stopped")
+            return False
+        self._show_closed("starting")
         beginning = begin_run(settings.node.data_dir, parts.store, parts.gossip.recall, run=parts.queue_ids.run)
         await blame_async("node.data_dir", beginning)
         await blame_async("node.data_dir", parts.overrides.restore(retiring=parts.worker.retiring))
@@ -113,12 +122,27 @@ class Node:
             await parts.inbound.start(settings, parts.table, hostname=parts.hostname, sinks=parts.sinks)
         except (ListenerError, AuthError) as error:  # it names the section
             raise NodeError(str(error)) from error
-        if self._metrics is not None:
-            addresses["metrics"] = await blame_async("metrics.listen", self._metrics.start())
+        await blame_async("metrics.listen", self._start_metrics())
         addresses["admin"] = await blame_async("admin.listen", self._admin.start())
         await self.reloader.start()
+        self._show_closed("")
         identity = parts.identity
         log.info("node.ready", node_id=identity.node_id, cluster=identity.cluster, **self.view.addresses)
+        return True
+
+    async def _show_waiting(self, reason: str) -> None:
+        """Answer probes early, so that a waiting node is seen as alive and not ready."""
+        self._show_closed(reason)
+        with contextlib.suppress(OSError):  # its own address may be missing too; `start` reports what remains
+            await self._start_metrics()
+
+    async def _start_metrics(self) -> None:
+        if self._metrics is not None and "metrics" not in self._parts.addresses:
+            self._parts.addresses["metrics"] = await self._metrics.start()
+
+    def _show_closed(self, reason: str) -> None:
+        if self._metrics is not None:
+            self._metrics.closed_because = reason
 
     def _start_background(self) -> None:
         parts, start = self._parts, self._background.start
@@ -137,6 +161,7 @@ class Node:
         """Accept no more mail; transactions under way get some time to finish, the rest stays in the queue."""
         parts = self._parts
         log.info("node.stopping")
+        self._show_closed("stopping")
         await self.reloader.stop()
         await asyncio.gather(parts.inbound.stop(STOP_GRACE_S / 2), parts.inbound.stop_mesh(STOP_GRACE_S / 2))
         await self._finish_deliveries()

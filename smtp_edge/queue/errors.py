@@ -19,6 +19,10 @@ class StoreInUse(StoreError):
     """Another process has the queue open."""
 
 
+class StoreAway(StoreError):
+    """The database server cannot be reached, or accepts no changes now. A later try may succeed."""
+
+
 class StoreFull(StoreError):
     """There is no space left. The client gets 452 and keeps the message."""
 

@@ -394,9 +394,12 @@ def _check_server(connection: PostgresConnection) -> None:
     encoding = connection.execute("SHOW server_encoding").fetchone()[0]
     if encoding != "UTF8":
         raise StoreError(f"the queue's database has the encoding {encoding}: create one with UTF8")
+    loss = "if its machine is lost, so is the mail in the queue"
     if not connection.execute("SHOW synchronous_standby_names").fetchone()[0]:
-        text = "the database has no synchronous standby: if its machine is lost, so is the mail in the queue"
-        log.warning("queue.no_standby", reason=text)
+        log.warning("queue.no_standby", reason=f"the database has no synchronous standby: {loss}")
+    elif connection.execute("SHOW synchronous_commit").fetchone()[0] == "local":
+        text = "the database runs with synchronous_commit = local and does not wait for its standby"
+        log.warning("queue.no_standby", reason=f"{text}: {loss}")
 
 
 def _create_tables(connection: PostgresConnection, name: str) -> None:

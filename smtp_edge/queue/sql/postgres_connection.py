@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 import psycopg
 from psycopg import conninfo, errors, sql
 
-from smtp_edge.queue.errors import StoreError, StoreFault, StoreFaultKind, StoreFull, StoreInUse
+from smtp_edge.queue.errors import StoreAway, StoreError, StoreFault, StoreFaultKind, StoreFull, StoreInUse
 from smtp_edge.queue.sql.connection import Result
 from smtp_edge.queue.sql.rows import BODY_TABLE, SCHEMA
 
@@ -39,6 +39,8 @@ SESSION = "SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp
 """Settings that let the server notice within about ten seconds that this process has vanished, and free its locks."""
 AWAY = frozenset({"57P01", "57P02", "57P03", "57P05", "53300", "25006"})
 """SQLSTATE of a server that shuts down, crashes, starts, has no free connection, or has become a standby."""
+LOGIN_REFUSED = re.compile(r"password|authentication|pg_hba")
+"""libpq gives no SQLSTATE when a connection fails. A refusal in another language is waited for, and logged."""
 DAMAGED = frozenset({"XX001", "XX002"})
 Connection: TypeAlias = "psycopg.Connection[tuple[Any, ...]]"
 
@@ -176,6 +178,7 @@ def translate(error: Exception) -> StoreError:
     if isinstance(error, psycopg.Error) and error.sqlstate in DAMAGED:
         return StoreFault(StoreFaultKind.DAMAGED, f"the queue's database is damaged: {text}").error
     if is_away(error):
-        return StoreError(f"the queue's database cannot be reached: {text}")
+        away = StoreError if LOGIN_REFUSED.search(str(error)) else StoreAway
+        return away(f"the queue's database cannot be reached: {text}")
     kind = "the queue's database" if isinstance(error, psycopg.Error) else "the queue could not be changed"
     return StoreError(f"{kind}: {text if isinstance(error, psycopg.Error) else repr(error)}")

@@ -35,6 +35,17 @@ def demand_free(listen: str) -> None:
         raise ListenerError(f"cannot listen on {listen}: {_explain(error)}") from error
 
 
+def is_missing(listen: str) -> bool:
+    """Return True if this machine lacks the address now, but may get it later. Blocks while a name is resolved."""
+    try:
+        try_address(Endpoint.parse(listen).host, 0)
+    except ValueError:
+        return False
+    except OSError as error:
+        return error.errno in (errno.EADDRNOTAVAIL, socket.EAI_AGAIN)
+    return False
+
+
 def try_address(host: str, port: int) -> None:
     """Bind it for a moment. OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -13,7 +13,7 @@ class Node:
     reloader = type("Reloader", (), {"hang_up": None})
     view = None
     def __init__(self, *_): pass
-    async def start(self): asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGTERM)
+    async def start(self, stop): return asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGTERM)
     async def stop(self): await asyncio.Event().wait()
 
 process.Node, process.STOP_MAX_S = Node, 0.2

@@ -29,6 +29,7 @@ from smtp_edge.admin.metrics_sample import HOPS_MAX, HopSample, MetricsSample, r
 from smtp_edge.admin.metrics_server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, MetricsError, MetricsServer
 from smtp_edge.lifecycle.reload import ActiveConfiguration
 from smtp_edge.queue.entry import ClassBacklog, QueueSummary
+from smtp_edge.queue.errors import StoreFault, StoreFaultKind
 from smtp_edge.runtime.counters import Counters
 from tests.unit.smtp_edge.admin.views import NOW, STATS, FakeView, make_identity
 from tests.unit.smtp_edge.queue.builders import build_new
@@ -341,6 +342,11 @@ async def test_probes_are_told_whether_the_node_lives_and_takes_mail(address: st
     await view.overrides.drain_node("test")
     assert (await get(address, "/readyz"))[::2] == (503, "draining\n")
     assert (await get(address, "/livez"))[::2] == (200, "ok\n")
+
+
+async def test_node_is_not_ready_while_its_database_is_away(address: str, view: FakeView, monkeypatch) -> None:
+    monkeypatch.setattr(type(view.store), "trouble", StoreFault(StoreFaultKind.AWAY, "the database is away"))
+    assert (await get(address, "/readyz"))[::2] == (503, "the database is away\n")
 
 
 async def test_head_is_answered_without_a_body(address: str) -> None:

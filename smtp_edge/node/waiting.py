@@ -1,0 +1,65 @@
+"""Waits at the start for what a machine may get later than the node: its addresses and its database.
+
+Ending instead would look like a configuration error, after which a service manager does not start the node again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from smtp_edge.config.settings import Settings
+from smtp_edge.queue.errors import StoreAway
+from smtp_edge.queue.store import MessageStore
+from smtp_edge.runtime.service_manager import notify
+from smtp_edge.server.listeners.listen_address import is_missing
+
+log = structlog.get_logger()
+
+PAUSE_FIRST_S, PAUSE_MAX_S = 0.1, 2.0
+TRIES_PER_LINE = 30
+"""While the reason stays the same, it is logged about once a minute."""
+
+
+async def wait_for_start(
+    settings: Settings, store: MessageStore, stop: asyncio.Event, show: Callable[[str], Awaitable[None]]
+) -> bool:
+    """Wait until every listen address exists, then open the store. Return False if `stop` is set first.
+
+    `show` is called with the reason after each failed try. Raises StoreError if waiting would not help.
+    """
+    pause_s, logged, tries = PAUSE_FIRST_S, "", 0
+    while reason := await asyncio.to_thread(_find_missing_address, settings) or await _try_to_open(store):
+        if reason != logged or tries % TRIES_PER_LINE == 0:
+            log.warning("node.waiting", reason=reason)
+        notify(f"STATUS=waiting: {reason}")
+        await show(f"waiting: {reason}")
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), pause_s)
+            return False
+        pause_s, logged, tries = min(2 * pause_s, PAUSE_MAX_S), reason, tries + 1
+    return True
+
+
+def _find_missing_address(settings: Settings) -> str:
+    addresses = {f"listener {listener.name}": listener.listen for listener in settings.listener} | {
+        "mesh.listen": settings.mesh.listen,
+        "gossip.listen": settings.gossip.listen,
+        "admin.listen": settings.admin.listen,
+        "metrics.listen": settings.metrics.listen,
+    }
+    for key, listen in addresses.items():
+        if listen and not listen.startswith("unix:") and is_missing(listen):
+            return f"{key}: this machine does not have the address {listen}"
+    return ""
+
+
+async def _try_to_open(store: MessageStore) -> str:
+    try:
+        await store.open()
+    except StoreAway as error:
+        return str(error)
+    return ""
