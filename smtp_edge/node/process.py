@@ -23,6 +23,7 @@ from smtp_edge.node.errors import NodeError
 from smtp_edge.node.running import Node
 from smtp_edge.queue.errors import StoreAway
 from smtp_edge.runtime.background import BackgroundTasks
+from smtp_edge.runtime.busy_loop import end_if_busy
 from smtp_edge.runtime.descriptors import raise_limit
 from smtp_edge.runtime.logs import configure_logs, flush_logs
 from smtp_edge.runtime.python_build import NOT_OPTIMISED, has_slow_python
@@ -85,6 +86,7 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
     _tune_garbage_collector()
     notify("READY=1")
     background = BackgroundTasks()
+    background.start("busy loop", end_if_busy)
     background.start("watchdog", lambda: report_alive(lambda: describe(node.view)))
     if worker.retiring:
         await _wait_empty(node, stop)

@@ -21,6 +21,7 @@ from smtp_edge.admin.server import AdminServer
 from smtp_edge.auth.api import AuthError
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
+from smtp_edge.control.crashing_mail import CrashingMail
 from smtp_edge.control.restored_queue import begin_run
 from smtp_edge.copies.network import CopiesService
 from smtp_edge.enrollment.renewal import CertificateRenewal
@@ -75,6 +76,7 @@ class Node:
         self._renewal = CertificateRenewal(
             parts.identity, lambda: parts.settings.cluster, on_renewed=parts.gossip.renewed
         )
+        self._crashing = CrashingMail(settings.node.data_dir, parts.store, parts.queue_commands, parts.problems)
         self._background = BackgroundTasks()
         self._health_updates: set[asyncio.Task[None]] = set()
 
@@ -99,6 +101,7 @@ class Node:
             log.info("node.stopped")
             return False
         self._show_closed("starting")
+        self._crashing.begin()
         beginning = begin_run(settings.node.data_dir, parts.store, parts.gossip.recall, run=parts.queue_ids.run)
         await blame_async("node.data_dir", beginning)
         await blame_async("node.data_dir", parts.overrides.restore(retiring=parts.worker.retiring))
@@ -115,6 +118,7 @@ class Node:
         parts.advertise()
         parts.gossip.publish_links(parts.engine.links(self.view.now()))
         parts.routing.on_snapshot(parts.gossip.snapshot())
+        await self._crashing.set_aside()
         self._start_background()
         await parts.reclassifier.begin_if_changed()
         await parts.dispatcher.start()
@@ -148,6 +152,7 @@ class Node:
         parts, start = self._parts, self._background.start
         start("routing", parts.routing.run)
         start("prune", self._prune_loop)
+        start("crashing mail", self._crashing.run)
         start("drain", parts.handover.run)
         start("pins", parts.overrides.run)
         start("overload", parts.overload.run)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar, TypeVarTuple
+
+from smtp_edge.runtime.breadcrumbs import CONTENT_SLOT, MarkingExecutor
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -22,5 +23,7 @@ async def run_in_content_thread(work: Callable[[*Arguments], T], *arguments: *Ar
 
 
 @functools.cache
-def _executor() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(1, "content")
+def _executor() -> MarkingExecutor:
+    executor = MarkingExecutor(1, "content")
+    executor.slot = CONTENT_SLOT
+    return executor

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter
 from typing import Any, ParamSpec, TypeVar
+
+from smtp_edge.runtime.breadcrumbs import MarkingExecutor
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -20,7 +21,7 @@ P = ParamSpec("P")
 HELD_S = 0.1
 """For so long everybody else may wait for one sink without it being named."""
 THREADS_MAX = 16
-_threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="sink")
+_threads = MarkingExecutor(THREADS_MAX, thread_name_prefix="sink")
 
 
 class steps(Awaitable[T]):

@@ -1,0 +1,154 @@
+"""Records which message the process is computing for, so that the next start knows what crashed or hung it.
+
+That a message was in flight at a crash proves nothing: it may only have waited for a slow server. So a queue id is in
+the file only while code runs for that message, and is erased whenever that code waits. The file is mapped into memory:
+a mark costs no system call, and the kernel keeps it however the process ends.
+
+    how the process ended                               the culprit is the message of
+    a fatal signal such as SIGSEGV                      the thread that `faulthandler` names
+    anything else (a watchdog, out of memory, exit)     the event loop, or else the content thread
+
+Other threads may be waiting for I/O, so their messages are not blamed for a kill.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import itertools
+import mmap
+import re
+import threading
+import types
+from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+MARKS_FILE, TRACEBACK_FILE = "working-on", "crash-traceback"
+SLOT_BYTES, SLOTS_COUNT = 64, 64
+"""Each slot holds `THREAD QUEUE_ID`, padded with blanks."""
+LOOP_SLOT, CONTENT_SLOT, FIRST_OTHER_SLOT = 0, 1, 2
+_EMPTY = b" " * SLOT_BYTES
+_CRASHED_THREAD = re.compile(r"^Current thread 0x0*([0-9a-f]+)", re.MULTILINE)
+
+
+@dataclass(slots=True)
+class _Job:
+    """One call of `working_on`. Tasks and threads that it starts inherit the job through their context."""
+
+    breadcrumbs: Breadcrumbs
+    queue_id: str
+    """Emptied when the call returns, because what outlives it, such as a pooled connection, serves other messages."""
+
+
+_job: ContextVar[_Job | None] = ContextVar("job", default=None)
+
+
+def find_culprit(folder: Path) -> tuple[str, str]:
+    """Return the queue id that ended the previous process, and the traceback of a crash. Either may be empty."""
+    try:
+        content = (folder / MARKS_FILE).read_text("ascii", "replace")
+        traceback = (folder / TRACEBACK_FILE).read_text("ascii", "replace")
+    except OSError:
+        return "", ""
+    slots = [content[start : start + SLOT_BYTES].split() for start in range(0, len(content), SLOT_BYTES)]
+    crashed = _CRASHED_THREAD.search(traceback)
+    suspects = [slot for slot in slots if slot[:1] == [crashed[1]]] if crashed else slots[:FIRST_OTHER_SLOT]
+    return next((slot[1] for slot in suspects if len(slot) == 2), ""), traceback
+
+
+class Breadcrumbs:
+    """The files of one process. Creating them erases those of the previous process. Raises OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        with (folder / MARKS_FILE).open("w+b", buffering=0) as file:
+            file.write(_EMPTY * SLOTS_COUNT)
+            self._marks = mmap.mmap(file.fileno(), 0)
+        self._traceback = (folder / TRACEBACK_FILE).open("wb")
+        self._slots = itertools.cycle(range(FIRST_OTHER_SLOT, SLOTS_COUNT))
+        self._thread = threading.local()
+
+    def install(self) -> None:
+        """Leave breadcrumbs for the running event loop from now on."""
+        faulthandler.enable(self._traceback)
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(self)
+        loop.set_default_executor(MarkingExecutor(thread_name_prefix="asyncio"))
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+        """Create a task that works on the message of its creator, if there is one."""
+        job = _job.get()
+        if job is None or not job.queue_id:
+            return asyncio.Task(work, loop=loop, **options)
+
+        async def marked() -> Any:
+            return await _mark_steps(job, work)
+
+        task = asyncio.Task(marked(), loop=loop, **options)
+        task.add_done_callback(lambda _: work.close())  # a task that is cancelled at once never awaits it
+        return task
+
+    def call(self, slot: int | None, queue_id: str, work: Callable[[], T]) -> T:
+        """Call `work` with the queue id in a slot. None means the slot of the calling thread."""
+        if slot is None:
+            slot = self._thread.slot = getattr(self._thread, "slot", None) or next(self._slots)
+        place = slice(slot * SLOT_BYTES, (slot + 1) * SLOT_BYTES)
+        outer = self._marks[place]
+        self._marks[place] = f"{threading.get_ident():x} {queue_id}".encode().ljust(SLOT_BYTES)[:SLOT_BYTES]
+        try:
+            return work()
+        finally:
+            self._marks[place] = outer
+
+
+async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
+    """Await `work`, and blame this message if the process ends while `work` runs."""
+    breadcrumbs = asyncio.get_running_loop().get_task_factory()
+    if not isinstance(breadcrumbs, Breadcrumbs):
+        return await work
+    outer, job = _job.get(), _Job(breadcrumbs, queue_id)
+    _job.set(job)
+    try:
+        return await _mark_steps(job, work)
+    finally:
+        job.queue_id = ""
+        _job.set(outer)
+
+
+class MarkingExecutor(ThreadPoolExecutor):
+    """A thread pool whose jobs count as work on the message of the task that submits them."""
+
+    slot: int | None = None
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule the call, as `ThreadPoolExecutor.submit` does."""
+        job = _job.get()
+        if job is None:
+            return super().submit(fn, *args, **kwargs)
+        return super().submit(job.breadcrumbs.call, self.slot, job.queue_id, lambda: fn(*args, **kwargs))
+
+
+@types.coroutine
+def _mark_steps(job: _Job, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    thrown: BaseException | None = None
+
+    def step() -> Any:
+        return work.send(None) if thrown is None else work.throw(thrown)
+
+    while True:
+        try:
+            awaited = job.breadcrumbs.call(LOOP_SLOT, job.queue_id, step)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        try:
+            thrown = None
+            yield awaited
+        except BaseException as error:
+            thrown = error
