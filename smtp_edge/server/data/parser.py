@@ -30,7 +30,7 @@ class DataReader:
         self.rest: bytes | None = None
         """The bytes after the final dot; None until it has arrived."""
 
-    def feed(self, chunk: bytes) -> bytes:
+    def feed(self, chunk: bytes | bytearray) -> bytes:
         """Add bytes; returns the mail data among them, up to and including the CRLF before the final dot."""
         joined = self._held + chunk
         end = find_end(joined)

@@ -9,6 +9,7 @@ the client gets the reply at the end. Nothing is decoded, and only line ends are
 
 from __future__ import annotations
 
+import re
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,10 +17,9 @@ from typing import Literal, Protocol
 
 import structlog
 
-from smtp_edge.envelope import MailData
+from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
 from smtp_edge.queue.store import StoreError, StoreFull
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
-from smtp_edge.server.data.header_scan import HeaderScan
 from smtp_edge.server.data.parser import BdatConversion, LineEnds
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.smtp.dot_stuffing import DotCount
@@ -33,6 +33,8 @@ HEADER_TOO_LARGE = Reply(552, "the header is too large", "5.3.4")
 TOO_MANY_FIELDS = Reply(552, "the header has too many fields", "5.3.4")
 LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6")
 PARTS_MAX = 64
+"""Pieces of a message in memory are joined beyond this number, so that tiny segments do not waste memory."""
+_FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
 
 
 class SpoolWriter(Protocol):
@@ -70,8 +72,35 @@ class MailDataOptions:
     """Messages up to this size become a spool file only when they have to be stored; 0 = `inline_bytes_max`."""
 
 
+def find_header_end(data: bytes | bytearray, start: int = 0) -> int:
+    """Return the size of the header with its empty line (RFC 5322 section 2.1), or 0 if there is no empty line.
+
+    The search begins at `start`.
+    """
+    if data.startswith(b"\r\n"):
+        return 2
+    found = data.find(b"\n\r\n", start)
+    return found + 3 if found >= 0 else 0
+
+
+def check_header(header: bytes, options: MailDataOptions) -> Reply | None:
+    """Return the refusal if a header is too large, has too many fields or shows a loop (RFC 5321 section 6.3)."""
+    if len(header) > options.header_bytes_max:
+        return HEADER_TOO_LARGE
+    lines_max = header.count(b"\n") + 1
+    if lines_max <= options.header_fields_max and lines_max < options.hops_max:  # too few lines to reach a limit
+        return None
+    names = _FIELD.findall(header.lower())
+    if len(names) > options.header_fields_max:
+        return TOO_MANY_FIELDS
+    return LOOPING if names.count(b"received") >= options.hops_max else None
+
+
 class MailDataWriter:
-    """A message that is being received. Call `finish` or `abort`, then `close` once the queue has the data."""
+    """A message that is being received.
+
+    Call `feed` for each piece, then `finish` or `abort`. Call `close` once the queue has the data.
+    """
 
     def __init__(
         self,
@@ -82,113 +111,107 @@ class MailDataWriter:
     ) -> None:
         self._options, self._begin_spool, self._memory = options, begin_spool, memory
         self._conversion = conversion or LineEnds(repair=options.bare_newlines == "normalise")
-        self._header = HeaderScan(bytes_max=options.header_bytes_max)
+        self._header_so_far = bytearray()
+        self._header: bytes | None = None
+        """The first `HEADER_KEPT_MAX` bytes of the header; None until its end has arrived."""
         self._parts: list[bytes] = []
         self._taken_bytes = 0
         self._large = False
         """The memory was taken from the share for large messages."""
         self.size_bytes = 0
-        """Of what has arrived, also after a refusal."""
-        self._dots: DotCount | None = None
+        """Bytes received so far, including those after a refusal."""
+        self._dot_count: DotCount | None = None
         """Counts the stuffed dots of a message that goes to a file."""
         self._line_bytes = 0
-        self._writer: SpoolWriter | None = None
+        self._spool_writer: SpoolWriter | None = None
         self.refusal: Reply | None = None
 
     def feed(self, chunk: bytes) -> None:
-        """Add a chunk. After a refusal it is only counted."""
+        """Check and keep a piece of mail data. After a refusal, only count it."""
         self._add(self._conversion.feed(chunk))
 
     def refuse(self, refusal: Reply) -> None:
-        """Refuse the message, also if more data follows."""
+        """Refuse the message and release its memory. The first refusal counts."""
         self.refusal = self.refusal or refusal
         self.close()
 
-    def finish_inline(self) -> MailData | None:
-        """The complete data, if it is in memory and nothing is wrong with it; else call `finish`."""
-        self._add(self._conversion.finish())
-        self._header.finish()
-        self.refusal = self.refusal or self._judge_whole()
-        if self.refusal is not None or self._writer is not None:
+    def finish(self) -> MailData | Reply | None:
+        """Return the complete data or the refusal. If there is a spool file, return None: call `finish_file` then."""
+        if rest := self._conversion.finish():
+            self._add(rest)
+        if self._conversion.bare and self._options.bare_newlines == "refuse":
+            self.refuse(BARE_NEWLINE)
+        if self._header is None:  # mail data without an empty line is all header
+            header = bytes(self._header_so_far)
+            self._header = header[:HEADER_KEPT_MAX]
+            if refusal := check_header(header, self._options):
+                self.refuse(refusal)
+        if self._spool_writer is not None:
             return None
-        data = MailData(self.size_bytes, inline=b"".join(self._parts), header=self._header.kept)
-        if self.size_bytes > self._options.inline_bytes_max:
-            self._hand_over(data)
+        if self.refusal is not None:
+            return self.refusal
+        data = MailData(self.size_bytes, b"".join(self._parts), None, self._header)
+        if self._large:  # it stays in memory after the transaction, and is counted until nothing uses it
+            weakref.finalize(data, self._memory.give_back_large, self._taken_bytes).atexit = False
+            self._taken_bytes = 0
         return data
 
-    async def finish(self) -> MailData | Reply:
-        """The complete data, durable if it is a file, or the refusal."""
-        data = self.finish_inline()
-        if data is not None:
-            return data
+    async def finish_file(self) -> MailData | Reply:
+        """Make the spool file durable and return the complete data, or delete the file and return the refusal."""
         if self.refusal is not None:
             await self.abort()
             return self.refusal
-        assert self._writer is not None
-        writer, self._writer = self._writer, None  # from here the file is not ours to remove: an entry may name it
+        assert self._spool_writer is not None
+        writer, self._spool_writer = self._spool_writer, None  # `abort` must not remove a file that an entry may name
         try:
-            return await writer.commit(self._header.kept)
+            return await writer.commit(self._header or b"")
         except StoreError as error:
             return _refuse(error)
-
-    def _hand_over(self, data: MailData) -> None:
-        """Large data stays in memory after the transaction: its memory is given back when nothing uses it."""
-        weakref.finalize(data, self._memory.give_back_large, self._taken_bytes).atexit = False
-        self._taken_bytes = 0
 
     async def abort(self) -> None:
         """Delete the message."""
         self.close()
-        if self._writer is not None:
-            writer, self._writer = self._writer, None
+        if self._spool_writer is not None:
+            writer, self._spool_writer = self._spool_writer, None
             await writer.abort()
 
     def close(self) -> None:
-        """Give back the memory of this message."""
+        """Release the memory of this message."""
         self._parts.clear()
         give_back = self._memory.give_back_large if self._large else self._memory.give_back
         give_back(self._taken_bytes)
         self._taken_bytes = 0
 
-    # -- judging -------------------------------------------------------------------------------------------------------
-
     def _add(self, chunk: bytes) -> None:
-        if not chunk:
-            return
+        """Check a converted piece against the limits, and keep it in memory or in the spool file."""
         self.size_bytes += len(chunk)
-        if self.refusal is None:
-            if not self._header.done:
-                self._header.feed(chunk)
-            self.refusal = self._judge(chunk)
-        if self.refusal is not None:
-            self.close()
+        if self.refusal is not None or not chunk:
             return
-        try:
-            self._keep(chunk)
-        except StoreError as error:
-            self.refuse(_refuse(error))
-
-    def _judge(self, chunk: bytes) -> Reply | None:
-        options = self._options
+        options, refusal = self._options, None
         if self.size_bytes > options.size_bytes_max and self._exceeds(chunk):
-            return TOO_LARGE
-        if self._header.size_bytes > options.header_bytes_max:
-            return HEADER_TOO_LARGE
-        if options.line_bytes_max and self._overlong(chunk):
-            return LINE_TOO_LONG
-        return None
-
-    def _judge_whole(self) -> Reply | None:
-        if self._conversion.bare and self._options.bare_newlines == "refuse":
-            return BARE_NEWLINE
-        if self._header.fields_count > self._options.header_fields_max:
-            return TOO_MANY_FIELDS
-        return LOOPING if self._header.hops_count >= self._options.hops_max else None
+            refusal = TOO_LARGE
+        elif self._header is None:
+            so_far, searched = self._header_so_far, max(0, len(self._header_so_far) - 2)
+            so_far += chunk
+            if (end := find_header_end(so_far, searched)) or len(so_far) > options.header_bytes_max:
+                header = bytes(so_far[:end] if end else so_far)
+                self._header, refusal = header[:HEADER_KEPT_MAX], check_header(header, options)
+                so_far.clear()
+        if refusal is None and options.line_bytes_max and self._overlong(chunk):
+            refusal = LINE_TOO_LONG
+        if refusal is not None:
+            self.refuse(refusal)
+        elif self._spool_writer is None and self._reserve_memory(len(chunk)):
+            self._parts.append(chunk)
+            if len(self._parts) > PARTS_MAX:
+                self._parts = [b"".join(self._parts)]
+        else:
+            self._write_to_file(chunk)
 
     def _exceeds(self, chunk: bytes) -> bool:
         """Doubled dots do not count (RFC 1870 section 6); they are only looked for in mail that is large."""
-        dots = self._dots or DotCount()
-        if self._dots is None:
+        dots = self._dot_count or DotCount()
+        if self._dot_count is None:
             for part in self._parts:
                 dots.feed(part)
         dots_count = dots.count + dots.peek(chunk)
@@ -202,23 +225,8 @@ class MailDataWriter:
         self._line_bytes = len(others[-1]) if others else self._line_bytes + len(first)
         return any(len(line) >= self._options.line_bytes_max for line in others)
 
-    # -- keeping -------------------------------------------------------------------------------------------------------
-
-    def _keep(self, chunk: bytes) -> None:
-        if self._writer is None:
-            if self._find_room(len(chunk)):
-                self._parts.append(chunk)
-                if len(self._parts) > PARTS_MAX:  # a client of tiny segments must not make the list cost more than they
-                    self._parts = [b"".join(self._parts)]
-                return
-            self._begin_file()
-        assert self._writer is not None
-        assert self._dots is not None
-        self._dots.feed(chunk)
-        self._writer.write(chunk)
-
-    def _find_room(self, size_bytes: int) -> bool:
-        """In memory, for so much more."""
+    def _reserve_memory(self, size_bytes: int) -> bool:
+        """Reserve memory for another piece. Return False if the message has to go to a spool file."""
         options, memory = self._options, self._memory
         if self.size_bytes <= options.inline_bytes_max:
             found = memory.take(size_bytes)
@@ -232,11 +240,16 @@ class MailDataWriter:
         self._taken_bytes += size_bytes if found else 0
         return found
 
-    def _begin_file(self) -> None:
-        self._writer, self._dots = self._begin_spool(), DotCount()
-        for part in self._parts:
-            self._dots.feed(part)
-            self._writer.write(part)
+    def _write_to_file(self, chunk: bytes) -> None:
+        """Append a piece to the spool file. The first call creates the file and moves the earlier pieces there."""
+        try:
+            if self._spool_writer is None or self._dot_count is None:
+                self._spool_writer, self._dot_count = self._begin_spool(), DotCount()
+            for part in (*self._parts, chunk):
+                self._dot_count.feed(part)
+                self._spool_writer.write(part)
+        except StoreError as error:
+            self.refusal = _refuse(error)
         self.close()
 
 

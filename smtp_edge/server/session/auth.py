@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 import structlog
+from aiosmtpd.smtp import AuthResult, LoginPassword
 
 from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
@@ -22,13 +22,11 @@ from smtp_edge.config.networks import ClientKeys
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Goodbye, Reply
 from smtp_edge.server.session.protocol import BAD_SEQUENCE, ProtocolState
-from smtp_edge.smtp.address import SyntaxFault
 
 log = structlog.get_logger()
 
 RESPONSE_BYTES_MAX = 12288
 """Longest line with a response (RFC 4954 section 4)."""
-USERNAME_ASKED, PASSWORD_ASKED = "VXNlcm5hbWU6", "UGFzc3dvcmQ6"
 RIGHT = Reply(235, "authentication successful", "2.7.0")
 WRONG = Reply(535, "authentication credentials invalid", "5.7.8")
 TOO_OFTEN = Reply(454, "too many failures, come later", "4.7.0")
@@ -82,17 +80,17 @@ class PasswordCheck:
 class AuthCommand:
     """AUTH in one session.
 
-    `ask` sends a challenge (base64) and returns the client's response. `approve` is called after a successful login and
-    may still refuse it.
+    `run_mechanism` gets the argument of AUTH and obtains the client's credentials. `approve` is called after a
+    successful login and may still refuse it.
     """
 
     def __init__(
         self,
         state: ProtocolState,
-        ask: Callable[[str], Awaitable[bytes]],
+        run_mechanism: Callable[[str], Awaitable[Credentials | Reply]],
         approve: Callable[[], Awaitable[Reply | None]],
     ) -> None:
-        self._state, self._ask, self._approve = state, ask, approve
+        self._state, self._run_mechanism, self._approve = state, run_mechanism, approve
         self._failures_count = 0
 
     async def run(self, argument: str) -> Reply:
@@ -105,7 +103,7 @@ class AuthCommand:
         if state.client.user or state.transaction is not None:
             return BAD_SEQUENCE
         state.count_idle_command()
-        credentials = await exchange(argument, self._ask)
+        credentials = await self._run_mechanism(argument)
         if isinstance(credentials, Reply):
             return self._count_failure(credentials)
         reply, user = await login.check(credentials.user, credentials.password, state.client)
@@ -125,38 +123,25 @@ class AuthCommand:
         return reply
 
 
-async def exchange(argument: str, ask: Callable[[str], Awaitable[bytes]]) -> Credentials | Reply:
-    """Get the credentials, or the reply that ends the attempt. SyntaxFault for a malformed or cancelled exchange."""
-    mechanism, _, initial = argument.partition(" ")
-    match mechanism.upper():
-        case "PLAIN":
-            return _parse_plain(_decode(initial.encode()) if initial else _decode(await ask("")))
-        case "LOGIN":
-            user = _decode(initial.encode()) if initial else _decode(await ask(USERNAME_ASKED))
-            return Credentials(_text(user), _text(_decode(await ask(PASSWORD_ASKED))))
-        case _:
-            return UNKNOWN_MECHANISM
+def keep_credentials(
+    _server: object, _session: object, _envelope: object, _mechanism: str, given: object
+) -> AuthResult:
+    """Act as aiosmtpd's authenticator, and only pass the credentials on.
+
+    aiosmtpd cannot await an authenticator, so `AuthCommand` checks the password after the mechanism has returned.
+    """
+    return AuthResult(success=True, auth_data=given)
 
 
-def _decode(line: bytes) -> bytes:
-    if line == b"*":
-        raise SyntaxFault("authentication cancelled", "5.7.0")
-    try:
-        return b"" if line == b"=" else base64.b64decode(line, validate=True)
-    except (binascii.Error, ValueError):
-        raise SyntaxFault("not base64", "5.5.2") from None
+def decode_credentials(given: LoginPassword) -> Credentials:
+    """Decode credentials as UTF-8. Invalid bytes become U+FFFD, which matches no user and no password."""
+    return Credentials(given.login.decode("utf-8", "replace"), given.password.decode("utf-8", "replace"))
 
 
-def _parse_plain(answer: bytes) -> Credentials | Reply:
-    """`authorization NUL user NUL password` (RFC 4616). Logging in on behalf of another user is not supported."""
-    parts = answer.split(b"\0")
-    if len(parts) != 3:
-        raise SyntaxFault("bad PLAIN response", "5.5.2")
-    if parts[0] not in (b"", parts[1]):
-        return WRONG
-    return Credentials(_text(parts[1]), _text(parts[2]))
+def acts_for_another(response: bytes) -> bool:
+    """Return True if a well-formed PLAIN response asks to act for another user (RFC 4616 section 2).
 
-
-def _text(raw: bytes) -> str:
-    """UTF-8. Invalid bytes become U+FFFD, which matches no user and no password."""
-    return raw.decode("utf-8", "replace")
+    That is not supported. aiosmtpd ignores the request, and would report success for an identity that it did not grant.
+    """
+    authorization, user, _password = base64.b64decode(response).split(b"\0")
+    return authorization not in (b"", user)

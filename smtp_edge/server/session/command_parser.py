@@ -54,12 +54,6 @@ class UnknownParameter(SyntaxFault):
         super().__init__("parameter not recognised", code=555)
 
 
-def split_line(line: bytes) -> tuple[bytes, bytes]:
-    """The verb of a command line, in upper case, and its argument without the blanks around it."""
-    verb, _, argument = line.rstrip(b"\r\n").partition(b" ")
-    return verb.upper(), argument.strip(b" ")
-
-
 def decode_hello(line: bytes) -> str:
     """The argument of HELO or EHLO from a device that sends its name in any encoding: `?` for each unusable byte."""
     return _UNUSABLE_BYTES.sub(b"?", line).decode("ascii")

@@ -1,18 +1,18 @@
-"""Mail data of one session: DATA and BDAT, up to the reply that passes responsibility.
+"""DATA and BDAT: the mail data of one session, from its first byte to the final reply.
 
     DATA     354, lines up to CRLF.CRLF, reply
     BDAT     octets by count, a reply for each chunk; BDAT LAST ends the message (RFC 3030)
 
-A chunk that is refused (no MAIL, no recipient, too large) is read all the same and discarded: a pipelining client has
-sent it already, and its octets must never be taken for commands. A refused chunk ends the transaction.
+A chunk that is refused (no MAIL, no recipient, too large) is still read and then discarded: a pipelining client has
+sent it already, and its octets must never be taken for commands. A refusal of the data also ends the transaction.
 """
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Coroutine
+from typing import TypeAlias
 
 import msgspec
 import structlog
@@ -23,12 +23,9 @@ from smtp_edge.runtime.log_formats import Record
 from smtp_edge.runtime.logs import record_writer, round_s
 from smtp_edge.server.data.parser import BdatConversion, BinaryChunks, DataReader, TextChunks
 from smtp_edge.server.data.receive_memory import ReceiveMemory
-from smtp_edge.server.data.whole_message import read_whole, read_whole_chunk
 from smtp_edge.server.data.writer import TOO_LARGE, MailDataWriter
 from smtp_edge.server.session.options import Acceptor
 from smtp_edge.server.session.protocol import OK, InboundTransaction, ProtocolState
-from smtp_edge.server.session.read_buffer import ReadBuffer
-from smtp_edge.server.session.timeouts import SlowClientWatch
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 
 log = structlog.get_logger()
@@ -38,296 +35,144 @@ DRAIN_FACTOR = 2
 GO_AHEAD = Reply(354, "end data with <CR><LF>.<CR><LF>")
 _CHUNK = re.compile(r"(\d{1,19})( +LAST)?", re.IGNORECASE | re.ASCII)
 
+Answer: TypeAlias = "Reply | ReceivedMessage | Coroutine[None, None, Answer] | None"
+"""What a handler returns to the command loop; `smtp_edge.server.session.session` explains each case."""
+
 
 class IncomingMessage(msgspec.Struct, eq=False):
-    """A message of which the mail data is arriving."""
+    """A message whose mail data is arriving."""
 
     transaction: InboundTransaction
+    writer: MailDataWriter
     began: float
     """Monotonic seconds."""
-    writer: MailDataWriter | None = None
-    """None before the first data, and if that was all of it."""
-    whole: MailData | None = None
-    """All of it, if it came in one piece."""
+    size_bytes: int = 0
+    """Size of the complete mail data, for the log. It stays 0 if the data is refused."""
 
-    @property
-    def size_bytes(self) -> int:
-        """What has arrived."""
-        return self.whole.size_bytes if self.whole is not None else self.writer.size_bytes if self.writer else 0
 
-    async def finish(self) -> MailData | Reply:
-        """The complete mail data, or why it is refused."""
-        if self.whole is not None:
-            return self.whole
-        assert self.writer is not None
-        return await self.writer.finish()
+class Chunk(msgspec.Struct):
+    """The octets that follow one BDAT command."""
+
+    missing_bytes: int
+    last: bool
+    refusal: Reply | None
+    """Set if the chunk belongs to no transaction."""
 
 
 class DataReceiver:
-    """DATA and BDAT of one session. `flush` sends the replies that were collected."""
+    """Receives the mail data of one session."""
 
-    def __init__(
-        self,
-        state: ProtocolState,
-        read_buffer: ReadBuffer,
-        acceptor: Acceptor,
-        memory: ReceiveMemory,
-        watch: SlowClientWatch,
-        flush: Callable[[], Awaitable[None]],
-        answer: Callable[[Reply], None],
-    ) -> None:
-        """`answer` sends the reply to a message that did not need the session's task."""
-        self._answer, self._info = answer, record_writer(log)
-        self._state, self._read_buffer, self._acceptor = state, read_buffer, acceptor
-        self._memory, self._watch, self._flush = memory, watch, flush
+    def __init__(self, state: ProtocolState, acceptor: Acceptor, memory: ReceiveMemory) -> None:
+        self._state, self._acceptor, self._memory = state, acceptor, memory
+        self._options, self._write_record = state.options.mail_data, record_writer(log)
         self.hooks: SessionHooks | None = None
-        """Asks the sinks about each message; None if there are none."""
-        self._options = state.options.mail_data
+        """Asks the sinks about each message; None if no sink takes part in sessions."""
         self.message: IncomingMessage | None = None
-        self.chunked = False
-        """A part of a message has come by BDAT, which any command may end."""
-        self._reader = DataReader()
+        self._source: DataReader | Chunk | None = None
         self.in_data = False
-        """What the client sends is mail data, from the reply to DATA until that to the message."""
-        self.arrived = False
-        """The final dot has come: call `finish`."""
-        self.passing = False
-        """The final dot has come, and the reply will come by itself."""
-        self._passed: asyncio.Future[None] | None = None
-        self._rest: Coroutine[None, None, Reply] | None = None
-        """What `finish` has to await for the reply, if the message is with the acceptor already."""
+        """The next bytes go to `read`, or the message is `complete`."""
+        self.complete = False
+        """All mail data has arrived. The next reply is the final one, and has to be passed to `end_message`."""
 
     def data(self, argument: str) -> Reply:
-        """DATA. After the reply the mail data is taken as it arrives, without waking the session's task."""
+        """Answer DATA. Raises SyntaxFault if the command is not allowed now."""
         transaction = self._state.begin_data(argument)
-        self.message = IncomingMessage(transaction, time.monotonic())
-        self.in_data = True
-        self._read_buffer.hand_to(self._take_data, self._end_data)
+        writer = MailDataWriter(self._options, self._acceptor.spool, self._memory)
+        self.message = IncomingMessage(transaction, writer, time.monotonic())
+        self._source, self.in_data = DataReader(), True
         return GO_AHEAD
 
-    def _take_data(self, segment: bytes) -> bytes | None:
-        message = self.message
-        assert message is not None
-        writer = message.writer
-        if writer is None:
-            whole = read_whole(segment, self._options)
-            if whole is not None and self._memory.take(whole[0].size_bytes):
-                message.whole, rest = whole
-                return rest
-            writer = message.writer = MailDataWriter(self._options, self._acceptor.spool, self._memory)
-            self._reader = DataReader()
-        reader = self._reader
-        writer.feed(reader.feed(segment))
-        if writer.size_bytes > self._options.size_bytes_max * DRAIN_FACTOR:
-            raise Goodbye(TOO_LARGE)
-        return reader.rest
-
-    def _end_data(self) -> bool:
-        """The final dot has come. False if the acceptor takes the message without the session's task."""
-        message = self.message
-        assert message is not None
-        if self.hooks is None:
-            data = message.whole or (message.writer.finish_inline() if message.writer is not None else None)
-            if data is not None and self._pass_on(message, data):
-                return False
-        self.arrived = True
-        return True
-
-    def _pass_on(self, message: IncomingMessage, data: MailData) -> bool:
-        """Give the message to the acceptor; True if its reply will come by itself."""
-        size_bytes = data.size_bytes
-
-        def answer(reply: Reply) -> None:
-            self.message, self.passing = None, False
-            self._end(message)
-            self._log(message, reply, size_bytes)
-            self._answer(reply)
-            if self._passed is not None and not self._passed.done():
-                self._passed.set_result(None)
-
-        try:
-            received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
-            self._rest = self._acceptor.receive(received, answer)
-        except Exception as error:  # the session's task answers it as that of any command
-            self._rest = _fail(error)
-        if self._rest is not None:
-            return False
-        self.passing = True
-        self._watch.stop()
-        return True
-
-    async def wait_passed(self) -> None:
-        """Wait for the reply to a message that is `passing`."""
-        self._passed = asyncio.get_running_loop().create_future()
-        try:
-            await self._passed
-        finally:
-            self._passed = None
-
-    def take_only_chunk(self, argument: str, segment: bytes, start: int) -> int:
-        """BDAT LAST with a whole message behind it, from `start` on: it goes on as after a final dot.
-
-        Returns the size of the chunk. 0: nothing was done, call `bdat`.
-        """
-        match, transaction = _CHUNK.fullmatch(argument), self._state.transaction
-        if match is None or match[2] is None or transaction is None or self.message is not None:
-            return 0
-        size = int(match[1])
-        if not transaction.recipients or transaction.mail.body_type is BodyType.BINARY_MIME:
-            return 0
-        whole = read_whole_chunk(segment[start : start + size], self._options) if start + size <= len(segment) else None
-        if whole is None or not self._memory.take(whole.size_bytes):
-            return 0
-        self.message, self.in_data = IncomingMessage(transaction, time.monotonic(), whole=whole), True
-        self._end_data()
-        return size
-
-    async def bdat(self, argument: str) -> Reply:
-        """BDAT."""
+    def bdat(self, argument: str) -> Answer:
+        """Begin a chunk. Raises Goodbye if its size is unknown or far too large."""
         match = _CHUNK.fullmatch(argument)
-        if match is None:  # the length of its data is unknown
+        if match is None:
             raise Goodbye(Reply(501, "syntax: BDAT size [LAST]", "5.5.4"))
-        size, last = int(match[1]), match[2] is not None
-        began = time.monotonic()
+        size_bytes = int(match[1])
+        if size_bytes > self._options.size_bytes_max * DRAIN_FACTOR:
+            raise Goodbye(TOO_LARGE)
         transaction = self._state.begin_chunk()
-        if isinstance(transaction, Reply):
-            await self._skip(size)
-            return transaction
-        message = self._message_of(transaction)
-        message.began, writer = began, message.writer
-        assert writer is not None
-        try:
-            await self._take_chunk(size, writer)
-        except BaseException:
-            await self.discard()
-            raise
-        return await self.finish() if last or writer.refusal is not None else OK
+        chunk = Chunk(size_bytes, match[2] is not None, transaction if isinstance(transaction, Reply) else None)
+        self._source, self.in_data = chunk, True
+        if not isinstance(transaction, Reply):
+            if self.message is None:
+                conversion = self._choose_conversion(transaction)
+                writer = MailDataWriter(self._options, self._acceptor.spool, self._memory, conversion)
+                self.message = IncomingMessage(transaction, writer, time.monotonic())
+            if size_bytes > self._options.size_bytes_max:
+                self.message.writer.refuse(TOO_LARGE)
+        return None if size_bytes else self._read_chunk(chunk, bytearray())
+
+    def read(self, buffer: bytearray) -> Answer:
+        """Remove mail data from the front of `buffer`. Return None if more is needed.
+
+        Raises Goodbye if the message is far too large.
+        """
+        source, message = self._source, self.message
+        if isinstance(source, Chunk):
+            return self._read_chunk(source, buffer)
+        assert source is not None
+        assert message is not None
+        message.writer.feed(source.feed(buffer))
+        buffer[:] = source.rest or b""
+        if message.writer.size_bytes > self._options.size_bytes_max * DRAIN_FACTOR:
+            raise Goodbye(TOO_LARGE)
+        return None if source.rest is None else self._end_of_data(message, None)
+
+    def end_message(self, reply: Reply) -> None:
+        """Log the final reply to a `complete` message, release its memory and end its transaction."""
+        message, state = self.message, self._state
+        assert message is not None
+        self.message, self._source, self.in_data, self.complete = None, None, False, False
+        message.writer.close()
+        sender, count = message.transaction.sender, len(message.transaction.recipients)
+        took_s = time.monotonic() - message.began
+        self._write_record(describe_transaction(state.client, sender, count, message.size_bytes, reply, took_s))
+        state.count_message()
+        state.end_transaction()
 
     async def discard(self) -> None:
-        """Delete an incomplete message."""
+        """Delete a message that will get no final reply, if there is one."""
         message, self.message = self.message, None
-        self.chunked = self.in_data = self.arrived = False
-        if self._rest is not None:
-            self._rest.close()
-            self._rest = None
         if message is not None:
-            await self._abort(message)
-
-    @property
-    def is_stale(self) -> bool:
-        """True if the transaction of an incomplete message has ended: call `discard`."""
-        return self.chunked and self.message is not None and self.message.transaction is not self._state.transaction
-
-    async def finish(self) -> Reply:
-        """End the mail data. The reply is the acceptor's, or that of an earlier check."""
-        message = self.message
-        assert message is not None
-        self.message, self.chunked, self.arrived = None, False, False
-        rest, self._rest = self._rest, None
-        size_bytes = 0
-        try:
-            if rest is not None:
-                size_bytes, reply = message.size_bytes, await rest
-            else:
-                data = await message.finish()
-                size_bytes = data.size_bytes if isinstance(data, MailData) else 0
-                reply = await self._accept(message, data) if isinstance(data, MailData) else data
-        except BaseException:
-            await self._abort(message)
-            raise
-        finally:
-            self._end(message)
-        self._log(message, reply, size_bytes)
-        return reply
-
-    # -- private -------------------------------------------------------------------------------------------------------
-
-    async def _accept(self, message: IncomingMessage, data: MailData) -> Reply:
-        """The reply of the sinks or of the acceptor."""
-        received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
-        checked = received if self.hooks is None else await self._ask_sinks(self.hooks, received)
-        return checked if isinstance(checked, Reply) else await self._acceptor.accept(checked)
-
-    async def _abort(self, message: IncomingMessage) -> None:
-        self._release(message)
-        if message.writer is not None:
             await message.writer.abort()
 
-    def _release(self, message: IncomingMessage) -> None:
-        """Give back its memory."""
-        if message.writer is not None:
-            message.writer.close()
-        elif message.whole is not None:
-            self._memory.give_back(message.whole.size_bytes)
-            message.whole = None
-
-    def _end(self, message: IncomingMessage) -> None:
-        """The message has its reply."""
-        self._release(message)
-        self.in_data = False
-        self._state.count_message()
-        self._state.end_transaction()
-
-    async def _ask_sinks(self, hooks: SessionHooks, message: ReceivedMessage) -> ReceivedMessage | Reply:
-        """The message as the sinks have changed it, or their refusal."""
-        return await hooks.data(message, self._acceptor.spool) if hooks.concerns(message) else message
-
-    def _message_of(self, transaction: InboundTransaction) -> IncomingMessage:
-        """The message that a chunk belongs to."""
-        if self.message is None or self.message.transaction is not transaction:
-            writer = MailDataWriter(self._options, self._acceptor.spool, self._memory, self._conversion(transaction))
-            self.message, self.chunked = IncomingMessage(transaction, time.monotonic(), writer), True
-        return self.message
-
-    def _conversion(self, transaction: InboundTransaction) -> BdatConversion:
+    def _choose_conversion(self, transaction: InboundTransaction) -> BdatConversion:
         if transaction.mail.body_type is BodyType.BINARY_MIME:
             return BinaryChunks()
         return TextChunks(repair=self._options.bare_newlines == "normalise")
 
-    async def _take_chunk(self, size: int, writer: MailDataWriter) -> None:
-        if size > self._options.size_bytes_max:
-            writer.refuse(TOO_LARGE)
-        if writer.refusal is None:
-            await self._stream_count(size, writer.feed)
-        else:
-            await self._skip(size)
+    def _read_chunk(self, chunk: Chunk, buffer: bytearray) -> Answer:
+        octets, message = bytes(buffer[: chunk.missing_bytes]), self.message
+        del buffer[: len(octets)]
+        chunk.missing_bytes -= len(octets)
+        if message is not None:
+            message.writer.feed(octets)
+        if chunk.missing_bytes:
+            return None
+        if message is not None and (chunk.last or message.writer.refusal is not None):
+            return self._end_of_data(message, None)
+        self._source, self.in_data = None, False
+        return chunk.refusal or OK
 
-    async def _skip(self, size: int) -> None:
-        """Read a chunk and discard it. Goodbye if it is far too large."""
-        if size > self._options.size_bytes_max * DRAIN_FACTOR:
-            raise Goodbye(TOO_LARGE)
-        await self._stream_count(size, lambda _octets: None)
+    def _end_of_data(self, message: IncomingMessage, data: MailData | Reply | None) -> Answer:
+        """Decide what becomes of a message whose last byte has arrived.
 
-    async def _stream_count(self, size: int, take: Callable[[bytes], None]) -> None:
-        """Read a chunk. If it has not all arrived, the client may be waiting for earlier replies (RFC 2920 3.2)."""
-        if len(self._read_buffer) < size:
-            await self._flush()
-        missing = size
+        `data` is None at first. If the message is in a spool file, this is called again once the file is durable.
+        """
+        self.complete = True
+        data = data or message.writer.finish()
+        if data is None:
+            return self._finish_file(message)
+        if isinstance(data, Reply):
+            return data
+        message.size_bytes = data.size_bytes
+        received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
+        if self.hooks is not None and self.hooks.concerns(received):
+            return self.hooks.data(received, self._acceptor.spool)
+        return received
 
-        def take_some(segment: bytes) -> bytes | None:
-            nonlocal missing
-            if len(segment) < missing:
-                missing -= len(segment)
-                take(segment)
-                return None
-            take(segment[:missing])
-            return segment[missing:]
-
-        if size:
-            self._watch.await_client(time.monotonic(), data=True)
-            try:
-                await self._read_buffer.stream_to(take_some)
-            finally:
-                self._watch.stop()
-
-    def _log(self, message: IncomingMessage, reply: Reply, size_bytes: int) -> None:
-        transaction, took_s = message.transaction, time.monotonic() - message.began
-        count = len(transaction.recipients)
-        self._info(describe_transaction(self._state.client, transaction.sender, count, size_bytes, reply, took_s))
-
-
-async def _fail(error: Exception) -> Reply:
-    raise error
+    async def _finish_file(self, message: IncomingMessage) -> Answer:
+        return self._end_of_data(message, await message.writer.finish_file())
 
 
 class TransactionRecord(Record, frozen=True):

@@ -6,7 +6,7 @@ A session keeps the options that it began with. A reload creates new options for
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
@@ -35,14 +35,11 @@ class Acceptor(Protocol):
         """Called at RCPT, after the relay policy. `size_bytes` is what MAIL declared; 0 = nothing."""
         ...
 
-    async def accept(self, message: ReceivedMessage) -> Reply:
-        """Called after the mail data. A 250 means that the message is durable, or delivered."""
-        ...
+    def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
+        """Take a complete message, and call `on_reply` once with the reply, after this call has returned.
 
-    def receive(
-        self, message: ReceivedMessage, on_reply: Callable[[Reply], None]
-    ) -> Coroutine[None, None, Reply] | None:
-        """The same; None if `on_reply` will get the reply later. Else the result has to be awaited for it."""
+        A 250 means that the message is on stable storage or has been delivered.
+        """
         ...
 
     def spool(self) -> SpoolWriter:
@@ -109,12 +106,6 @@ class SessionOptions:
     """Sinks that may refuse commands and answer commands of their own; with `mesh` only the latter."""
     check_rate: Callable[[ClientEvent, str], Reply | None] = allow_any_rate
     """Counts an event of a client: None, or the refusal if there were too many within a minute."""
-
-    @property
-    def greets_at_once(self) -> bool:
-        """The greeting is not delayed, and no sink takes part in sessions."""
-        sinks = self.sinks
-        return not (self.limits.greeting_delay_s or (sinks is not None and (sinks.has_session_hooks or sinks.verbs)))
 
     def choose_tls(self, context: ssl.SSLContext | None, address: str) -> ssl.SSLContext | None:
         """The TLS context for a client: `context`, or the one for old devices."""

@@ -1,69 +1,75 @@
-"""One inbound SMTP session: the greeting, the turns of commands and replies, and the end.
+"""One inbound SMTP session: the greeting, the command loop, and the end.
 
-The session answers the commands in place of aiosmtpd, for speed (pipelined commands are answered in one write, mail
-data is read in large pieces) and because aiosmtpd changes the case of parameters and has no enhanced status codes
-(RFC 2034).
+`SmtpSession._serve` is the only command loop. The event loop calls it when data arrives. A command's handler returns
+an `Answer`:
 
-    connection.py       the transport under it
-    protocol.py         the state of the session, and commands that are answered at once
-    data_commands.py    DATA and BDAT
-    auth_command.py     AUTH
-    stream_receiver.py  the stream of a peer
-    session_sinks.py    what sinks do in a session
+    Reply              is sent to the client
+    ReceivedMessage    goes to the acceptor; the loop pauses until the acceptor calls back with the reply
+    coroutine          runs in a task; the loop pauses and then continues with the task's result, another `Answer`
+    None               there is no reply yet, for example because more mail data has to arrive
 
-Simple commands and small messages are answered as they arrive. The session gets a task only when something has to be
-awaited, which for most clients without TLS is never.
+Most sessions without TLS never need a task. The handlers are in `protocol.py` (commands without I/O),
+`data_commands.py` (DATA and BDAT), `auth.py` (AUTH) and `sinks.py` (what sinks add).
 
-No reply repeats what the client sent; the details of a refusal are in the log. A session is never cancelled while a
-message is being stored, even if its client is gone, so that every stored message is counted.
+The session is an `aiosmtpd.smtp.SMTP` and uses its AUTH mechanisms, but not its command loop. The table "Libraries" in
+`docs/architecture.md` gives the reasons.
+
+No reply repeats what the client sent; the details of a refusal are in the log. A session does not end while its message
+is being stored, even if the client is gone, so that every stored message is counted.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
+import contextlib
 import ssl
 import time
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol, cast
 
 import structlog
+from aiosmtpd.smtp import SMTP, Envelope, Session
 
+from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
+from smtp_edge.runtime.end_of_turn import end_of_turn
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.policy.client_limits import ClientEvent
-from smtp_edge.server.session.auth import RESPONSE_BYTES_MAX, AuthCommand
-from smtp_edge.server.session.command_parser import decode_hello, decode_line, split_line
-from smtp_edge.server.session.connection import HangUp, InboundConnection
-from smtp_edge.server.session.data_commands import DataReceiver
+from smtp_edge.server.session import auth
+from smtp_edge.server.session.command_parser import decode_hello, decode_line
+from smtp_edge.server.session.data_commands import Answer, DataReceiver
 from smtp_edge.server.session.options import Acceptor, SessionOptions
 from smtp_edge.server.session.protocol import BAD_SEQUENCE, BYE, UNKNOWN_VERB, ProtocolState
 from smtp_edge.server.session.proxy_protocol import ProxiedClient
-from smtp_edge.server.session.read_buffer import LINE_TOO_LONG
 from smtp_edge.server.session.sinks import SessionSinks
 from smtp_edge.server.session.stream_receiver import StreamReceiver
+from smtp_edge.server.session.timeouts import SlowClientWatch
 from smtp_edge.smtp import peer_stream
 from smtp_edge.smtp.address import SyntaxFault
 from smtp_edge.smtp.peer_extension import KEYWORD
 
 log = structlog.get_logger()
 
-INLINE_COMMANDS_MAX = 8
-"""Commands of one segment that are answered without waking the session's task."""
-COMMANDS_PER_TURN_MAX = 64
-"""Commands answered in a row before other sessions run. A refused command ends the turn too, so that a client that
-floods the server with bad commands does not slow down the others."""
-OUT_BYTES_MAX = 32 * 1024
-"""Replies to pipelined commands are collected up to this size and then sent."""
+STEPS_PER_TURN_MAX = 64
+"""Most commands or pieces of mail data processed in a row before other sessions run. A refused command ends the turn
+too, so that a client that floods the server with bad commands does not slow down the others."""
+TURN_BYTES = 256 * 1024
+"""Bytes read in a row before other sessions run. uvloop reads up to 32 segments of 64 KiB from one socket, so a few
+clients with large messages would otherwise block all others for tenths of a second."""
+PAUSE_BYTES = 128 * 1024
+"""The socket is not read while more than this many received bytes are unprocessed."""
+OVERLONG_BYTES_MAX = 16 * 1024
+"""A line that exceeds its limit by less than this gets 500. A longer line also ends the session."""
+LINGER_S, LINGER_BYTES_MAX = 1.0, 4 * 1024 * 1024
+"""How long, and how much, a client may go on sending after the last reply; see `_linger`."""
 LAST_IN_GROUP = frozenset({b"HELO", b"EHLO", b"DATA", b"AUTH"})
-"""After these a client has to wait for the reply (RFC 2920 section 3.1, RFC 4954). STARTTLS checks it by itself."""
+"""Commands after which a client has to wait for the reply (RFC 2920 3.1, RFC 4954). STARTTLS has a stricter check."""
 HELLO_VERBS = frozenset({b"HELO", b"EHLO"})
 HTTP_VERBS = frozenset({b"GET", b"POST", b"PUT", b"HEAD", b"CONNECT", b"OPTIONS", b"DELETE"})
 """A web page can make a browser connect to this port; the session ends before the request can contain SMTP commands."""
 BAD_CODES = frozenset({500, 501, 502, 503, 504, 555})
+LINE_TOO_LONG = Reply(500, "line too long", "5.5.2")
 BARE_LF = Reply(500, "lines end in CRLF", "5.5.2")
-PLAIN_COMMAND = re.compile(rb"([A-Za-z]+)(|(?: [ -~]*))\r\n")
-"""The form of nearly all commands: a word, visible ASCII, CRLF."""
 BROKEN = Reply(421, "local error, closing", "4.3.0")
 OUT_OF_TURN = Reply(554, "talking before your turn", "5.5.0")
 
@@ -74,16 +80,24 @@ class SessionRegistry(Protocol):
     memory: ReceiveMemory
 
     def enter(self, session: SmtpSession) -> Reply | None:
-        """A session begins: None, or the refusal if there are too many."""
+        """Register a new session. Return the refusal if the listener is full or drained, else None."""
         ...
 
     def leave(self, session: SmtpSession) -> None:
-        """The session has ended; called once for each `enter`."""
+        """Unregister a session that has ended. Called once for each `enter`."""
         ...
 
 
-class SmtpSession(InboundConnection):
-    """A session with one client, from its connection to the end."""
+class SmtpSession(SMTP):
+    """A session with one client.
+
+    `connection` is the registry's own record of the client, which it has counted already.
+    """
+
+    AuthLoginUsernameChallenge, AuthLoginPasswordChallenge = "Username:", "Password:"
+    """The usual prompts of AUTH LOGIN. Some clients compare them, and aiosmtpd's defaults differ."""
+    _paused: bool
+    """Set by asyncio while the transport's write buffer is full, because the client does not read."""
 
     def __init__(
         self,
@@ -95,38 +109,99 @@ class SmtpSession(InboundConnection):
         proxied: ProxiedClient | None = None,
         connection: Any = None,
     ) -> None:
-        """`connection` is the registry's own record of a client that it has counted already."""
-        super().__init__(options, loop)
-        self.connection = connection
+        super().__init__(
+            self, hostname=options.hostname, enable_SMTPUTF8=True, authenticator=auth.keep_credentials, loop=loop
+        )
+        self.options, self.connection = options, connection
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
-        self.state: ProtocolState
-        """Set by `connection_made`."""
-        self._line_max = options.limits.command_line_bytes_max
-        self._running = self._busy = self._ending = self._draining = self._streaming = False
+        self._end_of_turn = end_of_turn(loop)
+        self.watch = SlowClientWatch(options.timeouts, time.monotonic())
+        self.read_buffer = bytearray()
+        """Received bytes that have not been processed yet."""
+        self._out = b""
+        """Replies that have not been written yet."""
+        self._turn_bytes = 0
+        self._reading_paused = self._eof = False
+        self._data_waiter: asyncio.Future[None] | None = None
+        """Wakes a task that reads from the client itself."""
+        self._task: asyncio.Task[Answer] | None = None
+        self._waiting = False
+        """The command loop is paused until `_resume` is called."""
+        self._client_has_turn = False
+        """The client's timeout is running."""
+        self._greeted = self._ending = self._draining = self._over = False
+        self._last_reply: Reply | None = None
+        """The reply that ends the session once its cancelled task has stopped."""
         self._sinks: SessionSinks | None = None
-        self._reply_to_review: tuple[bytes, Reply] | None = None
-        """A verb and its reply, which the session's task shows to the sinks before the client gets it."""
-        self._awaited_verbs: dict[bytes, Callable[[str], Awaitable[Reply | None]]] = {}
-        """Commands whose answer may have to wait; all others are in `state.verbs`."""
+        self._stream_receiver: StreamReceiver | None = None
 
-    # -- called by the transport and the listener ----------------------------------------------------------------------
+    def __dir__(self) -> list[str]:
+        """List only the AUTH mechanisms.
+
+        aiosmtpd's constructor inspects every name that `dir` returns, which otherwise takes ten times as long.
+        """
+        return ["auth_LOGIN", "auth_PLAIN"]
+
+    # -- called by the transport ---------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the session. With implicit TLS the handshake is over."""
-        self.state = ProtocolState(self.options, self._acceptor, self._attach(transport, self._proxied))
-        self.receiver = DataReceiver(
-            self.state,
-            self.read_buffer,
-            self._acceptor,
-            self._registry.memory,
-            self.watch,
-            self._flush,
-            self._answer_message,
-        )
-        if self.options.greets_at_once:
-            self._greet_inline()
+        """Begin the session. With implicit TLS, the handshake is already complete."""
+        options = self.options
+        self.transport = self._wire = cast("asyncio.Transport", transport)
+        self.state = ProtocolState(options, self._acceptor, _describe_client(transport, options, self._proxied))
+        self.receiver = DataReceiver(self.state, self._acceptor, self._registry.memory)
+        self._verbs: dict[bytes, Callable[[str], Answer]] = {
+            b"DATA": self.receiver.data,
+            b"BDAT": self.receiver.bdat,
+            b"STARTTLS": self._starttls,
+            b"AUTH": auth.AuthCommand(self.state, self._run_mechanism, self._approve_login).run,
+        }
+        """Handlers that need the connection or a sink; the others are in `state.verbs`."""
+        if options.mesh:
+            self._verbs[KEYWORD.encode()] = self._begin_stream
+        try:
+            if options.sinks is not None and (options.sinks.has_session_hooks or options.sinks.verbs):
+                self._sinks = SessionSinks(options.sinks, self.state, self._demand_turn)
+                self.receiver.hooks = self._sinks.hooks
+                self._verbs |= self._sinks.take_verbs()
+            greeting = self._greet()
+        except Exception as error:
+            self._end_for(error)
         else:
-            self._create_task(self._run(self._greet))
+            self._serve(greeting)
+
+    def data_received(self, data: bytes) -> None:
+        """Process bytes from the client, and stop reading if too many are unprocessed or other sessions are due."""
+        self.watch.received_count += len(data)
+        self._turn_bytes += len(data)
+        self.read_buffer += data
+        if self._waiting or self._over:
+            self._wake_reader()
+        else:
+            self._serve()
+        too_much = self._turn_bytes > TURN_BYTES or len(self.read_buffer) > PAUSE_BYTES
+        if too_much and not self._reading_paused and not self._wire.is_closing():
+            self._turn_bytes, self._reading_paused = 0, True
+            self._wire.pause_reading()
+            self.loop.call_soon(self._resume_reading)
+
+    def eof_received(self) -> bool:
+        """Answer what the client has sent, then end. Without TLS the client can still read the replies."""
+        self._eof = True
+        self._proceed()
+        return self._wire.get_extra_info("ssl_object") is None
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """End the session. A message that is being stored is stored and counted first."""
+        self.transport, self._eof, self._paused = None, True, False
+        self._proceed()
+
+    def resume_writing(self) -> None:
+        """Continue with the next command, now that the client has read its replies."""
+        self._paused = False
+        self.loop.call_soon(self._proceed)
+
+    # -- called by the listener ----------------------------------------------------------------------------------------
 
     @property
     def address(self) -> str:
@@ -137,110 +212,243 @@ class SmtpSession(InboundConnection):
         """End the session if the client has been silent or slow for too long."""
         self.watch.between_transactions = self.state.transaction is None
         reply = self.watch.find_timeout(now)
-        if reply is None:
-            return
-        self.read_buffer.fail(HangUp(reply))
-        if self._paused:
-            self.abort()
+        if reply is not None:
+            self._hang_up(reply)
+            if self._paused:
+                self.abort()
 
     def close_soon(self) -> None:
         """End the session after the current command."""
         self._ending = True
-        if self._streaming or not (self._busy or self.receiver.in_data):
-            self._interrupt()
+        if self._is_idle():
+            self._hang_up(self._build_closing_reply())
 
     def drain(self, draining: bool) -> None:
-        """End the session as soon as no transaction is open; False revokes it."""
+        """End the session as soon as no transaction is open; False revokes the request."""
         self._draining = draining
-        idle = self._streaming or (not self._busy and self.state.transaction is None)
-        if draining and idle:
-            self._interrupt()
+        if draining and self._is_idle() and self.state.transaction is None:
+            self._hang_up(self._build_closing_reply())
 
-    def _interrupt(self) -> None:
-        if self._streaming:
-            self.read_buffer.fail(Goodbye(self._closing()))
-        elif self._running and self._handler_coroutine is not None:
-            self._handler_coroutine.cancel()
-        else:  # a task that is cancelled before its first step would not close the session
-            self.read_buffer.fail(HangUp(self._closing()))
+    def abort(self) -> None:
+        """Close the connection at once, without a reply."""
+        self._wire.abort()
 
-    # -- dialogue ------------------------------------------------------------------------------------------------------
+    def _is_idle(self) -> bool:
+        return not (self._greeted and (self._waiting or self.receiver.in_data))
 
-    def _greet_inline(self) -> None:
-        """Greet a client about whom nobody has to be asked, and go on without a task."""
-        self.read_buffer.start_reader = self._take_over
+    # -- the command loop ----------------------------------------------------------------------------------------------
+
+    def _serve(self, answer: Answer = None) -> None:
+        """Act on `answer`, then process the read buffer until it is used up or an answer has to be waited for."""
+        buffer, receiver, resumed = self.read_buffer, self.receiver, answer is not None
+        steps_left = STEPS_PER_TURN_MAX
         try:
-            self._out = self._admit().wire
+            while not self._waiting:
+                if isinstance(answer, Reply):
+                    if receiver.complete:
+                        receiver.end_message(answer)
+                    if answer.code in BAD_CODES:
+                        self.state.count_bad_command()
+                    self._out += answer.wire
+                    self._client_has_turn = False
+                    steps_left = 0 if answer.code >= 400 else steps_left
+                elif answer is not None:
+                    answer = self._wait_for(answer)
+                    continue
+                if self._ending or self._draining:
+                    self._end_if_asked()
+                if receiver.message is not None and receiver.message.transaction is not self.state.transaction:
+                    answer = receiver.discard()  # a command between two chunks has ended the transaction
+                elif self._paused or not buffer:
+                    break
+                elif not steps_left:
+                    self._yield_turn()
+                else:
+                    steps_left, size_bytes = steps_left - 1, len(buffer)
+                    try:
+                        answer = receiver.read(buffer) if receiver.in_data else self._run_command()
+                    except Exception as error:
+                        answer = self._reply_to_error(error)
+                    if len(buffer) == size_bytes and answer is None:  # the line is incomplete
+                        break
+            if self._eof and not (self._waiting or self._paused):
+                raise ConnectionResetError("the client has left")
         except Exception as error:
-            self.read_buffer.fail(error)
-        else:
-            self._pass_turn()
-            self.read_buffer.inline_handler = self._answer_inline
+            self._end_for(error)
+            return
+        if self._reading_paused:
+            self.loop.call_soon(self._resume_reading)
+        if not (self._waiting or self._client_has_turn):
+            self._client_has_turn = True
+            self.watch.await_client(time.monotonic(), data=receiver.in_data)
+        if self._out and (resumed or not self._waiting):  # otherwise these replies share a write with the next one
+            self._end_of_turn.call(self._write_out)
 
-    def _take_over(self) -> None:
-        self._create_task(self._run(self._answer_next))
+    def _run_command(self) -> Answer:
+        """Take a command line from the read buffer and call its handler. Return None if the line is incomplete."""
+        state, buffer = self.state, self.read_buffer
+        if self._stream_receiver is not None:
+            self._stream_receiver.read(buffer)
+            return None
+        end = buffer.find(b"\n") + 1
+        if not end:
+            self._check_partial_line(self.options.limits.command_line_bytes_max)
+            return None
+        line, self._client_has_turn = bytes(buffer[:end]), False
+        del buffer[:end]
+        if end > self.options.limits.command_line_bytes_max:
+            return LINE_TOO_LONG
+        if not line.endswith(b"\r\n") and self.options.mail_data.bare_newlines == "refuse":
+            return BARE_LF
+        verb, _, argument = line.rstrip(b"\r\n").partition(b" ")
+        verb, argument = verb.upper(), argument.strip(b" ")
+        if buffer and verb in LAST_IN_GROUP:
+            self._demand_turn(verb.decode("ascii"))
+        handler = state.verbs.get(verb)
+        if handler is None:
+            if verb in self._verbs:
+                return self._verbs[verb](decode_line(argument))
+            if verb in HTTP_VERBS:
+                raise Goodbye(UNKNOWN_VERB)
+            return UNKNOWN_VERB
+        odd = verb in HELLO_VERBS and state.takes_odd_names
+        reply = handler(state, decode_hello(argument) if odd else decode_line(argument))
+        if reply is BYE:
+            raise Goodbye(BYE)
+        if self._sinks is not None and self._sinks.may_refuse(verb, reply):
+            return self._sinks.review(verb, reply)
+        return reply
 
-    async def _run(self, first_step: Callable[[], Awaitable[None]]) -> None:
-        self._running = True
-        self._awaited_verbs = {
-            b"STARTTLS": self._starttls,
-            b"AUTH": AuthCommand(self.state, self._exchange_auth, self._approve_login).run,
-            b"BDAT": self.receiver.bdat,
-        }
-        if self.options.mesh:
-            self._awaited_verbs[KEYWORD.encode()] = self._stream
-        if self.options.sinks is not None:
-            self._sinks = SessionSinks(self.options.sinks, self.state, self._demand_turn)
-            self.receiver.hooks = self._sinks.hooks
-            self._awaited_verbs |= self._sinks.take_verbs()
-        try:
-            await first_step()
-            await self._serve_commands()
-        except Goodbye as goodbye:
-            self._out += goodbye.reply.wire
-            if self.state.client.helo and goodbye.reply.code != 221:
-                await self._linger()
-        except HangUp as hang_up:
-            self._out += hang_up.reply.wire
-        except asyncio.CancelledError:
-            self._out += self._closing().wire
-        except (ConnectionError, ssl.SSLError):
-            pass
-        except Exception:
-            log.exception("session.bug", client=self.address)
-            self._out += BROKEN.wire
-        finally:
+    def _wait_for(self, answer: ReceivedMessage | Coroutine[None, None, Answer]) -> Reply | None:
+        """Pause the command loop until the acceptor or a new task has the next answer. Return 451 if that fails."""
+        if isinstance(answer, ReceivedMessage):
             try:
-                self._close()
-                await self.receiver.discard()
-            finally:
-                if self._sinks is not None:
-                    await self._sinks.close()
+                self._acceptor.receive(answer, self._resume_soon)
+            except Exception as error:
+                return self._reply_to_error(error)
+        else:
+            self._task = self.loop.create_task(answer)
+            self._task.add_done_callback(self._finish_task)
+        self._waiting, self._client_has_turn = True, False
+        self.watch.stop()
+        return None
 
-    def _close(self) -> None:
-        self.read_buffer.clear()
-        self._registry.leave(self)
-        self._write_out()
-        self._wire.close()
+    def _finish_task(self, task: asyncio.Task[Answer]) -> None:
+        self._task = None
+        if self._last_reply is not None or task.cancelled():
+            if not task.cancelled():
+                task.exception()  # the session ends anyway; asyncio would report an exception that nobody has read
+            self._end(self._last_reply or self._build_closing_reply())
+            return
+        try:
+            answer = self._reply_to_error(error) if isinstance(error := task.exception(), Exception) else task.result()
+        except Exception as fatal:
+            self._end_for(fatal)
+        else:
+            self._resume(answer)
 
-    def _admit(self) -> Reply:
-        """The greeting. Goodbye if the client is refused."""
+    def _yield_turn(self) -> None:
+        """Pause the command loop until other sessions have run."""
+        self._waiting, self._client_has_turn = True, False
+        self.watch.stop()
+        self._end_of_turn.call(self._write_out)
+        self.loop.call_soon(self._resume, None)
+
+    def _resume_soon(self, reply: Reply) -> None:
+        """Continue with the acceptor's reply. Pipelined input waits a turn, so that the acceptor is not re-entered."""
+        if self.read_buffer:
+            self.loop.call_soon(self._resume, reply)
+        else:
+            self._waiting = False
+            self._serve(reply)
+
+    def _resume(self, answer: Answer) -> None:
+        self._waiting = False
+        if not self._over:
+            self._serve(answer)
+
+    def _proceed(self) -> None:
+        """Run the command loop, or wake the task that reads in its place."""
+        if self._waiting or self._over:
+            self._wake_reader()
+        else:
+            self._serve()
+
+    def _demand_turn(self, verb: str) -> None:
+        """Raise Goodbye if the client has not waited for the reply to `verb` and `pipelining` is strict."""
+        if self.read_buffer and self.options.pipelining == "strict":
+            log.info("session.out_of_turn", client=self.address, verb=verb)
+            raise Goodbye(OUT_OF_TURN)
+
+    def _reply_to_error(self, error: Exception) -> Reply:
+        """Return the reply to a command that raised an exception, or raise the exception if it ends the session.
+
+        A bug in this program gets 451, so that the client keeps the message and retries. In the middle of mail data
+        or of a stream the session ends instead, because the rest of the data must not be read as commands.
+        """
+        in_data = self._stream_receiver is not None or (self.receiver.in_data and not self.receiver.complete)
+        if in_data or not self._greeted or isinstance(error, Goodbye | ConnectionError):
+            raise error
+        if isinstance(error, SyntaxFault):
+            return Reply(error.code, str(error), error.status)
+        log.exception("session.bug", client=self.address, exc_info=error)
+        self.state.end_transaction()
+        return LOCAL_ERROR
+
+    # -- reading and writing -------------------------------------------------------------------------------------------
+
+    def _check_partial_line(self, bytes_max: int) -> None:
+        """Raise Goodbye if the incomplete line in the read buffer is far longer than `bytes_max`."""
+        if len(self.read_buffer) > bytes_max + OVERLONG_BYTES_MAX:
+            raise Goodbye(LINE_TOO_LONG)
+
+    def _resume_reading(self) -> None:
+        if self._reading_paused and len(self.read_buffer) <= PAUSE_BYTES and not self._wire.is_closing():
+            self._reading_paused = False
+            self._wire.resume_reading()
+
+    async def _wait_for_data(self) -> None:
+        """Wait until more data has arrived. Raises ConnectionResetError if the client has stopped sending."""
+        if self._eof:
+            raise ConnectionResetError("the client has left")
+        self._resume_reading()
+        self._data_waiter = self.loop.create_future()
+        await self._data_waiter
+
+    def _wake_reader(self) -> None:
+        if self._data_waiter is not None and not self._data_waiter.done():
+            self._data_waiter.set_result(None)
+
+    def _write_out(self) -> None:
+        """Pass the collected replies to the transport. Drop them if it is closing, where uvloop would raise."""
+        if self._out:
+            out, self._out = self._out, b""
+            if not self._wire.is_closing():
+                self._wire.write(out)
+
+    # -- the greeting --------------------------------------------------------------------------------------------------
+
+    def _greet(self) -> Answer:
+        """Return the greeting. Raises Goodbye if the client is refused."""
         refusal = self._registry.enter(self)
         if refusal is not None:
             raise Goodbye(refusal)
         if self.options.peer_of is not None:
             self._identify_peer(self.options.peer_of)
-        return self.state.greeting()
+        greeting = self.state.greeting()
+        if self._sinks is not None or self.options.limits.greeting_delay_s:
+            return self._delay_greeting(greeting)
+        self._greeted = True
+        return greeting
 
-    async def _greet(self) -> None:
-        greeting = self._admit()
+    async def _delay_greeting(self, greeting: Reply) -> Reply:
         if self._sinks is not None:
             await self._sinks.connect()
-        delay_s = self.options.limits.greeting_delay_s
-        if delay_s:
-            await asyncio.sleep(delay_s)
+        if self.options.limits.greeting_delay_s:
+            await asyncio.sleep(self.options.limits.greeting_delay_s)
             self._demand_turn("before the greeting")
-        self._out += greeting.wire
+        self._greeted = True
+        return greeting
 
     def _identify_peer(self, peer_of: Callable[[bytes], str]) -> None:
         certificate = self._wire.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -250,268 +458,197 @@ class SmtpSession(InboundConnection):
             log.warning("mesh.peer_refused", client=self.address, reason=str(error))
             raise Goodbye(Reply(554, "not a member of this cluster", "5.7.1")) from None
 
-    async def _answer_next(self) -> None:
-        """Deal with what the task was started for. A client that was refused gets no answer to what it has sent."""
-        self.read_buffer.check()
-        line_max = self._line_max
-        await self._answer(await self._read_line(line_max), line_max)
-        if self._ending or self._draining:
-            self._end_if_asked()
+    # -- the end -------------------------------------------------------------------------------------------------------
 
-    async def _serve_commands(self) -> None:
-        """Answer commands until an exception ends the session."""
-        line_max = self._line_max
-        while True:
-            for _ in range(COMMANDS_PER_TURN_MAX):
-                line = None if self.receiver.in_data else self.read_buffer.take_line(line_max)
-                good = await self._answer(line or await self._await_line(line_max), line_max)
-                if self._ending or self._draining:
-                    self._end_if_asked()
-                if not good:
-                    break
-            await asyncio.sleep(0)
+    def _build_closing_reply(self) -> Reply:
+        return Reply(421, f"{self.hostname} is closing", "4.3.2")
 
     def _end_if_asked(self) -> None:
         if not self.receiver.in_data and (self._ending or self.state.transaction is None):
-            raise Goodbye(self._closing())
+            raise Goodbye(self._build_closing_reply())
 
-    async def _await_line(self, line_max: int, *, command: bool = True) -> bytes:
-        """Send the collected replies and read a line. The idle timeout is for the line, not for its pieces."""
-        self._pass_turn()
-        if self._paused:
-            await self._writer.drain()
-        if command and not self.receiver.chunked:  # between chunks, a command may leave a file to be removed
-            self.read_buffer.inline_handler = self._answer_inline
-        return await self._read_line(line_max)
-
-    async def _read_line(self, line_max: int) -> bytes:
-        """Wait for a whole line. Empty if a message has arrived instead, or a reply has to be reviewed by sinks."""
-        receiver = self.receiver
-        try:
-            line: bytes | None = b""
-            while not (receiver.arrived or self._reply_to_review):
-                if receiver.passing:  # a client that has left gets its reply first, if it still reads
-                    await receiver.wait_passed()
-                    self.read_buffer.check()
-                    continue
-                if not receiver.in_data and (line := self.read_buffer.take_line(line_max)) is not None:
-                    break
-                await self.read_buffer.wait()
-                if self._paused:
-                    await self._writer.drain()
-        finally:
-            self.read_buffer.inline_handler = None
-        self.watch.stop()
-        return line or b""
-
-    def _answer_inline(self, data: bytes) -> tuple[int, bool]:
-        """Answer simple commands as they arrive, without waking the session's task.
-
-        Returns how many bytes were handled, and whether the task has to look at the rest: long or malformed lines, and
-        commands whose answer has to wait.
-        """
-        receiver = self.receiver
-        if self._reply_to_review is not None or self._paused or receiver.arrived:
-            return 0, True
-        if receiver.passing:
-            return 0, False
-        state, at, size, count = self.state, 0, len(data), 0
-        while command := PLAIN_COMMAND.match(data, at, at + self._line_max):
-            verb, argument, end = command[1].upper(), command[2].decode().strip(), command.end()
-            answer = state.verbs.get(verb)
-            if (answer is None and verb != b"DATA") or (end < size and verb in LAST_IN_GROUP):
-                if verb == b"BDAT" and (taken := receiver.take_only_chunk(argument, data, end)):
-                    return end + taken, receiver.arrived  # the replies so far go with the one to the message
-                break
-            at, count = end, count + 1
-            try:
-                try:
-                    reply = receiver.data(argument) if answer is None else answer(state, argument)
-                except Exception as error:
-                    reply = self._reply_to_error(error)
-                if reply is BYE:
-                    self._quit_inline()
-                    return at, False
-                if receiver.hooks is not None and self._sinks is not None and self._sinks.may_refuse(verb, reply):
-                    self._reply_to_review = verb, reply
-                    return at, True
-                if reply.code in BAD_CODES:
-                    state.count_bad_command()
-                self._out += reply.wire
-                if self._ending or self._draining:
-                    self._end_if_asked()
-            except Goodbye as goodbye:
-                self.read_buffer.fail(goodbye)
-                return at, False
-            if at == size or reply.code >= 400 or count == INLINE_COMMANDS_MAX:
-                break
-        if at:
-            self._pass_turn()
-        return at, self._paused or (at < size and (size - at > self._line_max or data.find(b"\n", at) >= 0))
-
-    def _quit_inline(self) -> None:
-        if self._handler_coroutine is None:
-            self._out += BYE.wire
-            self._close()
-        else:
-            self.read_buffer.fail(Goodbye(BYE))
-
-    def _answer_message(self, reply: Reply) -> None:
-        """Send the reply to a message without waking the session's task."""
-        try:
-            if reply.code in BAD_CODES:
-                self.state.count_bad_command()
-            self._out += reply.wire
-            if self._ending or self._draining:
-                self._end_if_asked()
-        except Goodbye as goodbye:
-            self.read_buffer.fail(goodbye)
+    def _hang_up(self, reply: Reply) -> None:
+        """Stop waiting for the client and end the session with `reply`."""
+        if self._over:
             return
-        self._pass_turn()
-        self.read_buffer.offer_again()
+        if self._task is None:
+            self._end(reply, linger=self._stream_receiver is not None)
+        else:
+            self._last_reply = reply
+            self._task.cancel()
 
-    async def _answer(self, line: bytes, line_max: int) -> bool:
-        """Answer a command line; False if the command was refused."""
-        self._busy = True
-        try:
-            arrived = self.receiver.arrived
-            reply = await (self.receiver.finish() if arrived else self._find_reply(line, line_max))
-        except Exception as error:
-            reply = self._reply_to_error(error)
-        finally:
-            self._busy = False
-        if reply is not None:
-            if reply.code in BAD_CODES:
-                self.state.count_bad_command()
-            self._out += reply.wire
-        if self.receiver.is_stale:
-            await self.receiver.discard()
-        if len(self._out) > OUT_BYTES_MAX:
-            await self._flush()
-        return reply is None or reply.code < 400
+    def _end_for(self, error: Exception) -> None:
+        """End the session because of an exception."""
+        if isinstance(error, Goodbye):
+            self._end(error.reply, linger=bool(self.state.client.helo) and error.reply.code != BYE.code)
+        elif isinstance(error, ConnectionError | ssl.SSLError):
+            self._end(None)
+        else:
+            log.exception("session.bug", client=self.address, exc_info=error)
+            self._end(BROKEN, linger=True)
 
-    async def _find_reply(self, line: bytes, line_max: int) -> Reply | None:
-        """The reply to a command line; None if it has been sent already."""
-        if self._reply_to_review is not None and self._sinks is not None:
-            (verb, reply), self._reply_to_review = self._reply_to_review, None
-            return await self._sinks.review(verb, reply)
-        if len(line) > line_max:
-            return LINE_TOO_LONG
-        if not line.endswith(b"\r\n") and self.options.mail_data.bare_newlines == "refuse":
-            return BARE_LF
-        verb, argument = split_line(line)
-        if verb in LAST_IN_GROUP:
-            self._demand_turn(verb.decode("ascii"))
-        answer = self.state.verbs.get(verb)
-        if verb == b"DATA":
-            return self.receiver.data(decode_line(argument))
-        if answer is not None:
-            odd = verb in HELLO_VERBS and self.state.takes_odd_names
-            reply = answer(self.state, decode_hello(argument) if odd else decode_line(argument))
-            if reply is BYE:
-                raise Goodbye(BYE)
-            if self._sinks is not None and self._sinks.may_refuse(verb, reply):
-                return await self._sinks.review(verb, reply)
-            return reply
-        awaited = self._awaited_verbs.get(verb)
-        if awaited is not None:
-            return await awaited(decode_line(argument))
-        if verb in HTTP_VERBS:
-            raise Goodbye(UNKNOWN_VERB)
-        return UNKNOWN_VERB
+    def _end(self, reply: Reply | None, *, linger: bool = False) -> None:
+        """End the command loop for good, send the last reply and close the connection."""
+        self._over = True
+        self.watch.stop()
+        if linger or self._stream_receiver or self.receiver.message or self._sinks:
+            self._task = self.loop.create_task(self._wind_up(reply, linger=linger))
+        else:
+            self._out += reply.wire if reply else b""
+            self._close()
 
-    def _demand_turn(self, verb: str) -> None:
-        """Goodbye if the client has sent more without waiting for the reply to `verb`, and `pipelining` is strict."""
-        if len(self.read_buffer) and self.options.pipelining == "strict":
-            log.info("session.out_of_turn", client=self.address, verb=verb)
-            raise Goodbye(OUT_OF_TURN)
+    async def _wind_up(self, reply: Reply | None, *, linger: bool) -> None:
+        """Do the parts of `_end` that have to wait."""
+        async with contextlib.AsyncExitStack() as stack:
+            if self._sinks is not None:
+                stack.push_async_callback(self._sinks.close)
+            stack.push_async_callback(self.receiver.discard)
+            stack.callback(self._close)
+            if self._stream_receiver is not None:
+                await self._stream_receiver.finish()
+            self._out += reply.wire if reply else b""
+            if linger:
+                await self._linger()
 
-    def _reply_to_error(self, error: Exception) -> Reply:
-        """The reply to a command that raised an exception. Exceptions that end the session are raised again.
+    async def _linger(self) -> None:
+        """Send the last reply, then discard for a moment what the client still sends.
 
-        An error of this program is answered 451, so that the client keeps the message and tries again.
+        Closing a socket with unread data resets the connection, and the client would lose the reply.
         """
-        if isinstance(error, SyntaxFault):
-            return Reply(error.code, str(error), error.status)
-        if isinstance(error, Goodbye | HangUp | ConnectionError):
-            raise error
-        log.exception("session.bug", client=self.address, exc_info=error)
-        self.state.end_transaction()
-        return LOCAL_ERROR
+        self._write_out()
+        with contextlib.suppress(OSError):  # TimeoutError and ConnectionError are among them
+            if self._wire.can_write_eof() and not self._wire.is_closing():
+                self._wire.write_eof()
+            count_max = self.watch.received_count + LINGER_BYTES_MAX
+            async with asyncio.timeout(LINGER_S):
+                while self.watch.received_count < count_max:
+                    self.read_buffer.clear()
+                    await self._wait_for_data()
 
-    def _closing(self) -> Reply:
-        return Reply(421, f"{self.options.hostname} is closing", "4.3.2")
-
-    def _pass_turn(self) -> None:
-        """Start the client's clock, and send the collected replies at the end of this turn of the event loop."""
-        self.watch.await_client(time.monotonic(), data=self.receiver.in_data)
-        self._end_of_turn.call(self._write_out)
+    def _close(self) -> None:
+        self.read_buffer.clear()
+        self._registry.leave(self)
+        self._write_out()
+        self._wire.close()
 
     # -- the stream of a peer ------------------------------------------------------------------------------------------
 
-    async def _stream(self, argument: str) -> Reply:
-        """Returns only a refusal: no command follows a stream, whatever ends it."""
+    def _begin_stream(self, argument: str) -> Reply:
+        """Answer `XSMTPMESH STREAM`. After a positive reply the peer sends only frames, until the session ends."""
         state = self.state
         if argument.upper() != peer_stream.STREAM:
             raise SyntaxFault(f"syntax: {KEYWORD} {peer_stream.STREAM}")
         if not state.extended or state.transaction is not None:
             return BAD_SEQUENCE
-        receiver = StreamReceiver(
+        self._stream_receiver = StreamReceiver(
             state.described_client, self.options.mail_data, self._acceptor, self._registry.memory, self._send_streamed
         )
-        self._streaming = True
-        self._send_streamed(peer_stream.GO_AHEAD.wire)
-        try:
-            await receiver.serve(self.read_buffer)
-        except Exception as error:
-            self._reply_to_error(error)
-            raise Goodbye(BROKEN) from error
+        return peer_stream.GO_AHEAD
 
     def _send_streamed(self, replies: bytes) -> None:
         self._out += replies
         self.watch.await_client(time.monotonic())
         self._write_out()
-        if self._paused:  # it sends, and does not read
+        if self._paused:  # the peer sends frames but does not read the replies
             self.abort()
 
-    # -- TLS and AUTH --------------------------------------------------------------------------------------------------
+    # -- TLS -----------------------------------------------------------------------------------------------------------
 
     async def _starttls(self, argument: str) -> Reply | None:
+        """Answer STARTTLS and do the handshake. Raises ConnectionError if the handshake fails or times out."""
         context = self.options.choose_tls(self.options.starttls, self.address)
         if context is None or self.state.client.tls or self.state.transaction is not None:
             return BAD_SEQUENCE
         if argument:
             return Reply(501, "no parameters allowed", "5.5.4")
-        if len(self.read_buffer):
+        if self.read_buffer:
             raise Goodbye(Reply(554, "commands after STARTTLS in the clear", "5.7.0"))
         refusal = self.options.check_rate(ClientEvent.HANDSHAKE, self.address)
         if refusal is not None:
             return refusal
+        if self._eof:
+            raise ConnectionResetError("the client has left")
         self._out += Reply(220, "ready to start TLS", "2.0.0").wire
-        self._write_out()  # no drain: the handshake may begin as soon as this is read
+        self._write_out()  # nothing may be awaited before `start_tls`: the client answers this with its handshake
         try:
-            tls = await self._shake_hands(context)
+            async with asyncio.timeout(self.options.limits.handshake_timeout_s):
+                transport = await self.loop.start_tls(self._wire, self, context, server_side=True)
         except OSError as error:
-            log.info("tls.failed", client=self.address, listener=self.options.listener, reason=_explain_tls(error))
+            reason = getattr(error, "reason", None) or str(error) or type(error).__name__
+            log.info("tls.failed", client=self.address, listener=self.options.listener, reason=reason)
             raise ConnectionError("no TLS") from error
-        self.state.begin_tls(tls)
+        if transport is None:
+            raise ConnectionResetError("the client has left")
+        self.transport = self._wire = transport
+        self.state.begin_tls(_describe_tls(transport))
         return None
 
-    async def _exchange_auth(self, challenge: str) -> bytes:
-        """Send a challenge of AUTH and wait for the client's response."""
-        self._out += f"334 {challenge}\r\n".encode()
-        line = self.read_buffer.take_line(RESPONSE_BYTES_MAX)
-        if line is None:
-            line = await self._await_line(RESPONSE_BYTES_MAX, command=False)
-        if len(line) > RESPONSE_BYTES_MAX:
-            raise SyntaxFault("line too long", "5.5.2", code=500)
+    # -- AUTH, by aiosmtpd's mechanisms --------------------------------------------------------------------------------
+
+    async def _run_mechanism(self, argument: str) -> auth.Credentials | Reply:
+        """Have aiosmtpd's mechanism ask the client for credentials. Return them, or the reply that ends the attempt."""
+        name, _, initial = argument.partition(" ")
+        mechanism = self._auth_methods.get(name.upper())
+        if mechanism is None:
+            return auth.UNKNOWN_MECHANISM
+        self.session, self.envelope = Session(self.loop), Envelope()
+        self.session.peer = self.address
+        self._reader = cast("asyncio.StreamReader", self)  # a mechanism calls only `readline`
+        self._auth_response, self._auth_refusal = initial.encode(), auth.WRONG
+        result = await mechanism.method(self, [name, initial] if initial else [name])
+        if not result.success:
+            return self._auth_refusal
+        if name.upper() == "PLAIN" and auth.acts_for_another(self._auth_response):
+            return auth.WRONG
+        return auth.decode_credentials(result.auth_data)
+
+    async def push(self, status: str | bytes) -> None:
+        """Send a challenge of an AUTH mechanism, or keep its refusal for the command loop to send and count."""
+        if isinstance(status, bytes):
+            self._out += status + b"\r\n"
+        else:
+            code, enhanced_status, text = status.split(" ", 2)
+            self._auth_refusal = Reply(int(code), text, enhanced_status)
+
+    async def readline(self) -> bytes:
+        """Read the client's response to an AUTH challenge. Raises SyntaxFault if the line is too long."""
+        self._write_out()
+        self.watch.await_client(time.monotonic())
+        try:
+            while not (end := self.read_buffer.find(b"\n") + 1):
+                self._check_partial_line(auth.RESPONSE_BYTES_MAX)
+                await self._wait_for_data()
+        finally:
+            self.watch.stop()
+        self._auth_response = bytes(self.read_buffer[:end])
+        del self.read_buffer[:end]
+        if end > auth.RESPONSE_BYTES_MAX:
+            raise SyntaxFault(LINE_TOO_LONG.text, LINE_TOO_LONG.status, code=LINE_TOO_LONG.code)
         self._demand_turn("AUTH")
-        return line.rstrip(b"\r\n")
+        return self._auth_response
 
     async def _approve_login(self) -> Reply | None:
-        """Ask the sinks about a client that has logged in: None, or the refusal."""
+        """Ask the sinks about a client that has logged in. Return their refusal, or None."""
         return await self._sinks.auth() if self._sinks is not None else None
 
 
-def _explain_tls(error: BaseException) -> str:
-    return getattr(error, "reason", None) or str(error) or type(error).__name__
+def _describe_client(
+    transport: asyncio.BaseTransport, options: SessionOptions, proxied: ProxiedClient | None
+) -> Client:
+    peer = transport.get_extra_info("peername") or ("unknown", 0)
+    address, port = (peer[0], peer[1]) if isinstance(peer, tuple) else ("local", 0)
+    if proxied is not None:
+        address, port = proxied.address, proxied.port
+    local = transport.get_extra_info("sockname")
+    local_address, local_port = (local[0], local[1]) if isinstance(local, tuple) else ("", 0)
+    tls = _describe_tls(transport)
+    return Client(address, port, listener=options.listener, tls=tls, local_address=local_address, local_port=local_port)
+
+
+def _describe_tls(transport: asyncio.BaseTransport) -> str:
+    """Return the TLS version and cipher of a transport, or an empty string without TLS."""
+    tls = cast("ssl.SSLObject | None", transport.get_extra_info("ssl_object"))
+    if tls is None:
+        return ""
+    cipher = tls.cipher()
+    return f"{tls.version()} {cipher[0] if cipher else ''}".strip()

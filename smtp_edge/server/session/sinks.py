@@ -4,7 +4,7 @@ their own. The questions themselves and what the verdicts mean are in `smtp_edge
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 
 from smtp_edge.reply import Goodbye, Reply
@@ -76,13 +76,13 @@ class SessionSinks:
 
     # -- commands that sinks answer ------------------------------------------------------------------------------------
 
-    def take_verbs(self) -> dict[bytes, Callable[[str], Awaitable[Reply]]]:
+    def take_verbs(self) -> dict[bytes, Callable[[str], Coroutine[None, None, Reply]]]:
         """The commands that sinks answer; they replace the server's own answers to the same verbs."""
         state, commands = self._state, self._commands
         if commands is None:
             return {}
         state.sink_keywords = lambda: commands.keywords(state.client, state.origin)
-        found: dict[bytes, Callable[[str], Awaitable[Reply]]] = {}
+        found: dict[bytes, Callable[[str], Coroutine[None, None, Reply]]] = {}
         for verb in commands.verbs:
             name = verb.name.encode()
             otherwise = partial(state.verbs.get(name, _refuse_unknown), state)

@@ -8,22 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
-from typing import NoReturn
 
 import structlog
 
-from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Transfer
+from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, ReceivedMessage, Transfer
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 from smtp_edge.runtime.end_of_turn import end_of_turn
 from smtp_edge.runtime.logs import record_writer
+from smtp_edge.server.data.parser import has_bare
 from smtp_edge.server.data.receive_memory import ReceiveMemory
-from smtp_edge.server.data.whole_message import read_stuffed
-from smtp_edge.server.data.writer import MailDataOptions
+from smtp_edge.server.data.writer import MailDataOptions, check_header, find_header_end
 from smtp_edge.server.session.data_commands import describe_transaction
 from smtp_edge.server.session.options import Acceptor
-from smtp_edge.server.session.read_buffer import ReadBuffer
 from smtp_edge.smtp.dot_stuffing import is_stuffed
 from smtp_edge.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
 
@@ -51,23 +49,20 @@ class StreamReceiver:
         """The beginning of a frame."""
         self._count = self._open_count = 0
         self._replies: list[str] = []
-        self._tasks: set[asyncio.Task[None]] = set()
         self._answered: asyncio.Event | None = None
         """Set when the last open frame has its reply, once the stream is ending."""
 
-    async def serve(self, read_buffer: ReadBuffer) -> NoReturn:
-        """Take frames until the read buffer raises what ends the session."""
-        try:
-            while True:
-                await read_buffer.stream_to(self._take)
-        finally:
-            if self._open_count:
-                self._answered = asyncio.Event()
-                await self._answered.wait()
-            self._flush()
+    async def finish(self) -> None:
+        """Wait until every frame that was taken has its reply, and send the replies."""
+        if self._open_count:
+            self._answered = asyncio.Event()
+            await self._answered.wait()
+        self._flush()
 
-    def _take(self, segment: bytes) -> None:
-        self._unread += segment
+    def read(self, buffer: bytearray) -> None:
+        """Empty `buffer`, and pass each complete frame to the acceptor. Raises Goodbye for a malformed frame."""
+        self._unread += buffer
+        buffer.clear()
         try:
             frames, size = split_frames(self._unread)
         except FrameFault as fault:
@@ -75,7 +70,7 @@ class StreamReceiver:
             raise Goodbye(NO_FRAME) from None
         del self._unread[:size]
         parsed = list(map(parse_frame, frames))  # each step for all frames: see `runtime.end_of_turn`
-        for message in list(map(self._read, parsed)):
+        for message in list(map(self._build_message, parsed)):
             number = self._count
             self._count += 1
             if message is None or self._open_count >= OPEN_COUNT_MAX or not self._memory.take(message.data.size_bytes):
@@ -83,14 +78,17 @@ class StreamReceiver:
             else:
                 self._receive(number, message)
 
-    def _read(self, parsed: tuple[Envelope, Transfer, bytes] | None) -> ReceivedMessage | None:
+    def _build_message(self, parsed: tuple[Envelope, Transfer, bytes] | None) -> ReceivedMessage | None:
         """The message of a frame, if a transaction would accept all of it up to the final dot."""
         if parsed is None:
             return None
         envelope, transfer, text = parsed
-        data = read_stuffed(text, self._options) if is_stuffed(text) else None
-        if data is None:
+        options, header = self._options, text[: find_header_end(text) or len(text)]
+        if len(text) > min(options.inline_bytes_max, options.size_bytes_max) or not is_stuffed(text) or has_bare(text):
             return None
+        if check_header(header, options) is not None:
+            return None
+        data = MailData(len(text), text, None, header[:HEADER_KEPT_MAX])
         for recipient in envelope.recipients:
             if self._acceptor.check_recipient(self._client, recipient, data.size_bytes, envelope.sender) is not None:
                 return None
@@ -100,25 +98,10 @@ class StreamReceiver:
         self._open_count += 1
         answer = partial(self._answer, number, message, time.monotonic())
         try:
-            rest = self._acceptor.receive(message, answer)
-        except Exception as error:
-            answer(self._explain(error))
-            return
-        if rest is not None:
-            task = self._loop.create_task(self._await(rest, answer))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    async def _await(self, rest: Coroutine[None, None, Reply], answer: Callable[[Reply], None]) -> None:
-        try:
-            reply = await rest
-        except Exception as error:
-            reply = self._explain(error)
-        answer(reply)
-
-    def _explain(self, error: Exception) -> Reply:
-        log.exception("session.bug", client=self._client.address, exc_info=error)
-        return LOCAL_ERROR
+            self._acceptor.receive(message, answer)
+        except Exception:
+            log.exception("session.bug", client=self._client.address)
+            answer(LOCAL_ERROR)
 
     def _answer(self, number: int, message: ReceivedMessage, began: float, reply: Reply) -> None:
         envelope, size_bytes, took_s = message.envelope, message.data.size_bytes, time.monotonic() - began

@@ -66,7 +66,7 @@ class SlowClientWatch:
 
     def stop(self) -> None:
         """Stop the clock: the server is busy."""
-        self._silent_since = None
+        self._silent_since, self._data = None, False
 
     def find_timeout(self, now: float) -> Reply | None:
         """The last reply of the session if the client has been too slow, else None."""

@@ -11,10 +11,10 @@ import ast
 import asyncio
 import itertools
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from msgspec.structs import replace
 from structlog.testing import capture_logs
@@ -154,17 +154,11 @@ class _Acceptor:
     ) -> Reply | None:
         return Reply(550, "known text: no route", "5.4.4") if recipient.domain == NOWHERE else None
 
-    def receive(
-        self, message: ReceivedMessage, on_reply: Callable[[Reply], None]
-    ) -> Coroutine[None, None, Reply] | None:
-        return self.accept(message)
-
-    async def accept(self, message: ReceivedMessage) -> Reply:
-        await asyncio.sleep(0)
+    def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
         if self._flags & BROKEN:
             raise ZeroDivisionError(CANARY)
         self.messages.append(message)
-        return Reply(250, "known text: queued", "2.0.0")
+        asyncio.get_running_loop().call_soon(on_reply, Reply(250, "known text: queued", "2.0.0"))
 
     def spool(self) -> Spool:
         return Spool(bool(self._flags & FULL))
@@ -189,9 +183,10 @@ def known_texts() -> frozenset[str]:
     texts = {"known text: no route", "known text: queued", f"{HOSTNAME} is closing", f"{HOSTNAME} ESMTP smtpmesh", ""}
     texts |= {"syntax: FROM:<address>", "syntax: TO:<address>", HOSTNAME, "relaying denied"}
     texts |= {f"bad {name}" for name in ("NAME", "ADDR", "HELO", "PORT", "PROTO", "IDENT", "XAGE", "XATTEMPTS", "XDUE")}
+    texts |= {"Can't decode base64", "Can't split auth value", "Auth aborted"}  # from aiosmtpd's mechanisms
     folder = Path(smtp_edge.server.__file__).parent
     for path in [
-        *folder.glob("*.py"),
+        *folder.rglob("*.py"),
         *(folder.parent / "smtp").glob("*.py"),
         folder.parent / "reply.py",
         folder.parent / "applications/xclient.py",
@@ -300,15 +295,14 @@ class SessionOrdeal:
         raise AssertionError("the session hangs")
 
     def _waits(self) -> bool:
-        if self.session._out:
+        session = self.session
+        if session._out:
             return False
-        task = cast("asyncio.Task[None] | None", self.session._handler_coroutine)
-        if task is None:
-            return (self.session.transport is None) == self._transport.closing and not self.session.receiver.passing
-        if self._transport.closing or task.done():
-            return task.done() and self.session.transport is None
-        waiter = self.session.read_buffer._waiter
-        return waiter is not None and not waiter.done()
+        if self._transport.closing:
+            return session.transport is None and session._over and (session._task is None or session._task.done())
+        if session._waiting or session._over:
+            return session._data_waiter is not None and not session._data_waiter.done()
+        return True
 
     def _listen(self) -> list[str]:
         written = bytes(self._transport.written[self._heard :])
@@ -332,7 +326,7 @@ class SessionOrdeal:
         if not self._flags & BROKEN:
             bugs = [line for line in self._logs if line["event"].endswith(".bug") and line["event"] != "auth.bug"]
             assert not bugs, bugs
-        task = self.session._handler_coroutine
+        task = self.session._task
         assert task is None or task.exception() is None
         assert self._registry.memory.kept_bytes == 0
         assert self._registry.present == 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -65,7 +65,7 @@ class Remembering:
         self.messages: list[ReceivedMessage] = []
         self.answer: Callable[[ReceivedMessage], Reply] = lambda message: Reply(250, "Ok: queued as Q1", "2.0.0")
         self.admission: Reply | None = None
-        self.awaited, self.delay_s = False, 0.0
+        self.delay_s = 0.0
         self.declared: list[int] = []
         """Sizes at RCPT."""
         self._spool = Spool(directory)
@@ -79,17 +79,8 @@ class Remembering:
         self.declared.append(size_bytes)
         return Reply(550, "no route to this destination", "5.4.4") if recipient.domain == "nowhere.test" else None
 
-    def receive(
-        self, message: ReceivedMessage, on_reply: Callable[[Reply], None]
-    ) -> Coroutine[None, None, Reply] | None:
-        """The reply comes by itself, unless `awaited` is set."""
-        if self.awaited:
-            return self.accept(message)
+    def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
         asyncio.get_running_loop().call_later(self.delay_s, on_reply, self._judge(message))
-        return None
-
-    async def accept(self, message: ReceivedMessage) -> Reply:
-        return self._judge(message)
 
     def _judge(self, message: ReceivedMessage) -> Reply:
         reply = self.answer(message)

@@ -41,7 +41,7 @@ def room(tmp_path: Path) -> Room:
 async def take(writer: MailDataWriter, *chunks: bytes) -> MailData | Reply:
     for chunk in chunks:
         writer.feed(chunk)
-    return await writer.finish()
+    return writer.finish() or await writer.finish_file()
 
 
 async def test_small_mail_stays_in_memory_and_counts_there_until_it_is_the_queues(room: Room) -> None:
@@ -106,7 +106,7 @@ async def test_many_tiny_segments_do_not_pile_up(room: Room) -> None:
     for _ in range(900):
         writer.feed(b"x")
     assert len(writer._parts) <= PARTS_MAX
-    assert await writer.finish() == MailData(900, inline=b"x" * 900, header=b"x" * 900)
+    assert writer.finish() == MailData(900, inline=b"x" * 900, header=b"x" * 900)
 
 
 @pytest.mark.parametrize(

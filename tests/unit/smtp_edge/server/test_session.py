@@ -87,10 +87,9 @@ async def test_a_pipelined_group_gets_its_replies_in_order(tmp_path: Path) -> No
         assert await client.reply() == ""
 
 
-@pytest.mark.parametrize("awaited", [False, True])
-async def test_what_a_client_says_behind_a_message_waits_for_its_reply(tmp_path: Path, awaited: bool) -> None:
+async def test_what_a_client_says_behind_a_message_waits_for_its_reply(tmp_path: Path) -> None:
     async with open_listener(tmp_path) as door:
-        door.acceptor.delay_s, door.acceptor.awaited = 0.05, awaited
+        door.acceptor.delay_s = 0.05
         client = await door.client()
         message = b"MAIL FROM:<a@example.org>\r\nRCPT TO:<b@example.net>\r\nDATA\r\n"
         client.write(message)

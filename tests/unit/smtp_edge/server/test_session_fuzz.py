@@ -116,7 +116,7 @@ class Model(RuleBasedStateMachine):
 
     @rule(line=st.binary(max_size=20).filter(lambda line: b"\n" not in line))
     def talk_nonsense(self, line: bytes) -> None:
-        assert self.say(b"X" + line + b"\r\n")[:3] == "500"
+        assert self.say(b"X?" + line + b"\r\n")[:3] == "500"
 
     def take(self, data: bytes) -> None:
         """A message is accepted."""

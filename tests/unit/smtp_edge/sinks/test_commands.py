@@ -128,7 +128,7 @@ def test_no_verb_and_no_keyword_of_the_servers_own_can_be_taken() -> None:
     ordeal = SessionOrdeal(loop, TLS)
     try:
         state: ProtocolState = ordeal.session.state
-        own = {*state.verbs, b"DATA"} | set(ordeal.session._awaited_verbs) | HTTP_VERBS
+        own = {*state.verbs, *ordeal.session._verbs, *HTTP_VERBS}
         assert {word.decode() for word in own} - FREE <= BUILT_IN_VERBS
         words = {line.partition(" ")[0] for line in state.keywords()[1:]}
         assert words | {"STARTTLS", "XSMTPMESH"} <= BUILT_IN_KEYWORDS

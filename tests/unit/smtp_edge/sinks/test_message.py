@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Recipient
 from smtp_edge.queue.spool import Spool
-from smtp_edge.server.data.header_scan import HeaderScan
+from smtp_edge.server.data.writer import find_header_end
 from smtp_edge.sinks.message.message import Content, Message, rewrite
 from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
 
@@ -22,10 +22,8 @@ MAIL = b"Received: a\r\nSubject: one\r\nX-A: 1\r\nSUBJECT: two\r\n\r\nHello\r\n.
 def inline(text: bytes) -> MailData:
     """As an intake would have it."""
     stuffed = DotStuffing().feed(text)
-    scan = HeaderScan(bytes_max=1 << 24)
-    scan.feed(stuffed)
-    scan.finish()
-    return MailData(len(stuffed), inline=stuffed, header=scan.kept)
+    header = stuffed[: find_header_end(stuffed) or len(stuffed)]
+    return MailData(len(stuffed), inline=stuffed, header=header[:HEADER_KEPT_MAX])
 
 
 async def spooled(text: bytes, directory: Path) -> MailData:

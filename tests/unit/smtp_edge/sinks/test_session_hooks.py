@@ -428,7 +428,7 @@ async def test_recipients_whom_no_sink_wants_are_answered_as_they_come() -> None
     await spoken.begin()
     spoken.hear("MAIL FROM:<sue@example.net>")
     spoken.hear("RCPT TO:<ann@here.test>")
-    assert not spoken.session.read_buffer._waiter.done(), "the session's task is not woken"
+    assert spoken.session._task is None, "no task is started"
     await asyncio.sleep(0)
     assert spoken.said() == ["250", "250"]
     assert sink.asked == []
@@ -463,9 +463,9 @@ async def test_replies_keep_their_order_while_a_sink_thinks_about_one_of_them() 
     await spoken.turn()
 
 
-@pytest.mark.parametrize(("begun", "replies"), [(False, ["421"]), (True, ["250", "421"])])
-async def test_a_session_that_is_closed_when_a_sink_is_to_be_asked(begun: bool, replies: list[str]) -> None:
-    """What the sink thinks about already is answered first."""
+@pytest.mark.parametrize("begun", [False, True])
+async def test_a_session_that_is_closed_when_a_sink_is_to_be_asked(begun: bool) -> None:
+    """A command that has arrived is answered first, whether or not its task has begun."""
     gate = asyncio.Event()
 
     class Thinks(Says):
@@ -482,7 +482,7 @@ async def test_a_session_that_is_closed_when_a_sink_is_to_be_asked(begun: bool, 
     await spoken.turn()
     gate.set()
     await spoken.turn()
-    assert spoken.said() == replies
+    assert spoken.said() == ["250", "421"]
     spoken.transport.close()
     await spoken.turn()
 
