@@ -158,3 +158,5 @@ class Standing:
     """Those of them that were stopped in an orderly way."""
     age_s: float = 0.0
     """Since this node was started."""
+    forgotten: frozenset[NodeId] = frozenset()
+    """Former members that an operator has forgotten or revoked, unlike those whose records have merely expired."""

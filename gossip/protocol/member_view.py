@@ -107,7 +107,8 @@ class MemberView:
             if state is MemberState.LEFT:
                 stopped.add(node)
         members = 1 + len(heard_at) + len(away_s) - len(stopped)
-        return Standing(members, heard_at, away_s, frozenset(stopped), now - self._began_at)
+        forgotten = frozenset({*machine.notices.list_forgotten(), *machine.revocations}.difference(heard_at, away_s))
+        return Standing(members, heard_at, away_s, frozenset(stopped), now - self._began_at, forgotten)
 
     def members(self, now: float, wall: int) -> tuple[MemberStatus, ...]:
         """Every member as seen from here, also one that is away with mail and whose records have expired."""

@@ -67,6 +67,10 @@ class NoticeBoard:
         heard = record.version.epoch if record is not None else epoch
         return heard is None or heard <= self._forgotten[node]
 
+    def list_forgotten(self) -> list[NodeId]:
+        """Return the nodes for which `is_forgotten` is true."""
+        return [node for node in self._forgotten if self.is_forgotten(node)]
+
     def duplicate_reporters(self, node: NodeId) -> tuple[NodeId, ...]:
         """The nodes that saw two machines with this node's key."""
         return self._reporters.get(node, ())

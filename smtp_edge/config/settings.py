@@ -272,6 +272,8 @@ class QueueSettings(Section):
     """What happens to new mail while no other relay can keep a copy."""
     copies_takeover: Literal["majority", "alone"] = "majority"
     """Whether the relay that has the copies needs others to hold their owner for dead."""
+    copies_zone: Literal["other", "same"] = "other"
+    """The preferred zone of the relay that keeps the copies: "other" survives the loss of a site, "same" is faster."""
     inline_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 100 * 1024
     """Larger mail data goes to spool files."""
     cut_through: bool = True

@@ -23,6 +23,7 @@ from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import complete_bounces
 from smtp_edge.queue.entry import Claim, DeliveryState, Key, OperatorDecision, utc_now
+from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.queue.store import MessageStore
 
@@ -35,6 +36,8 @@ ROUND_PAUSE_S = 0.05
 """Before the next round: a delivery that was just claimed takes a moment to appear in memory."""
 DAMAGED_ACTIONS = {OrderAction.RETRY, OrderAction.RELEASE, OrderAction.REMOVE}
 """Orders for deliveries that cannot be read; these must be named by their ids."""
+STOPPING_ACTIONS = {OrderAction.HOLD, OrderAction.BOUNCE, OrderAction.REMOVE}
+"""Orders that promise that mail is not sent. They succeed only when the keeper of its second copies knows of them."""
 
 
 class QueueOrderError(Exception):
@@ -99,6 +102,11 @@ class QueueCommands:
             done = replace(done, damaged=await self._change_damaged(order))
         if not order.dry_run:
             self._log(order, done)
+        if order.action in STOPPING_ACTIONS and not order.dry_run and page.after is None:
+            try:
+                await self._store.confirm_changes()
+            except StoreError as error:
+                raise QueueOrderError(str(error)) from error
         return done
 
     # -- pages ---------------------------------------------------------------------------------------------------------

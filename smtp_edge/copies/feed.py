@@ -1,7 +1,7 @@
-"""Sends what this relay stores to the keeper of its copies: the shell of owner.py.
+"""Sends what this relay stores to the keeper of its copies. This is the shell around owner.py.
 
-A session with a keeper begins with the question what it has taken over. Then go the changes that the last keeper has
-not confirmed, new ones in the order of their commits, and between them all waiting mail.
+A session begins with the question what the keeper has taken over. Then the feed sends the changes that the last keeper
+has not confirmed, new changes in the order of their commits, and between those all mail that was already waiting.
 """
 
 from __future__ import annotations
@@ -9,38 +9,48 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 import structlog
 
 from gossip.linkstate import NodeId
-from smtp_edge.copies.cluster import Cluster, Connection, Stream
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.copies.cluster import Cluster, Connection, Stream, ask
 from smtp_edge.copies.owner import Group, Owner
-from smtp_edge.copies.parts import build_parts
+from smtp_edge.copies.parts import build_parts, decode_mark, encode_mark
 from smtp_edge.copies.record import CopiesRecord
-from smtp_edge.copies.rules import find_sure_until, rank_keepers
+from smtp_edge.copies.states import descends_from, find_sure_until, rank_keepers
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.sqlite.copied import CopyFeed
-from smtp_edge.queue.sqlite.copy_capture import QueueChanges, merge
+from smtp_edge.queue.sqlite.copy_capture import Mark, QueueChanges, merge
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()
+T = TypeVar("T")
 
 TICK_S = 0.2
 AGAIN_S = 0.5
-"""After a failed session."""
+"""The pause before a keeper that has failed is tried again."""
 PAGE_COUNT = 100
-"""Waiting messages that are copied again in one transaction."""
+"""How many waiting messages are copied again in one transaction."""
 GROUPS_AHEAD = 4
-"""Groups under way while waiting messages are copied again."""
+"""How many groups may be unconfirmed while waiting messages are copied again."""
 STOP_S = 1.0
-"""How long the end of the process waits for the last confirmation."""
-
-
-CHECK_S = 5.0
-"""Between two looks whether the keeper still takes mail itself."""
+"""How long a relay that stops waits for the last confirmation."""
+CONFIRM_S = 3.0
+"""How long an operator's order, or a returning owner, waits for the keeper's confirmation."""
+SURVEY_S = 2.0
+"""How long after a start the relays that are away are awaited, to ask them whether they have copies."""
+OPEN_S = 60.0
+"""How long a keeper may take to begin a session. It first finishes a takeover that is in progress."""
+CHECK_S = 2.0
+"""The time between two checks for a better keeper."""
+MOVE_PAUSE_MAX_S = 3600.0
+"""Each move to the preferred zone copies all mail, so the pause before the next one doubles up to this bound."""
 
 
 class KeeperError(Exception):
@@ -57,9 +67,10 @@ class CopySource(Protocol):
 
 
 class Feed:
-    """Satisfies `smtp_edge.queue.sqlite.copied.CopyFeed`.
+    """Implements `CopyFeed`. With `queue.copies = 1` it only asks and releases the former keepers.
 
-    `on_taken` gives up messages that another relay has taken over. `on_sure` hears when mail may be sent again.
+    `on_taken` gives up messages that the named relay has taken over, given their adoptions there. `on_sure` is called
+    when mail may be sent again.
     """
 
     def __init__(
@@ -70,95 +81,138 @@ class Feed:
         cluster: Cluster,
         *,
         name: str,
-        hold_s: float,
-        wanted: bool,
-        defers: Callable[[], bool],
-        alone: Callable[[], bool],
-        on_taken: Callable[[Sequence[str], str], Awaitable[None]],
+        settings: Callable[[], QueueSettings],
+        on_taken: Callable[[Mapping[str, int], str], Awaitable[None]],
         on_sure: Callable[[], None],
     ) -> None:
-        """`wanted`: False if there are only former keepers to ask. `alone`: a keeper needs no majority."""
         self._store, self._directory, self.record = store, directory, record
-        self._cluster, self._name = cluster, name
-        self.wanted, self._defers, self._alone = wanted, defers, alone
+        self._cluster, self._name, self._settings = cluster, name, settings
         self._on_taken, self._on_sure = on_taken, on_sure
-        self._owner = Owner[QueueChanges](record.keepers, hold_s, _now())
-        self._outbox: deque[Group[QueueChanges]] = deque()
+        self.wanted = settings().copies > 1
+        self._owner = Owner(record.keepers, settings().in_doubt_hold_s, _now())
+        self._owner.surveying = record.session > 0
+        self._lineage: list[Mark] = []
+        self._serving: NodeId | None = None
+        """The keeper with which a session is open or being opened."""
+        self._outbox: deque[Group] = deque()
         self._awaits = False
-        """The keeper has not confirmed what was sent last. What is committed meanwhile becomes its next transaction."""
+        """The last transaction is not confirmed. What is committed meanwhile is merged into the next one."""
         self._news, self._confirmed = asyncio.Event(), asyncio.Event()
         self._failure: dict[NodeId, str] = {}
+        self._move_pause_s = CHECK_S
+        self._saving = ThreadPoolExecutor(1, "copies-record")
+        """One thread keeps the saves in order, even if a caller is cancelled."""
 
     # -- for the store -------------------------------------------------------------------------------------------------
 
+    def begin(self, lineage: Sequence[Mark]) -> None:
+        """Take note of the lineage of the queue, which has just been opened."""
+        self._lineage = list(lineage)
+
     def add(self, changes: QueueChanges) -> None:
-        """Send the keeper what a commit has changed."""
-        group = self._owner.add(changes, len(changes.ended)) if self.wanted else None
-        if group is not None:
+        """Send the changes of a commit to the keeper."""
+        if changes.mark is not None:
+            self._lineage[-1:] = [changes.mark]
+        if self.wanted and (group := self._owner.add(changes)) is not None:
             self._outbox.append(group)
             self._news.set()
 
-    def when_kept(self, then: Callable[[bool], None]) -> None:
-        """Call `then` when the keeper has all changes so far, or has gone; with False if clients must hear 451."""
+    def wait_kept(self) -> asyncio.Future[bool]:
+        """Return a future that is True when a keeper has all changes so far, and False when none was found in time."""
+        kept: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self.wanted:
-            self._owner.when_kept(lambda kept: then(kept or not self._defers()))
+            self._owner.when_kept(lambda result: None if kept.done() else kept.set_result(result))
         else:
-            then(True)
-
-    def refuses(self) -> bool:
-        """True while there is no keeper, and new mail needs one."""
-        return self.wanted and self._owner.alone and self._defers()
-
-    def may_send(self) -> bool:
-        """False while the keeper may have taken over this relay's mail."""
-        return self._owner.may_send(_now())
-
-    # -- for people ----------------------------------------------------------------------------------------------------
+            kept.set_result(False)
+        return kept
 
     @property
-    def keeper(self) -> str:
-        """Name of the relay that has copies of all waiting mail; empty if there is none."""
-        owner = self._owner
-        return self._cluster.name_of(owner.current) if owner.current and owner.whole else ""
+    def defers(self) -> bool:
+        """True if mail may be accepted only with a second copy."""
+        return self.wanted and self._settings().copies_missing == "defer"
+
+    def refuses(self) -> bool:
+        """Return True while new mail needs a keeper and there is none."""
+        return self._owner.alone and self.defers
+
+    def may_send(self) -> bool:
+        """Return False while a keeper may have taken over, or is too far behind."""
+        return self._owner.may_send(_now())
 
     @property
     def asks(self) -> bool:
         """True while another relay may have taken over."""
         return self._owner.is_unsure(_now())
 
-    # -- the tasks -----------------------------------------------------------------------------------------------------
+    async def confirm(self) -> bool:
+        """Return True if no relay would deliver from copies that lack the changes so far. Waits `CONFIRM_S` at most.
 
-    async def run(self) -> None:
-        """Judge, ask and send until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._judge())
-            group.create_task(self._ask_former())
-            if self.wanted:
-                group.create_task(self._serve())
+        A keeper that has been missing for a while knows that its copies may be out of date, unless it acts alone.
+        """
+        if self._owner.alone or not self.wanted:
+            return not (self._owner.keepers and self._settings().copies_takeover == "alone")
+        try:
+            async with asyncio.timeout(CONFIRM_S):
+                return await self.wait_kept() or not self._owner.keepers
+        except TimeoutError:
+            return not self._owner.keepers
 
-    async def stop(self) -> None:
-        """Wait a moment for the last confirmations; then nobody waits any more."""
+    # -- for the rest of the package -----------------------------------------------------------------------------------
+
+    @property
+    def keeper(self) -> str:
+        """The name of the relay that has copies of all waiting mail; empty if there is none."""
+        owner = self._owner
+        return self._cluster.name_of(owner.current) if owner.current and owner.whole else ""
+
+    def answer(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+        """Tell a keeper whether this relay still has the mail of its copies, and whether it needs them."""
+        answer = pb.Answer(own_queue=self.record.queue)
+        if question.queue == self.record.queue:
+            mark = decode_mark(question.mark)
+            answer.restored = bool(mark and self._lineage and not descends_from(self._lineage, mark))
+            if question.unreported or (answer.restored and self._owner.surveying):
+                self._owner.suspect(keeper)
+        answer.kept_by_you = keeper in self._owner.keepers
+        return answer
+
+    async def wait_room(self) -> None:
+        """Wait until the keeper has confirmed most of what was sent, because the rest is kept in memory."""
+        while len(self._owner.groups) > GROUPS_AHEAD and not self._owner.alone:
+            self._confirmed.clear()
+            await self._confirmed.wait()
+
+    async def wait_copied(self) -> None:
+        """Wait until a keeper has all waiting mail, but for `CONFIRM_S` at most."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONFIRM_S):
+                while self.wanted and not (self._owner.whole and await self.wait_kept()):  # noqa: ASYNC110
+                    await asyncio.sleep(TICK_S / 2)
+
+    async def drain(self) -> None:
+        """Wait until the keeper has confirmed everything, but for `STOP_S` at most."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
                 while self._owner.current and self._owner.groups:
                     self._confirmed.clear()
                     await self._confirmed.wait()
-        self._owner.current = None
-        self._owner.give_up()
 
-    async def wait_room(self) -> None:
-        """Wait until the keeper has most of what was sent, or there is none: the rest is in memory."""
-        while len(self._owner.groups) > GROUPS_AHEAD and not self._owner.alone:
-            self._confirmed.clear()
-            await self._confirmed.wait()
+    def close(self) -> None:
+        """Release everybody who waits for a keeper. Call it when the tasks have ended."""
+        self._owner.lose(_now())
+        self._owner.go_alone()
+        self._confirmed.set()
 
-    async def _judge(self) -> None:
-        """Several times a second: is this mail certainly still this relay's?"""
+    # -- the tasks, each of which runs until it is cancelled -----------------------------------------------------------
+
+    async def judge(self) -> None:
+        """Decide several times a second whether the stored mail is certainly still this relay's."""
         sure = False
         while True:
             now, owner = _now(), self._owner
-            owner.judge(find_sure_until(self._cluster.standing(), alone=self._alone()), now)
-            owner.tire(now)
+            alone = self._settings().copies_takeover == "alone"
+            owner.judge(find_sure_until(self._cluster.standing(), alone=alone), now)
+            owner.check_patience(now)
             if owner.alone:
                 self._confirmed.set()
             if owner.current in owner.unasked and not owner.groups:
@@ -168,163 +222,205 @@ class Feed:
             sure = owner.may_send(now)
             await asyncio.sleep(TICK_S)
 
-    async def _ask_former(self) -> None:
-        """Ask relays that may have taken over, and are not the keeper now."""
+    async def ask_former(self) -> None:
+        """Ask the relays that may have taken over, and are not the keeper now."""
+        await self._survey()
         while True:
-            here = self._cluster.standing().heard_at
-            for node in [node for node in self._owner.unasked if node in here]:
-                if node == self._owner.current or (self.wanted and node == self._choose()):
-                    continue
-                try:
-                    async with self._cluster.connect(node) as connection:
-                        call = await self._open(node, connection)
-                        if not self.wanted:
-                            await call.write(pb.Part(number=1, whole=True))  # nothing waits that needs a copy
-                            await call.read()
-                            self._owner.keepers.remove(node)
-                            await self._save()
-                except (OSError, StoreError) as error:
-                    self._note_failure(node, error)
+            owner = self._owner
+            for node in list(self._cluster.standing().heard_at):
+                if self.wanted and owner.is_suspected(node) and node != (self._serving or self._choose()):
+                    await self._try(node, self._ask_former)
+                elif not self.wanted and node in owner.keepers:
+                    await self._try(node, self._release)
+            if list(self.record.keepers) != owner.keepers:
+                with contextlib.suppress(OSError):  # at worst the next start asks a keeper too many
+                    await self._save()
             await asyncio.sleep(TICK_S)
+
+    async def serve(self) -> None:
+        """Hold one session after the other."""
+        while True:
+            node = self._serving = self._choose()
+            if node is not None:
+                try:
+                    if not await self._try(node, self._hold_session):
+                        self._owner.avoid(node, _now())
+                finally:
+                    self._serving = None
+                    self._owner.lose(_now())
+            await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
+
+    async def _survey(self) -> None:
+        """Ask all relays after a start whether they have copies: the record may come from a backup."""
+        asked, question = set(self._owner.keepers), pb.Question(owner=self._cluster.node_id, queue=self.record.queue)
+        while self._owner.surveying:
+            standing = self._cluster.standing()
+            new = [node for node in standing.heard_at if node not in asked]
+            answers = await asyncio.gather(*(ask(self._cluster, node, question) for node in new))
+            asked.update(new)
+            for node, answer in zip(new, answers, strict=True):
+                if answer is not None and (answer.has_file or answer.session):
+                    self._owner.suspect(node)
+            all_here = bool(standing.heard_at) and standing.away_s.keys() <= standing.stopped
+            if (all_here and not new) or standing.age_s >= SURVEY_S:
+                self._owner.surveying = False
+            elif not new:
+                await asyncio.sleep(TICK_S)
 
     def _choose(self) -> NodeId | None:
         candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates())
-        return self._owner.choose(candidates, _now())
+        return self._owner.choose(candidates, [node for node in candidates if self._is_preferred(node)], _now())
 
-    async def _serve(self) -> None:
-        """One session after the other."""
-        while True:
-            node = self._choose()
-            if node is None:
-                await asyncio.sleep(TICK_S)
-                continue
-            try:
-                async with self._cluster.connect(node) as connection:
-                    await self._hold_session(node, connection)
-            except* (OSError, StoreError, KeeperError) as group:
-                self._note_failure(node, group.exceptions[0])
-            self._owner.lose(node, _now(), avoid=True)
-            await asyncio.sleep(AGAIN_S if node == self._choose() else 0)
+    def _is_preferred(self, node: NodeId) -> bool:
+        same = self._cluster.zone_of(node) == self._cluster.zone_of(self._cluster.node_id)
+        return same == (self._settings().copies_zone == "same")
 
-    def _note_failure(self, node: NodeId, error: BaseException) -> None:
-        """Log it, unless it is the same as before."""
-        reason = str(error) or type(error).__name__
-        if self._failure.get(node) != reason:
-            self._failure[node] = reason
-            log.warning("copies.no_keeper", relay=self._cluster.name_of(node), reason=reason)
+    async def _try(self, node: NodeId, work: Callable[[NodeId, Connection], Awaitable[None]]) -> bool:
+        """Connect to a relay and do some work. Returns False after a failure, which is logged unless it repeats."""
+        try:
+            async with self._cluster.connect(node) as connection:
+                await work(node, connection)
+        except (OSError, StoreError, KeeperError) as error:
+            reason = str(error) or type(error).__name__
+            if self._failure.get(node) != reason:
+                self._failure[node] = reason
+                log.warning("copies.no_keeper", relay=self._cluster.name_of(node), reason=reason)
+            return False
+        return True
 
-    # -- a session -----------------------------------------------------------------------------------------------------
+    # -- sessions ------------------------------------------------------------------------------------------------------
+
+    async def _ask_former(self, node: NodeId, connection: Connection) -> None:
+        (await self._open(node, connection)).cancel()
+
+    async def _release(self, node: NodeId, connection: Connection) -> None:
+        """Make a former keeper discard its copies."""
+        stream = await self._open(node, connection)
+        await stream.write(pb.Part(number=1, whole=True, mark=encode_mark(self._mark)))
+        await self._while_there(node, stream.read())
+        if node not in self._owner.unasked:
+            self._owner.keepers.remove(node)
 
     async def _open(self, node: NodeId, connection: Connection) -> Stream:
-        """Begin a session: give up what the keeper has taken over. Returns the stream."""
+        """Begin a session, and give up what the keeper has taken over."""
         asked_at = _now()
-        self.record.session += 1
+        session = self.record.session = self.record.session + 1
         await self._save()
-        call = connection.keep()
-        opening = pb.Opening(queue=self.record.queue, session=self.record.session, owner_name=self._name)
-        await call.write(pb.Part(opening=opening))
-        taken, more = list[str](), True
+        stream = connection.keep()
+        opening = pb.Opening(queue=self.record.queue, session=session, owner_name=self._name)
+        opening.lineage.extend(encode_mark(mark) for mark in self._lineage)
+        await self._while_there(node, stream.write(pb.Part(opening=opening)))
+        taken, more = dict[str, int](), True
         while more:
-            receipt = await self._read_answer(node, call)
-            taken += receipt.taken
+            receipt = await self._while_there(node, stream.read())
+            taken.update(zip(receipt.taken, receipt.adoptions or [1] * len(receipt.taken), strict=True))
             more = receipt.more
         if taken:
             await self._on_taken(taken, self._cluster.name_of(node))
-            await call.write(pb.Part(taken_noted=True))
+        # Sent even if nothing was taken: a keeper of an earlier release does not take over again without it.
+        await self._while_there(node, stream.write(pb.Part(number=1, taken_noted=True)))
+        await self._while_there(node, stream.read())
         self._owner.note_answer(node, asked_at)
-        return call
+        return stream
 
-    async def _read_answer(self, node: NodeId, call: Stream) -> pb.Receipt:
-        """The next receipt: a keeper that is still taking over answers when it has done so."""
-        reading = asyncio.ensure_future(call.read())
+    async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
+        """Await a call for as long as gossip hears the relay, but for `OPEN_S` at most."""
+        task, deadline = asyncio.create_task(call), _now() + OPEN_S
         try:
-            while not reading.done():
-                await asyncio.wait({reading}, timeout=TICK_S)
-                if node not in self._cluster.standing().heard_at:
-                    raise ConnectionError("the relay is away")
+            while not (await asyncio.wait({task}, timeout=TICK_S))[0]:
+                if node not in self._cluster.standing().heard_at or _now() >= deadline:
+                    raise ConnectionError("the relay does not answer")
         finally:
-            reading.cancel()
-        return reading.result()
+            task.cancel()
+        return task.result()
 
     async def _hold_session(self, node: NodeId, connection: Connection) -> None:
-        """Send and receive until something fails."""
+        """Send and receive until something fails, or until there is a keeper in the preferred zone."""
         self._owner.name_keeper(node)
-        call = await self._open(node, connection)
+        stream = await self._open(node, connection)
+        self._owner.open(node)
         self._outbox, self._awaits = deque(self._owner.groups), False
         self._news.set()
-        self._owner.open(node)
         self._failure.pop(node, None)
         log.info("copies.session", keeper=self._cluster.name_of(node))
+        # Not a TaskGroup: in Python 3.11 a failed one leaves its parent task marked as cancelled, and the next time-out
+        # in that task then raises CancelledError.
+        works = self._send(stream), self._receive(node, stream), self._settle_in(node), self._watch(node)
+        tasks = [asyncio.create_task(work) for work in works]
         try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(self._send(call))
-                group.create_task(self._receive(call))
-                group.create_task(self._copy_waiting())
-                group.create_task(self._watch())
-                group.create_task(self._check(node))
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            next(task for task in tasks if task in done).result()
         finally:
-            call.cancel()
+            for task in tasks:
+                task.cancel()
+            stream.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _send(self, call: Stream) -> None:
+    async def _send(self, stream: Stream) -> None:
         while True:
             while self._outbox and not self._awaits:
                 groups, self._outbox = self._outbox, deque()
-                changes, number = merge(group.changes for group in groups), groups[-1].number
+                changes = replace(merge(group.changes for group in groups), mark=self._mark)
                 for group in groups:
                     group.sent_at = _now()
                     if changes.missed:
-                        group.changes = QueueChanges()  # the next session copies all waiting mail
+                        group.changes = replace(group.changes, missed=False)  # the next session copies all mail
                 if changes.missed:
                     raise StoreError("changes of the queue could not be read")
                 self._awaits = True
-                async for part in build_parts(number, changes, self._directory / "spool"):
-                    await call.write(part)
+                async for part in build_parts(groups[-1].number, changes, self._directory / "spool"):
+                    await stream.write(part)
             self._news.clear()
             await self._news.wait()
 
-    async def _receive(self, call: Stream) -> None:
+    async def _receive(self, node: NodeId, stream: Stream) -> None:
         while True:
-            receipt = await call.read()
-            self._owner.confirm(receipt.number, _now())
+            receipt = await stream.read()
+            self._owner.confirm(node, receipt.number, _now())
             self._awaits = False
             self._confirmed.set()
             self._news.set()
 
+    async def _settle_in(self, node: NodeId) -> None:
+        """Copy all waiting mail, and return when the copies should move to a keeper in the preferred zone."""
+        await self._copy_waiting()
+        if self._is_preferred(node):
+            self._move_pause_s = CHECK_S
+        await asyncio.sleep(self._move_pause_s)
+        while self._is_preferred(node) or (best := self._choose()) is None or not self._is_preferred(best):  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_S)
+        self._move_pause_s = min(2 * self._move_pause_s, MOVE_PAUSE_MAX_S)
+
     async def _copy_waiting(self) -> None:
-        """Copy all waiting mail, a little at a time; then other keepers are not needed any more."""
+        """Copy all waiting mail, a page at a time. After that the former keepers are not needed any more."""
         after = await self._store.copy_again("", PAGE_COUNT)
         while after:
             await self.wait_room()
             after = await self._store.copy_again(after, PAGE_COUNT)
         self.add(QueueChanges(whole=True))
-        if await self._is_kept():
-            self._owner.note_whole()
-            await self._save()
-            log.info("copies.whole", keeper=self.keeper)
+        await self.wait_kept()
+        self._owner.note_whole()
+        log.info("copies.whole", keeper=self.keeper)
 
-    async def _is_kept(self) -> bool:
-        """True when the keeper has all changes so far; False if that is given up."""
-        answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._owner.when_kept(lambda kept: None if answer.done() else answer.set_result(kept))
-        return await answer
-
-    async def _watch(self) -> None:
+    async def _watch(self, node: NodeId) -> None:
+        """Raise KeeperError if the keeper is silent, or if it is away, draining or full and there is another one."""
+        check_at = _now() + CHECK_S
         while True:
             await asyncio.sleep(TICK_S)
             if self._owner.is_silent(_now()):
                 raise KeeperError("it confirms nothing")
+            if _now() >= check_at:
+                check_at, candidates = _now() + CHECK_S, self._cluster.find_candidates()
+                if candidates and node not in candidates:
+                    raise KeeperError("it takes no mail now")
 
-    async def _check(self, node: NodeId) -> None:
-        """A keeper that drains or is full is replaced, if there is another one."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            candidates = self._cluster.find_candidates()
-            if candidates and node not in candidates:
-                raise KeeperError("it takes no mail now")
+    @property
+    def _mark(self) -> Mark | None:
+        return self._lineage[-1] if self._lineage else None
 
     async def _save(self) -> None:
         self.record.keepers = tuple(self._owner.keepers)
-        await asyncio.to_thread(self.record.save, self._directory)
+        await asyncio.get_running_loop().run_in_executor(self._saving, replace(self.record).save, self._directory)
 
 
 def _now() -> float:

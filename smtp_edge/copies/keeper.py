@@ -1,6 +1,7 @@
-"""Keeps copies of other relays' mail, and takes it over when its owner is dead: the shell of the rules in rules.py.
+"""Keeps copies of other relays' mail, and takes the mail over when its owner is dead or has lost it.
 
-The calls of `Copies` are answered on the gossip listener, by every relay. Each queue has a file and a thread.
+This is the shell around the keeper's rules in states.py. Every relay runs a keeper, whatever its own `queue.copies`.
+Each queue that it keeps has a file (kept_queue.py) and a thread. Whatever makes copies wait is shown by `health`.
 """
 
 from __future__ import annotations
@@ -8,274 +9,487 @@ from __future__ import annotations
 import asyncio
 import re
 import sqlite3
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import structlog
 
 from gossip.linkstate import NodeId
+from gossip.status import Standing
 from smtp_edge.copies.cluster import Cluster, Connection, RefusedError, ask, ask_transfers, connect_all
-from smtp_edge.copies.kept_queue import BEGUN, DONE, NO, KeptMessage, KeptQueue, KeptState, SessionOverError, find_kept
-from smtp_edge.copies.rules import Verdict, Word, is_dead, judge_owner_away, judge_owner_present
+from smtp_edge.copies.kept_queue import (
+    DAMAGED_SUFFIX,
+    KeptMessage,
+    KeptQueue,
+    KeptState,
+    SessionOverError,
+    find_kept,
+    is_damage,
+    set_aside,
+)
+from smtp_edge.copies.parts import decode_mark, encode_mark
+from smtp_edge.copies.states import (
+    AWAY_S,
+    KeeperState,
+    Orphans,
+    Verdict,
+    Vote,
+    find_sure_until,
+    is_dead,
+    judge_orphans,
+)
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.sql.transfer import list_transfers
+from smtp_edge.queue.sql.transfer import count_adoptions, list_transfers
+from smtp_edge.runtime.problems import Problems
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()
 T = TypeVar("T")
 
 LOOK_S = 0.5
-"""Between two looks at the owners."""
+"""The time between two looks at the owners."""
 PAUSE_MAX_S = 10.0
+"""The pause between questions to other relays grows up to this bound while the answers change nothing."""
+QUIET_S = 30.0
+"""After this much silence in a session the owner is asked whether it still has the queue: it may have been replaced."""
 IDS_MAX = 50_000
-"""Queue ids in one receipt."""
-QUEUE = re.compile(r"[0-9a-f]{32}")
+"""The most queue ids in one receipt."""
+RETIRED_COUNT_MAX = 64
+"""The most files without copies that are kept. Beyond it, one is deleted at each look."""
+
+_QUEUE = re.compile(r"[0-9a-f]{32}")
+_DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
+_WAITS_FOR = {
+    Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
+    Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
+}
+
+
+class Heir(Protocol):
+    """The relay on which the keeper runs. Methods that use its queue raise StoreError."""
+
+    def may_take_alone(self) -> bool:
+        """Return True if a takeover needs no majority."""
+
+    def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+        """Return the part of an answer that concerns this relay's own queue."""
+
+    async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
+        """Add messages to the queue. `received` has the transfers of them that other relays have accepted."""
+
+    async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
+        """Return those of the messages that the queue has, or has had, with at least so many adoptions."""
+
+    async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
+        """Return the queue ids of those transfers that this relay has accepted."""
+
+    async def has_held_mail(self) -> bool:
+        """Return True if any delivery in the queue is held."""
+
+    async def wait_copied(self) -> None:
+        """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
+
+    def note_takeover(self, state: KeptState, count: int) -> None:
+        """React to the end of a takeover by this relay."""
+
+    def note_heir(self, owner: NodeId, heir: NodeId) -> None:
+        """React to the end of a takeover by any relay."""
 
 
 class _Shelf:
-    """One queue, its thread, and the stream on which its owner sends."""
+    """One kept queue, with its thread and with what is known about it only in memory."""
 
-    def __init__(self, folder: Path, queue: str) -> None:
+    def __init__(self, kept: KeptQueue) -> None:
+        self.kept = kept
         self._thread = ThreadPoolExecutor(1, "kept-queue")
-        self.kept = KeptQueue(folder, queue)
-        self.stream: object | None = None
-        self.free = asyncio.Lock()
-        """Held while the mail is taken over, and while an owner begins a session."""
-        self.pause_s = self.look_at = 0.0
-        """How long nobody is asked about the owner after an answer that changed nothing, and until when."""
+        self.lock = asyncio.Lock()
+        """Held while a verdict is carried out, and while a session begins."""
+        self.opening: pb.Opening | None = None
+        """The session in progress."""
+        self.openings = 0
+        """Counts sessions. A verdict is void if a session began while the other relays were being asked."""
+        self.current = False
+        """See `Orphans.current`."""
+        self.pause_s = self.ask_at = 0.0
+        """The last pause between two questions about the owner, and the time of the next question."""
 
     async def run(self, function: Callable[..., T], *values: Any) -> T:
         """Call a method of the file on its thread."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *values)
 
     async def close(self, *, remove: bool = False) -> None:
-        """Close the file."""
-        self.stream = None
+        """Close the file. The thread ends when the last user drops the shelf."""
+        self.opening = None
         await self.run(self.kept.remove if remove else self.kept.close)
-        self._thread.shutdown(wait=False)
 
 
 class Keeper:
-    """`adopt` puts messages into the queue of this relay, but for the transfers that others have received.
+    """The copies that other relays keep in `folder`. `name` is the name of this relay."""
 
-    `find_received` finds what this relay has received. `on_taken` hears of the end of a takeover by this relay, and
-    `on_heir` of one by any: the dead owner, and its heir.
-
-    `describe` says what this relay answers about its own mail: the id of its queue and the keepers of its copies.
-    """
-
-    def __init__(
-        self,
-        folder: Path,
-        cluster: Cluster,
-        *,
-        name: str,
-        adopt: Callable[[KeptState, Sequence[KeptMessage], Mapping[str, str]], Awaitable[None]],
-        find_received: Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]],
-        on_taken: Callable[[KeptState, int], None],
-        on_heir: Callable[[NodeId, NodeId], None],
-        describe: Callable[[], tuple[str, Sequence[NodeId]]],
-        alone: Callable[[], bool],
-    ) -> None:
-        self._folder, self._cluster, self._name = folder, cluster, name
-        self._find_received = find_received
-        self._adopt, self._on_taken, self._describe, self._alone = adopt, on_taken, describe, alone
-        self._on_heir = on_heir
+    def __init__(self, folder: Path, cluster: Cluster, heir: Heir, problems: Problems, *, name: str) -> None:
+        self._folder, self._cluster, self._heir, self._problems, self._name = folder, cluster, heir, problems, name
         self._shelves: dict[str, _Shelf] = {}
+        self._files = asyncio.Lock()
+        """Held while a file is opened, deleted or set aside."""
+        self._unopened = set(find_kept(folder))
+        """Queues whose files exist, but have not been opened since the start."""
+        self._damaged = set(find_kept(folder, DAMAGED_SUFFIX))
         self.taken: dict[str, dict[str, int]] = {}
-        """Names of dead relays -> who has taken over how many of their messages."""
+        """For the name of each dead relay, which relays have taken over how many of its messages."""
         self._dead = set[NodeId]()
-        """Those relays."""
+        """The ids of the relays in `taken`."""
 
     def owners(self) -> list[str]:
-        """Names of the relays whose copies are here."""
-        return sorted(shelf.kept.state.owner_name for shelf in self._shelves.values() if not shelf.kept.state.taken)
+        """Return the names of the relays whose copies are here."""
+        states = (shelf.kept.state for shelf in self._shelves.values())
+        return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
 
     async def close(self) -> None:
         """Close all files."""
-        for shelf in self._shelves.values():
+        for shelf in list(self._shelves.values()):
             await shelf.close()
 
     # -- calls of other relays -----------------------------------------------------------------------------------------
 
     async def keep(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt, None]:
-        """An owner sends what it has committed."""
+        """Serve a session: tell the owner what was taken over, then store and confirm its changes.
+
+        Raises RefusedError.
+        """
         opening = (await anext(parts, pb.Part())).opening
-        if not QUEUE.fullmatch(opening.queue):
+        if not _QUEUE.fullmatch(opening.queue):
             raise RefusedError("the first part has to name a queue")
-        stream = object()
         try:
-            shelf, taken = await self._open(owner, opening, stream)
+            shelf, taken = await self._open(owner, opening)
+            if taken:  # once the owner has given this mail up, it would be on one disk only
+                await self._heir.wait_copied()
             for start in range(0, len(taken), IDS_MAX):
-                yield pb.Receipt(taken=taken[start : start + IDS_MAX], more=True)
+                ids, adoptions = zip(*taken[start : start + IDS_MAX], strict=True)
+                yield pb.Receipt(taken=ids, adoptions=adoptions, more=True)
             yield pb.Receipt()
             async for part in parts:
-                if number := await shelf.run(shelf.kept.add, opening.session, part):
+                if number := await shelf.run(shelf.kept.add, opening, part):
+                    shelf.current = shelf.current or shelf.kept.state.session == opening.session
+                    shelf.ask_at = _now() + QUIET_S
                     yield pb.Receipt(number=number)
-        except RefusedError:
+        except ConnectionError:
             raise
         except SessionOverError as error:
             raise RefusedError(str(error)) from error
-        except (sqlite3.Error, OSError) as error:
+        except _DISK_ERRORS as error:
             log.error("copies.not_kept", owner=opening.owner_name, reason=str(error))
+            await self._set_aside_if_damaged(opening.queue, error)
             raise RefusedError(f"the copies cannot be stored: {error}") from error
         finally:
-            if opening.queue in self._shelves and self._shelves[opening.queue].stream is stream:
-                self._shelves[opening.queue].stream = None
+            if (found := self._shelves.get(opening.queue)) is not None and found.opening is opening:
+                found.opening, found.pause_s, found.ask_at = None, 0.0, 0.0
 
-    async def _open(self, owner: NodeId, opening: pb.Opening, stream: object) -> tuple[_Shelf, Sequence[str]]:
-        """Begin a session, after a takeover that is under way. Returns what this relay has taken over."""
+    async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_Shelf, list[tuple[str, int]]]:
+        """Begin a session, after any takeover in progress. Returns the taken messages with their adoptions."""
+        deadline = _now() + AWAY_S
+        while is_dead(self._cluster.standing(), owner):  # the new copies would be taken over at once
+            if _now() >= deadline:
+                raise RefusedError("the keeper considers this relay dead")
+            await asyncio.sleep(LOOK_S / 5)
         while True:
-            shelf = self._find_shelf(opening.queue)
-            async with shelf.free:
+            shelf = await self._find_shelf(opening.queue)
+            async with shelf.lock:
+                kept = shelf.kept
                 if self._shelves.get(opening.queue) is not shelf:  # it was removed meanwhile
                     continue
-                if shelf.kept.state.owner not in ("", owner):
+                if kept.state.owner not in ("", owner):
                     raise RefusedError("the queue is another relay's")
-                shelf.stream = stream
-                return shelf, await shelf.run(shelf.kept.open, owner, opening.owner_name, opening.session)
+                shelf.openings += 1
+                await shelf.run(kept.end_session)
+                if kept.is_ahead_of(opening) and await shelf.run(kept.count_copies) > 0:
+                    await self._rescue(shelf)
+                    continue
+                if kept.state.phase is KeeperState.TAKING:  # the last step may have reached the queue, but not the file
+                    step = _count_adoptions(await shelf.run(kept.read))
+                    await shelf.run(kept.finish_step, await self._heir.find_adopted(step))
+                taken = await shelf.run(kept.open, owner, opening)
+                shelf.opening, shelf.ask_at = opening, _now() + QUIET_S
+                self._problems.clear(f"copies:{kept.queue}")
+                await self._remember(shelf, self._cluster.standing())
+                return shelf, list(taken.items())
 
-    def answer(self, asking: NodeId, request: pb.Question) -> pb.Answer:
-        """Another relay is about to take over mail, or asks this one whether it needs its copies."""
-        if request.taken:
-            self._note_heir(NodeId(request.owner), self._cluster.name_of(asking), request.taken)
-            self._on_heir(NodeId(request.owner), asking)
-        shelf, (own_queue, keepers) = self._shelves.get(request.queue), self._describe()
-        return pb.Answer(
-            away=is_dead(self._cluster.standing(), NodeId(request.owner)),
-            session=shelf.kept.state.session if shelf is not None else 0,
-            own_queue=own_queue,
-            kept_by_you=asking in keepers,
-        )
+    async def _rescue(self, shelf: _Shelf) -> None:
+        """Take over the copies before a session of a restored owner replaces them. Raises RefusedError if too early."""
+        verdict = await self._judge_orphans(shelf, abandoned=True)
+        await self._carry_out(shelf, verdict)
+        if verdict in _WAITS_FOR:
+            raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
+
+    def answer(self, asking: NodeId, question: pb.Question) -> pb.Answer:
+        """Say what this relay knows about a queue and its owner, which may be this relay."""
+        owner = NodeId(question.owner)
+        if question.taken:
+            self._note_heir(owner, self._cluster.name_of(asking), question.taken)
+            self._heir.note_heir(owner, asking)
+        answer = self._heir.describe_queue(asking, question)
+        answer.away = is_dead(self._cluster.standing(), owner)
+        if question.queue in self._unopened:
+            raise RefusedError("the copies of this queue have not been read yet")
+        if (shelf := self._shelves.get(question.queue)) is not None:
+            answer.has_file, answer.session = True, shelf.kept.state.find_whole(decode_mark(question.mark))
+        return answer
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
-        """Another relay takes over mail, and asks what this one has of it."""
-        shelf = self._shelves.get(request.queue)
+        """Say what this relay has of the mail that another one is taking over. Raises RefusedError."""
+        shelf, mark = self._shelves.get(request.queue), decode_mark(request.mark)
         try:
-            newer = await shelf.run(shelf.kept.find_newer, request.sessions) if shelf is not None else []
-            return pb.Received(queue_ids=await self._find_received(request.relays), newer=newer)
-        except (StoreError, sqlite3.Error) as error:
+            newer = await shelf.run(shelf.kept.find_newer, request.sessions, mark) if shelf is not None else []
+            return pb.Received(queue_ids=await self._heir.find_received(request.relays), newer=newer)
+        except _DISK_ERRORS as error:
             raise RefusedError(str(error)) from error
 
-    def _find_shelf(self, queue: str) -> _Shelf:
-        if queue not in self._shelves:
-            self._shelves[queue] = _Shelf(self._folder, queue)
-        return self._shelves[queue]
-
-    # -- the watch over the owners -------------------------------------------------------------------------------------
+    # -- watching the owners -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Look after the copies until cancelled."""
-        for queue in find_kept(self._folder):
-            shelf = self._find_shelf(queue)
-            if shelf.kept.state.taken and (count := await shelf.run(shelf.kept.count)):
-                self._note_heir(shelf.kept.state.owner, self._name, count)
+        """Look after the copies until cancelled. Trouble with one queue does not affect the others."""
+        heard = set[NodeId]()
         while True:
-            for owner in self._dead & self._cluster.standing().heard_at.keys():
-                self._dead.discard(owner)
-                self.taken.pop(self._cluster.name_of(owner), None)
-            for queue, shelf in list(self._shelves.items()):
+            if heard != (heard := set(self._cluster.standing().heard_at)):
+                self._note_presence(heard)
+            for queue in sorted({*self._shelves, *self._unopened}):
                 try:
-                    await self._look(queue, shelf)
-                except (sqlite3.Error, OSError, StoreError) as error:
-                    log.error("copies.takeover_failed", owner=shelf.kept.state.owner_name, reason=str(error))
+                    await self._look(await self._find_shelf(queue, create=False))
+                except _RemovedError:
+                    continue
+                except Exception as error:  # a malformed copy can cause any error
+                    await self._note_failure(queue, error)
+            await self._tidy_up()
             await asyncio.sleep(LOOK_S)
 
-    async def _look(self, queue: str, shelf: _Shelf) -> None:
-        state, standing = shelf.kept.state, self._cluster.standing()
-        if not state.owner or shelf.free.locked():  # a session begins
-            return
-        if shelf.stream is not None and state.owner in standing.heard_at:
-            shelf.pause_s = shelf.look_at = 0.0
-            return
-        if asyncio.get_running_loop().time() < shelf.look_at:
-            return
-        if state.taken == BEGUN:
-            await self._take_over(shelf)
-        elif state.owner in standing.heard_at:
-            await self._apply(queue, shelf, await self._judge_present(queue, state))
-        elif is_dead(standing, state.owner) and state.taken == NO:
-            others = [node for node in standing.heard_at if node != state.owner]
-            words = await asyncio.gather(*(self._ask(node, queue, state.owner) for node in others))
-            heard = [word for word in words if word]
-            verdict = judge_owner_away(shelf.kept.latest, heard, standing, alone=self._alone())
-            await self._apply(queue, shelf, verdict)
+    def _note_presence(self, heard: set[NodeId]) -> None:
+        """Ask again without delay, because relays have come or gone."""
+        for owner in self._dead & heard:
+            self._dead.discard(owner)
+            self.taken.pop(self._cluster.name_of(owner), None)
+        for shelf in self._shelves.values():
+            if shelf.opening is None or shelf.kept.state.owner not in heard:
+                shelf.pause_s = shelf.ask_at = 0.0
 
-    async def _judge_present(self, queue: str, state: KeptState) -> Verdict:
-        word = await self._ask(state.owner, queue, state.owner)
-        return judge_owner_present(queue, word) if word is not None else Verdict.KEEP
-
-    async def _ask(self, node: NodeId, queue: str, owner: NodeId) -> Word | None:
-        """What another relay says; None if it does not answer."""
-        answer = await ask(self._cluster, node, pb.Question(owner=owner, queue=queue))
-        if answer is None:
-            return None
-        return Word(answer.away, answer.session, answer.own_queue, answer.kept_by_you)
-
-    async def _apply(self, queue: str, shelf: _Shelf, verdict: Verdict) -> None:
-        state = shelf.kept.state
+    async def _look(self, shelf: _Shelf) -> None:
+        standing, owner = self._cluster.standing(), shelf.kept.state.owner
+        if _now() >= find_sure_until(standing, alone=False):  # the owner may have replaced this keeper unnoticed
+            shelf.current = False
+        if not owner or shelf.lock.locked():
+            return
+        with suppress(sqlite3.OperationalError):  # a full disk must not prevent the verdict
+            await self._remember(shelf, standing)
+        present = owner in standing.heard_at
+        if _now() < shelf.ask_at or not (present or is_dead(standing, owner)):
+            return
+        openings = shelf.openings
         shelf.pause_s = min(PAUSE_MAX_S, shelf.pause_s * 1.2 + LOOK_S / 10)
-        shelf.look_at = asyncio.get_running_loop().time() + shelf.pause_s
-        if verdict is Verdict.TAKE_OVER and state.taken != DONE:
-            await self._take_over(shelf)
-        elif verdict is not Verdict.KEEP:
-            async with shelf.free:
-                if shelf.stream is None:
-                    del self._shelves[queue]
-                    await shelf.close(remove=True)
+        shelf.ask_at = _now() + (QUIET_S if present and shelf.opening is not None else shelf.pause_s)
+        if present:
+            verdict = await self._judge_present(shelf)
+        else:
+            verdict = await self._judge_orphans(shelf, abandoned=owner not in shelf.kept.state.members)
+        async with shelf.lock:
+            if shelf.openings == openings and (present or is_dead(self._cluster.standing(), owner)):
+                await self._carry_out(shelf, verdict)
 
-    async def _take_over(self, shelf: _Shelf) -> None:
-        """Move the mail into the queue of this relay. After an error, or a restart, it goes on."""
-        async with shelf.free:
-            shelf.stream, began = None, asyncio.get_running_loop().time()
-            if shelf.kept.state.taken != BEGUN:
-                await shelf.run(shelf.kept.begin_takeover)
-            state = shelf.kept.state
-            log.warning("copies.takeover", owner=state.owner_name)
-            async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
-                reading = asyncio.ensure_future(shelf.run(shelf.kept.read))
-                while messages := await reading:
-                    reading = asyncio.ensure_future(shelf.run(shelf.kept.read, messages[-1].queue_id))
-                    received, newer = await self._find_elsewhere(shelf.kept.queue, messages, others)
-                    if newer:
-                        await shelf.run(shelf.kept.leave, sorted(newer))
-                    await self._adopt(state, [item for item in messages if item.queue_id not in newer], received)
-            await shelf.run(shelf.kept.end_takeover)
-            count = await shelf.run(shelf.kept.count)
-        log.warning(
-            "copies.taken_over", owner=state.owner_name, count=count, took_s=asyncio.get_running_loop().time() - began
-        )
+    async def _remember(self, shelf: _Shelf, standing: Standing) -> None:
+        """Keep the list of members in the file up to date, and remind the operator of held mail."""
+        state = shelf.kept.state
+        members = set(state.members) - standing.forgotten
+        if state.owner in standing.heard_at:
+            running = {*standing.heard_at, *standing.away_s} - standing.stopped
+            members = running if shelf.opening is not None else {*members, state.owner}
+        held = state.held and (state.phase is KeeperState.TAKING or await self._heir.has_held_mail())
+        if held:
+            text = f"mail of {state.owner_name} is held: it came from old copies, and may have been sent or removed"
+            self._problems.report(f"held:{shelf.kept.queue}", f"{text} (`smtpmesh queue --state held`)", critical=False)
+        else:
+            self._problems.clear(f"held:{shelf.kept.queue}")
+        if members != set(state.members) or held != state.held:
+            await shelf.run(shelf.kept.remember, tuple(sorted(members)), held)
+
+    async def _judge_present(self, shelf: _Shelf) -> Verdict:
+        """Ask the owner whether it still has the mail, and whether it still needs these copies."""
+        kept, question = shelf.kept, _build_question(shelf.kept)
+        question.unreported = kept.state.phase is KeeperState.TAKING or bool(await shelf.run(kept.count_taken))
+        answer = await ask(self._cluster, kept.state.owner, question)
+        if answer is not None and (answer.own_queue != kept.queue or answer.restored):
+            return await self._judge_orphans(shelf, abandoned=True)
+        if answer is not None and shelf.opening is None:
+            shelf.current = False
+        return Verdict.KEEP if answer is None or answer.kept_by_you or question.unreported else Verdict.DROP
+
+    async def _judge_orphans(self, shelf: _Shelf, *, abandoned: bool) -> Verdict:
+        """Ask the third relays about copies whose owner is dead or has lost the mail."""
+        state = shelf.kept.state
+        if state.phase is not KeeperState.KEEPING:
+            return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
+        orphans = Orphans(state.owner, shelf.kept.latest, frozenset(state.members), shelf.current, abandoned)
+        others = [node for node in self._cluster.standing().heard_at if node != state.owner]
+        answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
+        votes = {
+            node: Vote(answer.away, answer.session)
+            for node, answer in zip(others, answers, strict=True)
+            if answer is not None
+        }
+        return judge_orphans(orphans, votes, self._cluster.standing(), alone=self._heir.may_take_alone())
+
+    async def _carry_out(self, shelf: _Shelf, verdict: Verdict) -> None:
+        """Act on a verdict. The caller holds the lock of the shelf."""
+        kept = shelf.kept
+        if verdict in _WAITS_FOR and (count := await shelf.run(kept.count_copies)):
+            text = (
+                f"copies of {count} messages of {kept.state.owner_name} are not delivered: {_WAITS_FOR[verdict]}; start"
+                ' the missing relays, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
+            )
+            self._problems.report(f"copies:{kept.queue}", text)
+            return
+        if verdict in (Verdict.TAKE_OVER, Verdict.HOLD):
+            await self._take_over(shelf, hold=verdict is Verdict.HOLD)
+        elif verdict is Verdict.DROP:
+            if len(kept.state.wholes) > 1 or kept.state.held or await shelf.run(kept.count_taken) > 0:
+                await shelf.run(kept.retire)
+            else:
+                await self._remove(shelf)
+        self._problems.clear(f"copies:{kept.queue}")
+
+    # -- taking over ---------------------------------------------------------------------------------------------------
+
+    async def _take_over(self, shelf: _Shelf, *, hold: bool) -> None:
+        """Move the mail into this relay's queue, step by step. After an error or a restart it continues."""
+        kept, began, count = shelf.kept, _now(), 0
+        shelf.opening = None
+        if kept.state.phase is KeeperState.KEEPING:
+            await shelf.run(kept.begin_takeover, hold)
+        state = kept.state
+        log.warning("copies.takeover", owner=state.owner_name, held=state.held)
+        async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
+            after = ""
+            while messages := await shelf.run(kept.read, after):
+                received, newer = await self._find_elsewhere(kept, messages, others)
+                wanted = [item for item in messages if item.queue_id not in newer]
+                await self._heir.adopt(state, wanted, received)
+                await shelf.run(kept.finish_step, _count_adoptions(wanted), sorted(newer))
+                after, count = messages[-1].queue_id, count + len(wanted)
+        await shelf.run(kept.retire)
+        shelf.current = False
+        log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=_now() - began)
         if count:
-            self._note_heir(state.owner, self._name, count)
-            self._on_taken(state, count)
-            self._on_heir(state.owner, self._cluster.node_id)
-            news = pb.Question(owner=state.owner, queue=shelf.kept.queue, taken=count)
+            total = await shelf.run(kept.count_taken)
+            self._note_heir(state.owner, self._name, total)
+            self._heir.note_takeover(state, count)
+            self._heir.note_heir(state.owner, self._cluster.node_id)
+            news = pb.Question(owner=state.owner, queue=kept.queue, taken=total)
             await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
+        with suppress(sqlite3.OperationalError):  # it needs some free space, and only saves space
+            await shelf.run(kept.shrink)
 
     async def _find_elsewhere(
-        self, queue: str, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
+        self, kept: KeptQueue, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
     ) -> tuple[dict[str, str], set[str]]:
-        """Transfers by which other relays have received these messages before their owner died, and the ids of those
-        of which they have newer copies, because the owner was about to change its keeper.
+        """Ask the other relays about these messages, and remove the relays that do not answer from `others`.
 
-        Relays that do not answer are removed from `others`.
+        Returns the transfers that they accepted before the owner died, and the ids of the messages of which they have
+        newer copies because the owner was changing its keeper.
         """
-        relays = {key: count for item in messages for key, count in list_transfers(item.message).items()}
-        question = pb.Transfers(relays=relays, queue=queue, sessions={item.queue_id: item.session for item in messages})
-        answers = await asyncio.gather(*(ask_transfers(stub, question) for stub in others.values()))
-        there = [(node, answer) for node, answer in zip(list(others), answers, strict=True) if answer is not None]
-        for node in others.keys() - {node for node, _ in there}:
-            del others[node]
-        received = {
-            key: f"{queue_id} by {self._cluster.name_of(node)}"
-            for node, answer in there
-            for key, queue_id in answer.queue_ids.items()
-        }
-        return received, {queue_id for _, answer in there for queue_id in answer.newer}
+        question = pb.Transfers(
+            relays={key: count for item in messages for key, count in list_transfers(item.message).items()},
+            queue=kept.queue,
+            sessions={item.queue_id: item.session for item in messages},
+            mark=encode_mark(kept.state.mark),
+        )
+        answers = await asyncio.gather(*(ask_transfers(connection, question) for connection in others.values()))
+        received, newer = dict[str, str](), set[str]()
+        for node, answer in zip(list(others), answers, strict=True):
+            if answer is None:
+                del others[node]
+                continue
+            name = self._cluster.name_of(node)
+            received.update({key: f"{queue_id} by {name}" for key, queue_id in answer.queue_ids.items()})
+            newer.update(answer.newer)
+        return received, newer
 
     def _note_heir(self, owner: NodeId, heir: str, count: int) -> None:
-        """`heir` has taken over mail of a dead relay."""
-        self._dead.add(owner)
-        self.taken.setdefault(self._cluster.name_of(owner), {})[heir] = count
+        if owner not in self._cluster.standing().heard_at and owner != self._cluster.node_id:
+            self._dead.add(owner)
+            self.taken.setdefault(self._cluster.name_of(owner), {})[heir] = count
+
+    # -- the files -----------------------------------------------------------------------------------------------------
+
+    async def _find_shelf(self, queue: str, *, create: bool = True) -> _Shelf:
+        """Return the shelf of a queue, and open its file if necessary. Raises _RemovedError unless `create` is set."""
+        async with self._files:
+            if queue not in self._shelves:
+                if not create and queue not in self._unopened:
+                    raise _RemovedError
+                shelf = self._shelves[queue] = _Shelf(await asyncio.to_thread(KeptQueue, self._folder, queue))
+                self._unopened.discard(queue)
+                self._problems.clear(f"copies:{queue}")
+                if count := await shelf.run(shelf.kept.count_taken):
+                    self._note_heir(shelf.kept.state.owner, self._name, count)
+            return self._shelves[queue]
+
+    async def _remove(self, shelf: _Shelf) -> None:
+        async with self._files:
+            if self._shelves.get(shelf.kept.queue) is shelf:
+                del self._shelves[shelf.kept.queue]
+                self._problems.clear(f"held:{shelf.kept.queue}")
+                await shelf.close(remove=True)
+
+    async def _note_failure(self, queue: str, error: Exception) -> None:
+        """Show that the copies of a queue cannot be read or taken over."""
+        shelf = self._shelves.get(queue)
+        owner = shelf.kept.state.owner_name if shelf is not None else f"queue {queue}"
+        log.error(
+            "copies.takeover_failed", owner=owner, reason=str(error), exc_info=not isinstance(error, _DISK_ERRORS)
+        )
+        self._problems.report(f"copies:{queue}", f"the mail of {owner} cannot be taken over: {error}")
+        await self._set_aside_if_damaged(queue, error)
+
+    async def _set_aside_if_damaged(self, queue: str, error: Exception) -> None:
+        if not is_damage(error):
+            return
+        async with self._files:
+            if (shelf := self._shelves.pop(queue, None)) is not None:
+                await shelf.close()
+            self._unopened.add(queue)  # if it cannot be renamed, the next look finds it again
+            with suppress(OSError):
+                await asyncio.to_thread(set_aside, self._folder, queue)
+                self._unopened.discard(queue)
+                self._damaged.add(queue)
+                self._problems.clear(f"copies:{queue}")
+
+    async def _tidy_up(self) -> None:
+        """Report damaged files until an operator removes them, and bound the number of files without copies."""
+        for queue in sorted(self._damaged):
+            path = self._folder / f"{queue}{DAMAGED_SUFFIX}"
+            if await asyncio.to_thread(path.exists):
+                text = f"{path} is damaged, and the copies in it cannot be delivered; delete it if their owner has them"
+                self._problems.report(f"damaged:{queue}", text)
+            else:
+                self._damaged.discard(queue)
+                self._problems.clear(f"damaged:{queue}")
+        retired = [shelf for shelf in self._shelves.values() if shelf.kept.state.phase is KeeperState.TAKEN]
+        if len(retired) > RETIRED_COUNT_MAX and not retired[0].lock.locked():
+            async with retired[0].lock:
+                await self._remove(retired[0])
+
+
+class _RemovedError(Exception):
+    """The file of a queue was removed while the keeper was busy with another one."""
+
+
+def _build_question(kept: KeptQueue) -> pb.Question:
+    return pb.Question(owner=kept.state.owner, queue=kept.queue, mark=encode_mark(kept.state.mark))
+
+
+def _count_adoptions(messages: Sequence[KeptMessage]) -> dict[str, int]:
+    """Return the number of adoptions that each message has once it is taken over."""
+    return {item.queue_id: count_adoptions(item.message) + 1 for item in messages}
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,14 +1,16 @@
-"""The copies of another relay's waiting mail: a database file of their own, apart from the queue of this relay.
+"""The copies of another relay's waiting mail, in a database file apart from the queue of this relay.
 
-    state       whose queue it is, the session of its latest whole copy, and whether this relay has taken over
-    message     the entry; after a takeover its columns are empty, and its id remains for the owner that returns
-    piece       its mail data, in pieces
-    delivery    its deliveries
-    history     its history
-    ended       messages that have ended since the session began, until the copy is whole: an older one may have them
+    state       whose queue it is, the session of its latest whole copy, and the `KeeperState`
+    fact        the other fields of `KeptState`, as JSON; earlier releases expect four columns in `state`
+    message     the entry; once it is taken over its columns are empty, and its id remains for the returning owner
+    taken       the number of adoptions that a message got when it was taken over
+    piece       the mail data, in pieces
+    delivery    the deliveries
+    history     the history
+    ended       messages that have ended since the session began, until the copy is whole: a former keeper may have them
 
-Each group of changes is one transaction, and on disk when `add` returns its number. Methods block: call them on one
-thread at a time.
+Each group of changes is one transaction, which is on disk when `add` returns its number. Methods block, must be called
+on one thread at a time, and raise sqlite3.Error or OSError. Any thread may read `state`, which is always committed.
 """
 
 from __future__ import annotations
@@ -16,22 +18,28 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from gossip.linkstate import NodeId
+from smtp_edge.copies.parts import decode_lineage, decode_mark
+from smtp_edge.copies.states import KEEPER_TRANSITIONS, Event, KeeperState, descends_from
 from smtp_edge.queue.sql.insert import insert_all
 from smtp_edge.queue.sql.rows import Row, split_rows
 from smtp_edge.queue.sql.transfer import Message
+from smtp_edge.queue.sqlite.copy_capture import Mark
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS state (owner TEXT NOT NULL, name TEXT NOT NULL, session INTEGER NOT NULL,
     taken TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS fact (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS message (queue_id TEXT PRIMARY KEY, session INTEGER NOT NULL, header_bytes INTEGER NOT NULL,
     columns TEXT NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS taken (queue_id TEXT PRIMARY KEY, adoptions INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS piece (queue_id TEXT NOT NULL, number INTEGER NOT NULL, content BLOB NOT NULL,
     PRIMARY KEY (queue_id, number));
 CREATE TABLE IF NOT EXISTS delivery (queue_id TEXT NOT NULL, copy INTEGER NOT NULL, columns TEXT NOT NULL,
@@ -39,143 +47,197 @@ CREATE TABLE IF NOT EXISTS delivery (queue_id TEXT NOT NULL, copy INTEGER NOT NU
 CREATE TABLE IF NOT EXISTS history (queue_id TEXT PRIMARY KEY, notes TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS ended (queue_id TEXT PRIMARY KEY, session INTEGER NOT NULL) WITHOUT ROWID
 """
-SUFFIX = ".copies"
-NO, BEGUN, DONE = "", "begun", "done"
-"""Of a takeover."""
-NO_SESSION = -1
+SUFFIX, DAMAGED_SUFFIX = ".copies", ".damaged"
 STEP_COUNT, STEP_BYTES = 250, 8 * 1024 * 1024
-"""Messages that are taken over together, and when there are no more of them."""
+"""A step of a takeover ends after this many messages, or this much mail data."""
+BRANCHES_MAX = 4
+"""How many whole copies are remembered that do not descend from each other. Each restored backup can add one."""
+
+_FACTS = ("mark", "wholes", "members", "held")
+_CONTENT = ("piece", "delivery", "history")
+_FILE_SUFFIXES = ("", "-wal", "-shm")
 
 
 @dataclass(frozen=True, slots=True)
 class KeptState:
-    """Whose queue it is, and what has become of it."""
+    """Whose queue it is, and what has become of the copies."""
 
     owner: NodeId
     owner_name: str
     session: int = 0
-    """Of the latest whole copy."""
-    taken: str = NO
+    """The session of the latest whole copy."""
+    phase: KeeperState = KeeperState.KEEPING
+    mark: Mark | None = None
+    """How far the owner's queue had come with the latest group; None if its release sends no marks."""
+    wholes: tuple[tuple[int, tuple[Mark, ...]], ...] = ()
+    """The session and lineage of the latest whole copy, and of those that a restored backup has left behind."""
+    members: tuple[NodeId, ...] = ()
+    """The other relays at the time of the last session, sorted, less those that an operator has forgotten."""
+    held: bool = False
+    """Mail was taken over as held, and the operator has not dealt with it yet."""
+
+    def find_whole(self, mark: Mark | None) -> int:
+        """Return the session of the latest whole copy that descends from `mark`, or 0."""
+        if mark is None or not self.wholes:
+            return self.session
+        return max((session for session, lineage in self.wholes if descends_from(lineage, mark)), default=0)
 
 
 @dataclass(frozen=True, slots=True)
 class KeptMessage:
-    """A message as `DatabaseStore.adopt` takes it."""
+    """A message in the form that `DatabaseStore.adopt` takes."""
 
     message: Message
     header_bytes: int
     content: bytes
     session: int = 0
-    """In which this copy was made."""
+    """The session in which this copy was made."""
 
     @property
     def queue_id(self) -> str:
-        """Its id at the owner, which it keeps."""
+        """The id that the owner gave the message. It stays the same in a takeover."""
         return str(self.message["entry"]["queue_id"])
 
 
 class SessionOverError(Exception):
-    """Another session of the owner, or a takeover, has ended this one."""
+    """Another session of the owner, or a takeover, has ended this session."""
 
 
 class KeptQueue:
-    """The file in `folder` for one queue. It is created when an owner opens it."""
+    """The file in `folder` for one queue. It is created if it does not exist."""
 
     def __init__(self, folder: Path, queue: str) -> None:
-        self.queue, self._path = queue, folder / f"{queue}{SUFFIX}"
+        self.queue, self._folder = queue, folder
         folder.mkdir(mode=0o700, exist_ok=True)
-        self._connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
-        self._connection.execute("PRAGMA journal_mode = WAL")
-        self._connection.execute("PRAGMA synchronous = FULL")
-        for statement in SCHEMA.split(";"):
-            self._connection.execute(statement)
-        self._session = NO_SESSION
+        self._connection = sqlite3.connect(folder / f"{queue}{SUFFIX}", isolation_level=None, check_same_thread=False)
+        self._opening: pb.Opening | None = None
+        """The session that may change the copies."""
+        try:
+            self._connection.execute("PRAGMA journal_mode = WAL")
+            self._connection.execute("PRAGMA synchronous = FULL")
+            self._connection.executescript(f"BEGIN; {SCHEMA}; COMMIT")
+            self.state = self._load()
+            self.latest = self._find_latest()
+            """The session of the newest copy, whether that session became whole or not."""
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _load(self) -> KeptState:
         row = self._connection.execute("SELECT * FROM state").fetchone()
-        self.state = KeptState(*row) if row is not None else KeptState(NodeId(""), "")
+        if row is None:
+            return KeptState(NodeId(""), "")
+        owner, name, session, phase = row[0], row[1], row[2], KeeperState(row[3])
+        if phase is KeeperState.TAKEN and self.count_copies():  # earlier releases stayed there after an empty takeover
+            phase = KeeperState.KEEPING
+        facts = {key: json.loads(value) for key, value in self._connection.execute("SELECT * FROM fact")}
+        mark = Mark(*facts["mark"]) if facts.get("mark") else None
+        wholes = tuple((number, tuple(Mark(*item) for item in marks)) for number, marks in facts.get("wholes", ()))
+        members = tuple(facts.get("members", [owner]))
+        return KeptState(owner, name, session, phase, mark, wholes, members, facts.get("held", False))
+
+    def _find_latest(self) -> int:
         (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
-        self.latest = max(latest or 0, self.state.session)
-        """Session of the newest copy, whether that is whole or not."""
+        return max(latest or 0, self.state.session)
 
-    def _save(self, state: KeptState) -> None:
-        self._connection.execute("DELETE FROM state")
-        self._connection.execute(
-            "INSERT INTO state VALUES (?, ?, ?, ?)", (state.owner, state.owner_name, state.session, state.taken)
-        )
-        self.state = state
+    def count_copies(self) -> int:
+        """Count the messages that have not been taken over."""
+        return int(self._connection.execute("SELECT count(*) FROM message WHERE columns != ''").fetchone()[0])
 
-    # -- copies --------------------------------------------------------------------------------------------------------
+    def count_taken(self) -> int:
+        """Count the messages that have been taken over, and that the owner has not given up yet."""
+        return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
 
-    def open(self, owner: NodeId, name: str, session: int) -> list[str]:
-        """The owner begins a session. Returns the messages that this relay has taken over meanwhile."""
-        self.undo()
-        self._session = session
-        self._save(replace(self.state, owner=owner, owner_name=name))
-        return self.taken_ids() if self.state.taken else []
+    # -- sessions ------------------------------------------------------------------------------------------------------
 
-    def add(self, session: int, part: pb.Part) -> int:
-        """Make the changes of a part; the number of the group if it has ended. SessionOverError."""
-        if session != self._session:
+    def is_ahead_of(self, opening: pb.Opening) -> bool:
+        """Return True if the owner's queue is older than these copies, because it was restored from a backup."""
+        mark, lineage = self.state.mark, decode_lineage(opening.lineage)
+        return opening.session <= self.latest or bool(mark and lineage and not descends_from(lineage, mark))
+
+    def open(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
+        """Begin a session. Returns the ids of the messages that were taken over, each with its adoptions here."""
+        self.end_session()
+        state = self._advance(Event.SESSION_OPENED)
+        session = state.session if state.session < opening.session else 0
+        members = tuple(sorted({*state.members, owner}))
+        with self._transaction(
+            replace(state, owner=owner, owner_name=opening.owner_name, session=session, members=members)
+        ):
+            query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
+            taken = dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+        self._opening, self.latest = opening, self._find_latest()
+        return taken
+
+    def add(self, opening: pb.Opening, part: pb.Part) -> int:
+        """Apply a part of a group. Returns the number of the group if it is complete, else 0.
+
+        Raises SessionOverError unless `opening` is the very object that began the current session.
+        """
+        if opening is not self._opening:
             raise SessionOverError("another session, or a takeover, has ended this one")
-        connection = self._connection
-        if not connection.in_transaction:
-            connection.execute("BEGIN IMMEDIATE")
-        if part.taken_noted:
-            connection.execute("DELETE FROM message WHERE columns = ''")
-            self._save(replace(self.state, taken=NO))
+        try:
+            if not self._connection.in_transaction:
+                self._connection.execute("BEGIN IMMEDIATE")
+            if part.taken_noted:
+                self._connection.execute("DELETE FROM message WHERE columns = ''")
+                self._connection.execute("DELETE FROM taken")
+                self._commit(self.state)
+                self.latest = self._find_latest()
+            else:
+                self._add_changes(opening, part)
+        except BaseException:
+            self.end_session()
+            raise
+        return part.number
+
+    def _add_changes(self, opening: pb.Opening, part: pb.Part) -> None:
+        session, state = opening.session, self.state
         self._replace("piece", [(piece.queue_id, piece.number, piece.content) for piece in part.pieces])
-        self._replace(
-            "message", [(item.queue_id, self._session, item.header_bytes, item.columns) for item in part.messages]
-        )
+        self._replace("message", [(item.queue_id, session, item.header_bytes, item.columns) for item in part.messages])
+        self._delete([item.queue_id for item in part.messages], ["delivery"])  # all of them follow their message
         self._replace("delivery", [(item.queue_id, item.copy, item.columns) for item in part.deliveries])
         self._replace("history", [(item.queue_id, item.notes) for item in part.histories])
         self._delete(part.ended)
-        if part.messages:
-            self.latest = self._session
         if part.whole:
-            old = connection.execute("SELECT queue_id FROM message WHERE session < ?", (self._session,)).fetchall()
-            self._delete([row[0] for row in old])
-            connection.execute("DELETE FROM ended")
-            self._save(replace(self.state, session=self._session))
-            self.latest = self._session
-        elif self.state.session < self._session:
-            self._replace("ended", [(queue_id, self._session) for queue_id in part.ended])
-        if part.number or part.taken_noted:
-            connection.execute("COMMIT")
-        return part.number
+            old = self._connection.execute("SELECT queue_id FROM message WHERE session != ?", (session,)).fetchall()
+            self._delete([queue_id for (queue_id,) in old])
+            self._connection.execute("DELETE FROM ended")
+            lineage = decode_lineage(opening.lineage)
+            branches = [whole for whole in state.wholes if not descends_from(lineage, whole[1][-1])]
+            wholes = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
+            state = replace(state, session=session, wholes=wholes)
+        elif state.session != session:
+            self._replace("ended", [(queue_id, session) for queue_id in part.ended])
+        if part.number:
+            self._commit(replace(state, mark=decode_mark(part.mark)))
+        if part.messages or part.whole:
+            self.latest = session
 
-    def _replace(self, table: str, rows: Sequence[Row]) -> None:
-        """Insert rows. With few statements: see `insert_all`."""
-        if rows:
-            marks = ", ".join("?" * len(rows[0]))
-            insert_all(self._connection, f"INSERT OR REPLACE INTO {table} VALUES ({marks})", rows)
-
-    def _delete(self, queue_ids: Sequence[str]) -> None:
-        for some in split_rows(queue_ids):
-            marks = ", ".join("?" * len(some))
-            for table in ("message", "piece", "delivery", "history"):
-                self._connection.execute(f"DELETE FROM {table} WHERE queue_id IN ({marks})", some)
-
-    def undo(self) -> None:
-        """Forget a group that has not ended."""
+    def end_session(self) -> None:
+        """Refuse further parts, and discard a group that is not complete."""
+        self._opening = None
         if self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
 
+    def remember(self, members: tuple[NodeId, ...], held: bool) -> None:
+        """Store these fields of `state`. Does nothing in the middle of a group: the caller tries again later."""
+        if not self._connection.in_transaction:
+            with self._transaction(replace(self.state, members=members, held=held)):
+                pass
+
     # -- taking over ---------------------------------------------------------------------------------------------------
 
-    def count(self) -> int:
-        """Messages that wait here, or that this relay has taken over."""
-        return int(self._connection.execute("SELECT count(*) FROM message").fetchone()[0])
-
-    def begin_takeover(self) -> None:
-        """From now on the mail is this relay's, and no session can change it."""
-        self.undo()
-        self._session = NO_SESSION
-        self._save(replace(self.state, taken=BEGUN))
+    def begin_takeover(self, held: bool) -> None:
+        """Record that the mail is being taken over, and whether it is to be held."""
+        self.end_session()
+        with self._transaction(replace(self._advance(Event.TAKEOVER_BEGUN), held=held)):
+            pass
 
     def read(self, after: str = "") -> list[KeptMessage]:
-        """Some messages after a queue id, in the order of their ids.
+        """Return the copies for one step of a takeover: those that follow a queue id, in the order of their ids.
 
-        What is text comes as one row for all of them: each row lets other threads run, and waits for its turn again.
+        Text is fetched as one row for all messages, because each row makes the thread wait for the interpreter's lock.
         """
         rows = self._ask(
             "SELECT json_group_array(json_array(queue_id, header_bytes, json(columns), session)) FROM (SELECT * FROM"
@@ -219,54 +281,112 @@ class KeptQueue:
         ]
 
     def _ask(self, query: str, values: Sequence[Any]) -> list[Any]:
-        """What a query returns as one JSON list."""
+        """Run a query that returns one JSON list."""
         found: list[Any] = json.loads(self._connection.execute(query, values).fetchone()[0])
         return found
 
-    def find_newer(self, sessions: Mapping[str, int]) -> list[str]:
-        """Of which messages more is known here than by a relay that got its copies in these sessions."""
+    def find_newer(self, sessions: Mapping[str, int], mark: Mark | None) -> list[str]:
+        """Return the messages about which this file knows more than another keeper does.
+
+        `sessions` says when the other keeper got each copy, and `mark` how far the queue had come by then.
+        """
+        if self._connection.in_transaction:  # the other keeper must not rely on a group that may never be complete
+            self.end_session()
         known = dict[str, int]()
         for table in ("message", "ended"):
-            for marks in split_rows(list(sessions)):
-                query = f"SELECT queue_id, session FROM {table} WHERE queue_id IN ({', '.join('?' * len(marks))})"
-                known.update(self._connection.execute(query, marks))
-        whole = self.state.session
-        return [queue_id for queue_id, session in sessions.items() if max(whole, known.get(queue_id, 0)) > session]
+            for some in split_rows(list(sessions)):
+                query = f"SELECT queue_id, session FROM {table} WHERE queue_id IN ({', '.join('?' * len(some))})"
+                known.update(self._connection.execute(query, some))
+        whole = self.state.find_whole(mark)
+        return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
 
-    def leave(self, queue_ids: Sequence[str]) -> None:
-        """Forget messages of which another relay knows more."""
-        self._connection.execute("BEGIN IMMEDIATE")
-        self._delete(queue_ids)
-        self._connection.execute("COMMIT")
+    def finish_step(self, taken: Mapping[str, int], left: Sequence[str] = ()) -> None:
+        """Record which messages are in this relay's queue now, with their adoptions there.
 
-    def end_takeover(self) -> None:
-        """All messages are in the queue of this relay."""
-        self._connection.execute("BEGIN IMMEDIATE")
-        self._connection.execute("UPDATE message SET columns = ''")
-        self._connection.execute("DELETE FROM piece")
-        self._connection.execute("DELETE FROM delivery")
-        self._connection.execute("DELETE FROM history")
-        self._save(replace(self.state, taken=DONE))
-        self._connection.execute("COMMIT")
+        The messages in `left` are forgotten: another keeper knows more about them.
+        """
+        with self._transaction(self.state):
+            self._delete(left)
+            self._delete(list(taken), _CONTENT)
+            self._replace("taken", list(taken.items()))
+            for some in split_rows(list(taken)):
+                marks = ", ".join("?" * len(some))
+                self._connection.execute(f"UPDATE message SET columns = '' WHERE queue_id IN ({marks})", some)
 
-    def taken_ids(self) -> list[str]:
-        """The messages that are in the queue of this relay."""
-        return [row[0] for row in self._connection.execute("SELECT queue_id FROM message WHERE columns = ''")]
+    def retire(self) -> None:
+        """Discard any copies that are left, and keep only what other relays may still ask about."""
+        self.end_session()
+        with self._transaction(self._advance(Event.COPIES_GONE)):
+            self._connection.execute("DELETE FROM message WHERE columns != ''")
+            for table in _CONTENT:
+                self._connection.execute(f"DELETE FROM {table}")
 
     # -- the file ------------------------------------------------------------------------------------------------------
 
+    def shrink(self) -> None:
+        """Give the space of deleted copies back to the file system."""
+        self._connection.execute("VACUUM")
+        self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
     def close(self) -> None:
-        """Close the file."""
-        self.undo()
+        """Close the file. A group that is not complete is discarded."""
+        self._opening = None
         self._connection.close()
 
     def remove(self) -> None:
-        """The copies are not needed any more."""
+        """Close and delete the file."""
         self.close()
-        for suffix in ("", "-wal", "-shm"):
-            self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
+        for suffix in _FILE_SUFFIXES:
+            (self._folder / f"{self.queue}{SUFFIX}{suffix}").unlink(missing_ok=True)
+
+    def _advance(self, event: Event) -> KeptState:
+        return replace(self.state, phase=KEEPER_TRANSITIONS[self.state.phase, event])
+
+    @contextmanager
+    def _transaction(self, state: KeptState) -> Iterator[None]:
+        """Commit the statements of the block together with a new state."""
+        self._connection.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+            self._commit(state)
+        except BaseException:
+            self.end_session()
+            raise
+
+    def _commit(self, state: KeptState) -> None:
+        old, new = ((item.owner, item.owner_name, item.session, item.phase.value) for item in (self.state, state))
+        if new != old:
+            self._connection.execute("DELETE FROM state")
+            self._replace("state", [new])
+        changed = [name for name in _FACTS if getattr(state, name) != getattr(self.state, name)]
+        self._replace("fact", [(name, json.dumps(getattr(state, name))) for name in changed])
+        self._connection.execute("COMMIT")
+        self.state = state
+
+    def _replace(self, table: str, rows: Sequence[Row]) -> None:
+        if rows:
+            marks = ", ".join("?" * len(rows[0]))
+            insert_all(self._connection, f"INSERT OR REPLACE INTO {table} VALUES ({marks})", rows)
+
+    def _delete(self, queue_ids: Sequence[str], tables: Sequence[str] = ("message", *_CONTENT)) -> None:
+        for some in split_rows(queue_ids):
+            marks = ", ".join("?" * len(some))
+            for table in tables:
+                self._connection.execute(f"DELETE FROM {table} WHERE queue_id IN ({marks})", some)
 
 
-def find_kept(folder: Path) -> list[str]:
-    """The queues of which there are copies."""
-    return sorted(path.name.removesuffix(SUFFIX) for path in folder.glob(f"*{SUFFIX}"))
+def find_kept(folder: Path, suffix: str = SUFFIX) -> list[str]:
+    """Return the ids of the queues that have a file with this suffix."""
+    return sorted(path.name.removesuffix(suffix) for path in folder.glob(f"*{suffix}"))
+
+
+def is_damage(error: BaseException) -> bool:
+    """Return True if an error means that the file is damaged, so that trying again cannot help."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+def set_aside(folder: Path, queue: str) -> None:
+    """Rename a damaged file that is closed, so that its owner can make new copies and an operator can inspect it."""
+    for suffix in _FILE_SUFFIXES:
+        if (path := folder / f"{queue}{SUFFIX}{suffix}").exists():
+            path.replace(folder / f"{queue}{DAMAGED_SUFFIX}{suffix}")

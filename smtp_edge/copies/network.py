@@ -98,7 +98,11 @@ class CopiesService(pb_grpc.CopiesServicer):
 
     async def Ask(self, request: pb.Question, context: Context) -> pb.Answer:
         """Say what this relay knows about a queue and its owner."""
-        return self._keeper.answer(await self._identify(context), request)
+        try:
+            return self._keeper.answer(await self._identify(context), request)
+        except RefusedError as error:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+            raise
 
     async def FindTransfers(self, request: pb.Transfers, context: Context) -> pb.Received:
         """Say what this relay has of the mail that another one is taking over."""
@@ -162,3 +166,7 @@ def _translate_errors() -> Iterator[None]:
         raise ConnectionError(error.details() or error.code().name) from error
     except asyncio.InvalidStateError as error:  # a write to a call that has ended
         raise ConnectionError("the relay has ended the session") from error
+    except asyncio.CancelledError as error:  # gRPC also raises it when only the call was cancelled, and not the task
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
+        raise ConnectionError("the call was cancelled") from error

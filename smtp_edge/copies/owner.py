@@ -1,177 +1,201 @@
-"""The owner of mail: which changes its keeper has confirmed, who waits for that, and whether mail may be sent. Pure.
+"""What the owner of mail knows: which changes its keeper has confirmed, who waits for that, and whether it may send.
 
-    no session ──open──> session ──lose──> no session ──PATIENCE_S──> alone: nobody waits for a copy any more
-
-Changes that are not confirmed are sent again to the next keeper. When the owner was alone they are not known any more:
-all waiting mail is copied anew, as at the beginning of each session.
+The states and their transitions are in states.py. Changes that are not confirmed are sent again to the next keeper.
+Changes made while the owner was alone are not collected, because every session copies all waiting mail anew. No I/O.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Generic, TypeVar
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
+from smtp_edge.copies.states import OWNER_TRANSITIONS, Event, OwnerState
+from smtp_edge.queue.sqlite.copy_capture import QueueChanges
 
 PATIENCE_S = 5.0
 """How long clients wait for a keeper."""
 SILENT_S = 5.0
-"""A keeper that confirms nothing for this time is replaced."""
+"""A keeper that confirms nothing for this long is replaced."""
 AVOID_S = 30.0
-"""Others are preferred to it for this time."""
+"""After a failure of a keeper, other relays are preferred for this long."""
 ENDS_MAX = 16
-"""Ends that the keeper has not confirmed. It would send that mail again, so no more is sent, unless it answered within
-`FRESH_S`."""
+"""The most ended messages that the keeper may not know of. It would send them again, so the owner stops sending."""
 FRESH_S = 0.5
-
-T = TypeVar("T")
+"""`ENDS_MAX` does not apply for this long after a confirmation, so that it does not limit the rate."""
 
 
 @dataclass(slots=True)
-class Group(Generic[T]):
+class Group:
     """The changes of one commit."""
 
     number: int
-    changes: T
+    changes: QueueChanges
     ends: int
     sent_at: float = math.inf
 
 
-class Owner(Generic[T]):
-    """`keepers`: relays that may have copies, the newest first. `hold_s`: how long one that is away is waited for."""
+class Owner:
+    """`keepers` are the relays that may have copies, newest first. One that is away is awaited for `hold_s`."""
 
     def __init__(self, keepers: Sequence[NodeId], hold_s: float, now: float) -> None:
         self.keepers, self._hold_s = list(keepers), hold_s
+        self.state = OwnerState.SEEKING
         self.current: NodeId | None = None
         """The keeper with which there is a session."""
-        self._last: NodeId | None = None
-        self.alone = False
-        self.whole = False
-        """The keeper has all waiting mail."""
-        self.groups: deque[Group[T]] = deque()
-        """Not confirmed, in their order."""
+        self.groups: deque[Group] = deque()
+        """The groups that are not confirmed, in order."""
+        self.surveying = False
+        """True until the other relays have said whether they have copies. A restored record names too few keepers."""
+        self.unasked = dict.fromkeys(keepers, math.inf)
+        """The keepers that may have taken over, each with the time until which its answer is awaited."""
+        self._suspected = set[NodeId]()
         self._number = self._ends = 0
         self._waiting: deque[tuple[int, Callable[[bool], None]]] = deque()
-        self._lost_at = now
-        self._confirmed_at = -math.inf
-        self._sure_until = -math.inf
-        self._unsure_at = now
-        self.unasked = dict.fromkeys(keepers, math.inf)
-        """Keepers that may have taken over, and until when their word is waited for."""
+        self._lost_at = self._unsure_at = now
+        self._confirmed_at = self._sure_until = -math.inf
         self._avoided: dict[NodeId, float] = {}
+
+    @property
+    def alone(self) -> bool:
+        """True if nobody waits for a copy any more."""
+        return self.state is OwnerState.ALONE
+
+    @property
+    def whole(self) -> bool:
+        """True if the current keeper has all waiting mail."""
+        return self.state is OwnerState.WHOLE
 
     # -- may mail be sent? ---------------------------------------------------------------------------------------------
 
     def may_send(self, now: float) -> bool:
-        """True if stored mail is certainly this relay's, and few messages would be sent again if it died now."""
+        """Return True if stored mail is certainly this relay's, and few messages would be sent again if it died now."""
         return not self.is_unsure(now) and (self._ends < ENDS_MAX or now - self._confirmed_at < FRESH_S)
 
     def is_unsure(self, now: float) -> bool:
-        """True if a keeper may have taken over, and has not been asked."""
-        return bool(self.unasked) or (now >= self._sure_until and bool(self.keepers))
+        """Return True if a keeper may have taken over, and has not been asked."""
+        return self.surveying or bool(self.unasked) or (now >= self._sure_until and bool(self.keepers))
 
     def judge(self, sure_until: float, now: float) -> None:
-        """Nobody holds this relay for dead until then. Call it several times a second."""
-        if now >= self._sure_until and self._sure_until > -math.inf:
-            self._doubt(now)
+        """Record until when no majority can consider this relay dead. Call it several times a second."""
+        if now >= sure_until or now >= self._sure_until > -math.inf:
+            self._unsure_at = now
+            self.unasked = dict.fromkeys(self.keepers, math.inf)
         self._sure_until = sure_until
         if now >= sure_until:
-            self._doubt(now)
             return
         for node, until in list(self.unasked.items()):
             if until == math.inf:
                 self.unasked[node] = now + self._hold_s
             elif now >= until:
                 del self.unasked[node]
+        self._release_former()
 
-    def _doubt(self, now: float) -> None:
-        """Every keeper may have taken over."""
-        self._unsure_at = now
-        self.unasked = dict.fromkeys(self.keepers, math.inf)
+    def suspect(self, node: NodeId) -> None:
+        """Ask a relay what it has taken over. A relay that cannot be reached stops the sending only once."""
+        if node not in self._suspected:
+            self._suspected.add(node)
+            self.unasked.setdefault(node, math.inf)
+            if node not in self.keepers:
+                self.keepers.append(node)
 
-    def note_answer(self, node: NodeId | None, asked_at: float) -> None:
-        """What a keeper had taken over when it was asked has been given up."""
-        if node is not None and asked_at >= self._unsure_at:
+    def is_suspected(self, node: NodeId) -> bool:
+        """Return True if a relay may have taken over and has not answered, even if it is no longer awaited."""
+        return node in self.unasked or node in self._suspected
+
+    def note_answer(self, node: NodeId, asked_at: float) -> None:
+        """Record that everything is given up that a keeper had taken over when it was asked."""
+        if asked_at >= self._unsure_at:
             self.unasked.pop(node, None)
+            self._suspected.discard(node)
 
     # -- the keeper ----------------------------------------------------------------------------------------------------
 
-    def choose(self, ranked: Sequence[NodeId], now: float) -> NodeId | None:
-        """The relay to which copies should go: the last keeper, if it is there and answers."""
-        known = [node for node in self.keepers if node in ranked]
-        order = [*known, *(node for node in ranked if node not in known)]
-        return min(order, key=lambda node: max(now, self._avoided.get(node, now)), default=None)
+    def choose(self, ranked: Sequence[NodeId], preferred: Container[NodeId], now: float) -> NodeId | None:
+        """Choose a keeper: one that has not failed lately, in the preferred zone, and if possible the last one."""
+        order = [*(node for node in self.keepers if node in ranked), *ranked]
+        return min(
+            order, key=lambda node: (max(now, self._avoided.get(node, now)), node not in preferred), default=None
+        )
 
     def name_keeper(self, node: NodeId) -> None:
-        """From now on it may have copies."""
+        """Record that a relay may have copies from now on."""
         self.keepers = [node, *(other for other in self.keepers if other != node)]
 
     def open(self, node: NodeId) -> None:
-        """There is a session: groups go there, those that were not confirmed first."""
-        self.whole = self.whole and not self.alone and node == self._last
-        self.current = self._last = node
-        self.alone = False
-        for group in self.groups:
-            group.sent_at = math.inf
+        """Begin a session. The groups that are not confirmed have to be sent first."""
+        self._advance(Event.SESSION_OPENED)
+        self.current = node
+        for group in self.groups:  # "whole" was true of the last session, and would make this keeper drop its copies
+            group.changes, group.sent_at = replace(group.changes, whole=False), math.inf
 
     def note_whole(self) -> None:
-        """The keeper has all waiting mail: others are not needed any more."""
-        self.whole = True
-        self.keepers = [node for node in self.keepers if node == self.current or node in self.unasked]
+        """Record that the keeper has all waiting mail."""
+        if self.current is not None:
+            self._advance(Event.ALL_COPIED)
+            self._release_former()
 
-    def lose(self, node: NodeId, now: float, *, avoid: bool) -> None:
-        """There is no session with it, or it could not be opened."""
-        if avoid:
-            self._avoided[node] = now + AVOID_S
-        if self.current == node:
+    def _release_former(self) -> None:
+        if self.whole:
+            self.keepers = [node for node in self.keepers if node == self.current or node in self.unasked]
+
+    def avoid(self, node: NodeId, now: float) -> None:
+        """Prefer other relays to one that has failed."""
+        self._avoided[node] = now + AVOID_S
+
+    def lose(self, now: float) -> None:
+        """End the session, if there is one."""
+        if self.current is not None:
+            self._advance(Event.SESSION_LOST)
             self.current, self._lost_at = None, now
 
     def is_silent(self, now: float) -> bool:
-        """True if the keeper should have confirmed something by now."""
+        """Return True if the keeper should have confirmed something by now."""
         return bool(self.current and self.groups) and now - self.groups[0].sent_at > SILENT_S
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
-    def add(self, changes: T, ends: int) -> Group[T] | None:
-        """A commit. None if it is not sent: there is no keeper."""
+    def add(self, changes: QueueChanges) -> Group | None:
+        """Add the changes of a commit. Returns the group to be sent, or None if the owner is alone."""
         if self.alone:
             return None
         self._number += 1
-        self._ends += ends
-        group = Group(self._number, changes, ends)
-        self.groups.append(group)
-        return group
+        self._ends += len(changes.ended)
+        self.groups.append(Group(self._number, changes, len(changes.ended)))
+        return self.groups[-1]
 
     def when_kept(self, then: Callable[[bool], None]) -> None:
-        """Call `then` when all changes so far are confirmed, with False if they will not be."""
-        if self.alone:
-            then(False)
-        elif not self.groups:
-            then(True)
+        """Call `then` with True when all changes so far are confirmed, or with False when they never will be."""
+        if self.alone or not self.groups:
+            then(not self.alone)
         else:
             self._waiting.append((self._number, then))
 
-    def confirm(self, number: int, now: float) -> None:
-        """The keeper has a group, and all before it, on disk."""
+    def confirm(self, node: NodeId, number: int, now: float) -> None:
+        """Record that the keeper has a group, and all before it, on disk."""
         self._confirmed_at = now
         while self.groups and self.groups[0].number <= number:
             group = self.groups.popleft()
             self._ends -= group.ends
-            self.note_answer(self.current, group.sent_at)
+            self.note_answer(node, group.sent_at)
         while self._waiting and self._waiting[0][0] <= number:
             self._waiting.popleft()[1](True)
 
-    def tire(self, now: float) -> None:
-        """Without a keeper for too long, nobody waits any more."""
-        if not self.current and not self.alone and now - self._lost_at >= PATIENCE_S:
-            self.give_up()
+    def check_patience(self, now: float) -> None:
+        """Go on alone if there has been no keeper for `PATIENCE_S`."""
+        if now - self._lost_at >= PATIENCE_S:
+            self.go_alone()
 
-    def give_up(self) -> None:
-        """Go on with one copy."""
-        self.alone, self._ends = True, 0
-        self.groups.clear()
-        while self._waiting:
-            self._waiting.popleft()[1](False)
+    def go_alone(self) -> None:
+        """Stop waiting for a keeper, unless there is a session."""
+        if self.state is OwnerState.SEEKING:
+            self._advance(Event.PATIENCE_ENDED)
+            self._ends = 0
+            self.groups.clear()
+            while self._waiting:
+                self._waiting.popleft()[1](False)
+
+    def _advance(self, event: Event) -> None:
+        self.state = OWNER_TRANSITIONS[self.state, event]

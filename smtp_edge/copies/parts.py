@@ -1,19 +1,19 @@
-"""Builds what an owner sends to its keeper: the changes of a commit in parts that gRPC takes."""
+"""Encodes the changes of a commit as the parts that an owner sends to its keeper. Each part fits a gRPC message."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from smtp_edge.queue.sqlite.copy_capture import CopiedMessage, QueueChanges
+from smtp_edge.queue.sqlite.copy_capture import CopiedMessage, Mark, QueueChanges
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 PART_BYTES = 1024 * 1024
 
 
 async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncIterator[pb.Part]:
-    """The parts of a group. `spool`: where the files of large messages are."""
+    """Yield the parts of a group. `spool` is the folder with the files of large messages."""
     part, size_bytes = pb.Part(), 0
     for message in changes.messages:
         count = 0
@@ -41,11 +41,28 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
         size_bytes += len(notes)
     part.ended.extend(changes.ended)
     part.number, part.whole = number, changes.whole
+    if changes.mark is not None:
+        part.mark.CopyFrom(encode_mark(changes.mark))
     yield part
 
 
+def encode_mark(mark: Mark | None) -> pb.Mark:
+    """Convert a mark for the wire, where start 0 stands for no mark."""
+    return pb.Mark(start=mark.start, stored=mark.stored) if mark is not None else pb.Mark()
+
+
+def decode_mark(mark: pb.Mark) -> Mark | None:
+    """Convert a mark from the wire. Earlier releases send none."""
+    return Mark(mark.start, mark.stored) if mark.start else None
+
+
+def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[Mark, ...]:
+    """Convert the lineage of an opening from the wire."""
+    return tuple(Mark(mark.start, mark.stored) for mark in marks)
+
+
 async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:
-    """The mail data. None of a file that is gone: its message has ended meanwhile, as a later group says."""
+    """Yield the mail data, or nothing if its file is gone: then the message has ended, as a later group will say."""
     if not message.spool:
         for start in range(0, len(message.content), PART_BYTES):
             yield message.content[start : start + PART_BYTES]

@@ -1,4 +1,4 @@
-"""What the owner of mail remembers beside its queue: which queue it is, and which relays may have copies."""
+"""What the owner of mail remembers beside its queue: the id of the queue, and which relays may have copies."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ FILE = "copies"
 
 @dataclass(slots=True)
 class CopiesRecord:
-    """Saved before a relay gets its first copy."""
+    """The content of the file. It is saved before a relay gets its first copy."""
 
     queue: str = field(default_factory=lambda: uuid.uuid4().hex)
-    """Another one after the loss of the disk: by that a keeper sees that it has to take over."""
+    """A new disk gets a new id, which tells the keeper to take over."""
     session: int = 0
     """Counts sessions with keepers."""
     keepers: Sequence[NodeId] = ()
 
     def save(self, directory: Path) -> None:
-        """Write it to the queue's directory. OSError."""
+        """Write the record to the queue's directory. Raises OSError."""
         replace_file(directory / FILE, json.dumps(asdict(self)).encode(), mode=0o600)
 
 
 def load_record(directory: Path) -> CopiesRecord | None:
-    """The record of a queue; None if it never had copies. ValueError if it cannot be read."""
+    """Read the record of a queue, or return None if it never had copies. Raises ValueError if it is damaged."""
     try:
         return CopiesRecord(**json.loads((directory / FILE).read_text(encoding="utf-8")))
     except FileNotFoundError:

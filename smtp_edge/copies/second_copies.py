@@ -12,8 +12,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import Protocol
 
-import structlog
-
 from gossip.linkstate import NodeId
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.copies.cluster import Cluster, ask_transfers, connect_all
@@ -23,16 +21,16 @@ from smtp_edge.copies.kept_queue import KeptMessage, KeptState
 from smtp_edge.copies.record import CopiesRecord
 from smtp_edge.copies.status import CopiesStatus
 from smtp_edge.envelope import MailData
-from smtp_edge.queue.entry import Claim, HistoryNote
+from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote
+from smtp_edge.queue.sql.rows import CORRUPT, FINAL_STATES
 from smtp_edge.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
-from smtp_edge.queue.sql.transfer import TAKEN_OVER
+from smtp_edge.queue.sql.transfer import TAKEN_OVER, Message
+from smtp_edge.runtime.background import BackgroundTasks
+from smtp_edge.runtime.problems import Problems
 from smtpmesh.copies.v1 import copies_pb2 as pb
-
-log = structlog.get_logger()
 
 FOLDER = "copies"
 """The folder in data_dir that has the mail of other relays."""
-AFTER_BUG_S = 1.0
 
 
 class CopiesObserver(Protocol):
@@ -57,7 +55,7 @@ class SecondCopies:
     """The keeper of a relay, and its feed if its own mail has copies. Build it before the store is opened.
 
     `source` is the store again if it passes on its changes, and then needs a `record`. `settings` returns the current
-    settings, and `clock` the time for lines of history.
+    settings, and `clock` the time for lines of history. Towards the keeper this class is the `Heir`.
     """
 
     def __init__(
@@ -72,20 +70,11 @@ class SecondCopies:
         record: CopiesRecord | None,
         settings: Callable[[], QueueSettings],
         clock: Callable[[], datetime],
+        problems: Problems | None = None,
     ) -> None:
         self._cluster, self._store, self._observer = cluster, store, observer
         self._record, self._settings, self._clock = record, settings, clock
-        self.keeper = Keeper(
-            data_dir / FOLDER,
-            cluster,
-            name=name,
-            adopt=self._adopt,
-            find_received=store.find_received,
-            on_taken=lambda state, count: observer.taken_over(state.owner_name, count, done=True),
-            on_heir=self._ask_heir,
-            describe=self._describe,
-            alone=self._may_take_alone,
-        )
+        self.keeper = Keeper(data_dir / FOLDER, cluster, self, problems or Problems(), name=name)
         if not settings().store:
             store.adopted = self.keeper.taken
         self.feed: Feed | None = None
@@ -97,44 +86,100 @@ class SecondCopies:
                 record,
                 cluster,
                 name=name,
-                hold_s=settings().in_doubt_hold_s,
-                wanted=settings().copies > 1,
-                defers=lambda: settings().copies_missing == "defer",
-                alone=self._may_take_alone,
+                settings=settings,
                 on_taken=self._give_up,
                 on_sure=observer.resume_sending,
             )
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks()
+        self._handover = asyncio.Lock()
+        """Keeps a message from being adopted again before the claims from its last stay here are forgotten."""
 
     def start(self) -> None:
-        """Begin to work, when gossip has started."""
-        works = [self.keeper.run, *([self.feed.run] if self.feed is not None else [])]
-        self._tasks = [asyncio.create_task(_go_on(work)) for work in works]
+        """Start the background tasks. Gossip must have started."""
+        self._tasks.start("copies.keeper", self.keeper.run)
+        if self.feed is not None:
+            self._tasks.start("copies.judge", self.feed.judge)
+            self._tasks.start("copies.former_keepers", self.feed.ask_former)
+            if self.feed.wanted:
+                self._tasks.start("copies.feed", self.feed.serve)
 
     async def stop(self) -> None:
-        """Let the keeper confirm what it has, and end."""
+        """Let the keeper of this relay confirm the last changes, and stop the background tasks."""
         if self.feed is not None:
-            await self.feed.stop()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+            await self.feed.drain()
+        await self._tasks.stop()
+        if self.feed is not None:
+            self.feed.close()
 
     def status(self) -> CopiesStatus:
-        """Who has copies of whose mail."""
+        """Return who has copies of whose mail."""
         owners, feed = tuple(self.keeper.owners()), self.feed
         if feed is None:
             return CopiesStatus(owners=owners)
         return CopiesStatus(feed.wanted, feed.keeper, feed.asks, owners)
 
-    def _may_take_alone(self) -> bool:
+    async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
+        """End the messages that another relay has taken over, unless their custody number here is as high."""
+        note = HistoryNote(self._clock(), "moved", detail=f"{TAKEN_OVER}{relay}")
+        items, lost = list(adoptions.items()), set[str]()
+        async with self._handover:
+            try:
+                for start in range(0, len(items), STEP_COUNT_MAX):
+                    lost |= await self._store.give_up(dict(items[start : start + STEP_COUNT_MAX]), note)
+            finally:
+                self._observer.regained(self._store.entries_count, lambda claim: claim.entry.queue_id in lost)
+
+    # -- for the keeper ------------------------------------------------------------------------------------------------
+
+    def may_take_alone(self) -> bool:
+        """Return True if a takeover needs no majority."""
         return self._settings().copies_takeover == "alone"
 
-    def _describe(self) -> tuple[str, Sequence[NodeId]]:
-        record = self._record
-        return (record.queue, record.keepers) if record is not None else ("", ())
+    def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+        """Return the part of an answer that concerns this relay's own queue."""
+        if self.feed is not None:
+            return self.feed.answer(keeper, question)
+        return pb.Answer(own_queue=self._record.queue if self._record is not None else "")
 
-    def _ask_heir(self, owner: NodeId, heir: NodeId) -> None:
-        """What this relay had sent to a dead one may have arrived."""
+    async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
+        """Add messages of another relay to the queue, and have them delivered unless `state.held` is set."""
+        detail = f"from {state.owner_name}{', and held: the copy may be out of date' if state.held else ''}"
+        found = [
+            (
+                _hold(item.message) if state.held else item.message,
+                MailData(len(item.content), item.content, header=item.content[: item.header_bytes]),
+            )
+            for item in messages
+        ]
+        async with self._handover:
+            added = await self._store.adopt(found, HistoryNote(self._clock(), "adopted", detail=detail), received)
+        self._observer.taken_over(state.owner_name, added, done=False)
+        if self.feed is not None:
+            await self.feed.wait_room()
+
+    async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
+        """Return those of the messages that the queue has, or has had, with at least so many adoptions."""
+        return await self._store.find_adopted(adoptions)
+
+    async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
+        """Return the queue ids of those transfers that this relay has accepted."""
+        return await self._store.find_received(transfers)
+
+    async def has_held_mail(self) -> bool:
+        """Return True if any delivery in the queue is held."""
+        return bool((await self._store.summary()).held)
+
+    async def wait_copied(self) -> None:
+        """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
+        if self.feed is not None and self._store.entries_count:
+            await self.feed.wait_copied()
+
+    def note_takeover(self, state: KeptState, count: int) -> None:
+        """Tell the observer that a takeover by this relay has ended."""
+        self._observer.taken_over(state.owner_name, count, done=True)
+
+    def note_heir(self, owner: NodeId, heir: NodeId) -> None:
+        """Have the heir of a dead relay asked about transfers to that relay which were not answered."""
 
         async def find_received(transfers: Mapping[str, int]) -> Mapping[str, str]:
             if heir == self._cluster.node_id:
@@ -146,32 +191,9 @@ class SecondCopies:
 
         self._observer.resolve_doubts(owner, find_received)
 
-    async def _adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
-        """The mail of a dead relay becomes this node's. `received`: transfers of it that others have."""
-        note = HistoryNote(self._clock(), "adopted", detail=f"from {state.owner_name}")
-        found = [
-            (item.message, MailData(len(item.content), item.content, header=item.content[: item.header_bytes]))
-            for item in messages
-        ]
-        added = await self._store.adopt(found, note, received)
-        self._observer.taken_over(state.owner_name, added, done=False)
-        if self.feed is not None:
-            await self.feed.wait_room()
 
-    async def _give_up(self, queue_ids: Sequence[str], relay: str) -> None:
-        """Another relay had held this one for dead, and has delivered these messages or will."""
-        store, lost = self._store, set[str]()
-        note = HistoryNote(self._clock(), "moved", detail=f"{TAKEN_OVER}{relay}")
-        for start in range(0, len(queue_ids), STEP_COUNT_MAX):
-            lost |= await store.give_up(dict.fromkeys(queue_ids[start : start + STEP_COUNT_MAX], 1), note)
-        self._observer.regained(store.entries_count, lambda claim: claim.entry.queue_id in lost)
-
-
-async def _go_on(work: Callable[[], Awaitable[None]]) -> None:
-    """Run it until cancelled, whatever happens: without it mail would wait for ever."""
-    while True:
-        try:
-            await work()
-        except Exception:
-            log.exception("copies.bug")
-        await asyncio.sleep(AFTER_BUG_S)
+def _hold(message: Message) -> Message:
+    """Return a message with all its open deliveries held."""
+    held = {"state": DeliveryState.HELD.value, "due_at": None}
+    deliveries = [item if item["state"] in (*FINAL_STATES, CORRUPT) else item | held for item in message["delivery"]]
+    return {**message, "delivery": deliveries}

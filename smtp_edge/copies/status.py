@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class CopiesStatus:
-    """Names are those of relays."""
+    """Who keeps whose mail. Relays are given by name."""
 
     wanted: bool = False
-    """Waiting mail of this relay is to have a second copy."""
+    """True if the waiting mail of this relay should have a second copy."""
     keeper: str = ""
-    """Has copies of all that waits here; empty: some of it may have one copy only."""
+    """The relay that has copies of all waiting mail. If empty, some mail may have only one copy."""
     asks: bool = False
-    """This relay sends no stored mail: another one may have taken it over."""
+    """True while this relay sends no stored mail, because another relay may have taken it over."""
     owners: tuple[str, ...] = ()
     """Relays whose copies are here."""
 

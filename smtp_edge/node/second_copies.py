@@ -23,4 +23,5 @@ def build_second_copies(parts: NodeParts, observer: CopiesObserver) -> SecondCop
         record=parts.copies_record,
         settings=lambda: parts.settings.queue,
         clock=utc_now,
+        problems=parts.problems,
     )

@@ -109,6 +109,10 @@ class MessageStore(Protocol):
         """Return True if this process owns the message and could soon record the outcome of an attempt."""
         ...
 
+    async def confirm_changes(self) -> None:
+        """Raise StoreError if another relay may still deliver from copies that lack the changes so far."""
+        ...
+
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
         """Return, for each dead relay, how many of its messages each other relay is known to have taken over."""
         ...

@@ -53,7 +53,15 @@ from smtp_edge.queue.sql.group_commit import GroupCommitWriter
 from smtp_edge.queue.sql.peer_offers import PeerOffers
 from smtp_edge.queue.sql.runs import QueueRuns
 from smtp_edge.queue.sql.totals import Totals, TotalsChanges
-from smtp_edge.queue.sql.transfer import AddMessages, GiveUp, Message, decode_data, find_received, read_messages
+from smtp_edge.queue.sql.transfer import (
+    AddMessages,
+    GiveUp,
+    Message,
+    decode_data,
+    find_adopted,
+    find_received,
+    read_messages,
+)
 from smtp_edge.queue.store import MessageStore
 
 log = structlog.get_logger()
@@ -330,6 +338,9 @@ class DatabaseStore(MessageStore):
     def suspect(self, relay: str) -> None:
         """Note that gossip has lost a relay, whose mail may be in the same database."""
 
+    async def confirm_changes(self) -> None:
+        """See MessageStore. There are no copies, unless a subclass makes them."""
+
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
         return self.adopted
 
@@ -386,6 +397,10 @@ class DatabaseStore(MessageStore):
     async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
         """Return the queue ids of the transfers that this relay has received (see `transfer.list_transfers`)."""
         return await self._ask(lambda connection: find_received(connection, transfers))
+
+    async def find_adopted(self, adoptions: Mapping[str, int]) -> dict[str, int]:
+        """Return those of the messages that this queue has, or has had, with at least so many adoptions."""
+        return await self._ask(lambda connection: find_adopted(connection, adoptions))
 
     async def adopt(
         self,

@@ -206,6 +206,12 @@ def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[
     return {key: item.queue_id for key, item in known.items() if item.relays > transfers[key]}
 
 
+def find_adopted(connection: Connection, adoptions: Mapping[str, int]) -> dict[str, int]:
+    """Return the items of `adoptions` whose entry is here, waiting or finished, with at least that many adoptions."""
+    rows = _select(connection, "queue_id, document FROM entry", list(adoptions))
+    return {key: adoptions[key] for key, document in rows if read_custody(document).adoptions >= adoptions[key]}
+
+
 @dataclass(frozen=True, slots=True)
 class GiveUp(Change[frozenset[str]]):
     """End the custody of waiting messages that have a higher number elsewhere. The result is the ids that have ended.

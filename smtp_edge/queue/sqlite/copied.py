@@ -1,64 +1,95 @@
-"""A queue directory whose waiting mail another relay has, too: clients hear 250 when both have it on disk."""
+"""A queue directory whose waiting mail another relay has, too. Clients get 250 when both have it on disk."""
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
 import structlog
 
-from smtp_edge.queue.entry import NewEntry, Stored
+from smtp_edge.queue.entry import DeliveryState, HistoryNote, NewEntry, Settlement, Stored
 from smtp_edge.queue.errors import StoreDoubt, StoreError
+from smtp_edge.queue.sql.changes import Change
+from smtp_edge.queue.sql.connection import Connection
 from smtp_edge.queue.sql.group_commit import Job, JobResult
-from smtp_edge.queue.sqlite.copy_capture import CopyAgain, QueueChanges, begin_capture, read_changes
+from smtp_edge.queue.sql.maintain import forget
+from smtp_edge.queue.sql.totals import TotalsChanges
+from smtp_edge.queue.sql.transfer import GiveUp
+from smtp_edge.queue.sqlite.copy_capture import (
+    CopyAgain,
+    Mark,
+    QueueChanges,
+    begin_capture,
+    begin_lineage,
+    read_changes,
+    read_mark,
+)
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.queue.sqlite.writer import SQLiteWriter
 
 log = structlog.get_logger()
 
+NO_COPY = "no other relay has a copy (queue.copies_missing)"
+
 
 class CopyFeed(Protocol):
-    """Where the changes go. Its methods are called on the event loop."""
+    """Takes the changes to the keeper. Its methods are called on the event loop."""
+
+    def begin(self, lineage: Sequence[Mark]) -> None:
+        """Take note of the lineage of the queue, which has just been opened. It is empty if it could not be stored."""
 
     def add(self, changes: QueueChanges) -> None:
-        """The changes of the next commit."""
-        ...
+        """Send the changes of the next commit."""
 
-    def when_kept(self, then: Callable[[bool], None]) -> None:
-        """Call `then` when another relay has all changes so far; with False if a client is to send its mail again."""
-        ...
+    def wait_kept(self) -> Awaitable[bool]:
+        """Wait until a keeper has all changes so far. The result is False if none was found in time."""
+
+    @property
+    def defers(self) -> bool:
+        """True if mail may be accepted only with a second copy."""
 
     def refuses(self) -> bool:
-        """True if no mail may be accepted that this relay alone would have."""
-        ...
+        """Return True while new mail needs a keeper and there is none."""
 
     @property
     def asks(self) -> bool:
         """True while another relay may have taken over."""
-        ...
 
     def may_send(self) -> bool:
-        """True if the stored mail is certainly this relay's, and the keeper is not far behind."""
-        ...
+        """Return True if the stored mail is certainly this relay's, and the keeper is not far behind."""
+
+    async def confirm(self) -> bool:
+        """Return True if no relay would deliver from copies that lack the changes so far. Waits a few seconds."""
 
 
 class CopyingWriter(SQLiteWriter):
-    """Passes on what each commit has changed, in the order of the commits."""
+    """Passes on what each commit has changed, in the order of the commits and before their callers are answered."""
 
     feed: CopyFeed
+    _has_lineage = False
 
     def begin(self, connection: sqlite3.Connection, feed: CopyFeed) -> None:
-        """Call it before `start`."""
+        """Set up the capture of changes. Call it before `start`."""
         self.feed = feed
         begin_capture(connection)
+        try:
+            lineage = begin_lineage(connection)
+        except sqlite3.Error as error:  # a relay that starts on a full disk still delivers its mail
+            log.warning("copies.no_lineage", reason=str(error))
+            lineage = []
+        self._has_lineage = bool(lineage)
+        feed.begin(lineage)
 
     def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         results = super().commit(batch)
         try:
             changes = read_changes(self._connection)
+            if changes.messages and self._has_lineage:
+                changes = replace(changes, mark=read_mark(self._connection))
         except sqlite3.Error as error:
             self.note_error(error)
             changes = QueueChanges(missed=True)
@@ -66,23 +97,9 @@ class CopyingWriter(SQLiteWriter):
             self._call(partial(self.feed.add, changes))
         return results
 
-    def _answer(self, results: Sequence[JobResult]) -> None:
-        """Clients wait for the other relay; nobody else does."""
-        clients = [item for item in results if item.job.change.client_waits and item.error is None]
-        if len(clients) < len(results):
-            super()._answer([item for item in results if item.error is not None or not item.job.change.client_waits])
-        if clients:
-            self.feed.when_kept(partial(self._answer_clients, clients))
-
-    def _answer_clients(self, results: Sequence[JobResult], kept: bool) -> None:
-        if not kept:
-            doubt = StoreDoubt("no other relay has a copy (queue.copies_missing)")
-            results = [replace(item, error=doubt) for item in results]
-        super()._answer(results)
-
 
 class CopiedStore(SQLiteStore):
-    """Set `feed` before `open`."""
+    """A queue directory that passes its changes to `feed`, which has to be set before `open`."""
 
     feed: CopyFeed
     _writer_type = CopyingWriter
@@ -94,9 +111,40 @@ class CopiedStore(SQLiteStore):
         return writer
 
     async def _keep(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        """Store a message and wait for its copy. If a copy is required and cannot be made, take the message back.
+
+        A peer's transfer stays, because an heir of that peer may already rely on it. Its repeat is recognised.
+        """
         if self.feed.refuses():
             raise StoreError("no other relay is there to keep a copy (queue.copies_missing)")
-        return await super()._keep(new, accept_token=accept_token, claim=claim)
+        revocable = self.feed.defers and not accept_token
+        # A claim keeps the dispatcher from sending a message that may yet be refused.
+        reserved = revocable and not claim and all(item.state is DeliveryState.QUEUED for item in new.deliveries)
+        stored = await super()._keep(new, accept_token=accept_token, claim=claim or reserved)
+        try:
+            if not await self.feed.wait_kept() and self.feed.defers:
+                if not (revocable and await self._withdraw(new.entry.queue_id)):
+                    raise StoreDoubt(NO_COPY)
+                raise StoreError(NO_COPY)
+        except (StoreDoubt, asyncio.CancelledError):
+            if stored.claims:
+                self._give_back(stored.claims)
+            raise
+        if not reserved:
+            return stored
+        await self._settle_quietly(
+            [
+                Settlement(new.entry.queue_id, item.delivery.copy, item.token, DeliveryState.QUEUED, attempted=False)
+                for item in stored.claims
+            ]
+        )
+        return Stored()
+
+    async def _withdraw(self, queue_id: str) -> bool:
+        try:
+            return await self._commit(Withdraw(queue_id, HistoryNote(self._clock(), "removed", detail=NO_COPY)))
+        except StoreError:
+            return False
 
     def owns(self, queue_id: str) -> bool:
         return not self.feed.asks or self._is_passing(queue_id)
@@ -104,6 +152,30 @@ class CopiedStore(SQLiteStore):
     def may_attempt(self, queue_id: str) -> bool:
         return self.feed.may_send() or self._is_passing(queue_id)
 
+    async def confirm_changes(self) -> None:
+        if not await self.feed.confirm() or self.feed.asks:
+            raise StoreError(
+                "the order was carried out here, but the relay that has copies of this mail has not confirmed it and"
+                " may still deliver them: see `smtpmesh queue` on the other relays"
+            )
+
     async def copy_again(self, after: str, limit: int) -> str:
-        """Pass on some waiting messages once more, after a queue id; the last one, or empty if there are no more."""
+        """Pass on the waiting messages that follow a queue id. Returns the last id; empty if there are no more."""
         return await self._commit(CopyAgain(after, limit))
+
+
+@dataclass(frozen=True, slots=True)
+class Withdraw(Change[bool]):
+    """Delete a message whose client is about to get 451. The result is False if it has ended in another way.
+
+    No history is left: a cut-through attempt may still succeed, and then records the message under the same id.
+    """
+
+    queue_id: str
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> bool:
+        if not GiveUp({self.queue_id: 1}, self.note).apply(connection, totals):
+            return False
+        forget(connection, totals, [self.queue_id])
+        return True

@@ -1,10 +1,13 @@
 """SQL that finds what the commits of a queue have changed, for a second copy of its waiting mail at another relay.
 
 Temporary triggers note the messages and deliveries that any change touches. After the commit their rows are read as
-they are now. So a copy follows the tables, whatever the change was, and receiving the same rows twice does no harm.
+they are then. So a copy follows the tables, whatever the change was, and receiving the same rows twice does no harm.
 
-Claims are left out: they end with the process. So is what cannot be read here: the copy may be whole. History follows
-with the next change of a delivery.
+Claims are not passed on, because they end with the process. Nor is the state `corrupt`, because the copy may be intact.
+History is passed on with the next change of a delivery.
+
+The table `lineage` has a row for each start, with a random number and the count of messages stored since. It is part of
+the database, so a backup has an earlier lineage, and a keeper can tell that its copies are newer than a restored queue.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from sqlite3 import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
 from smtp_edge.queue.sql.changes import Change
 from smtp_edge.queue.sql.connection import Connection as AnyConnection
@@ -22,8 +25,10 @@ from smtp_edge.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COL
 from smtp_edge.queue.sql.rows import CLAIMED, CORRUPT, FINAL_STATES
 from smtp_edge.queue.sql.totals import TotalsChanges
 
+STARTS_MAX = 256
+"""The most starts in a lineage. A keeper whose copies are older than all of them treats the queue as restored."""
 WHOLE = -1
-"""Stands for all deliveries of a message, and the message itself."""
+"""Stands for a message and all its deliveries, in place of the number of one delivery."""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 CAPTURE = (
     "CREATE TEMP TABLE touched"
@@ -31,6 +36,8 @@ CAPTURE = (
     "CREATE TEMP TRIGGER touched_new AFTER INSERT ON main.entry WHEN NEW.finished_at IS NULL"
     f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
     "CREATE TEMP TRIGGER touched_end AFTER UPDATE OF finished_at ON main.entry"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
+    "CREATE TEMP TRIGGER touched_custody AFTER UPDATE OF document ON main.entry WHEN NEW.finished_at IS NULL"
     f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
     "CREATE TEMP TRIGGER touched_state AFTER UPDATE OF state, class_id, recipients ON main.delivery"
     f" WHEN NEW.state NOT IN ('{CLAIMED}', '{CORRUPT}')"
@@ -45,13 +52,22 @@ _ENTRY_NAMES = ENTRY_COLUMNS.split(", ")
 
 
 def _as_json(table: str, columns: str) -> str:
-    """An SQL expression: the JSON object of a row."""
+    """Build an SQL expression that gives a row as a JSON object."""
     pairs = ", ".join(f"'{name}', {table}.{name}" for name in columns.split(", "))
     return f"json_object({pairs})"
 
 
 _DELIVERIES = f"d.queue_id || ' ' || d.copy || ' ' || {_as_json('d', DELIVERY_COLUMNS)}"
 _NOTES = f"n.queue_id || ' ' || {_as_json('n', NOTE_COLUMNS)}"
+
+
+class Mark(NamedTuple):
+    """A point in the history of a queue."""
+
+    start: int
+    """A random number, never 0, that identifies one start of the relay."""
+    stored: int
+    """How many messages had been stored since that start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +79,7 @@ class CopiedMessage:
     """JSON object of its row."""
     header_bytes: int
     content: bytes
-    """Its mail data, or the header if that is in a spool file."""
+    """The mail data, or only the header if the mail data is in a spool file."""
     spool: str = ""
 
 
@@ -82,29 +98,33 @@ class QueueChanges:
     """Every waiting message has been sent since the session began."""
     missed: bool = False
     """The changes could not be read."""
+    mark: Mark | None = None
+    """How far the queue had come after these changes, if they add messages."""
 
     def __bool__(self) -> bool:
         return bool(self.messages or self.deliveries or self.ended or self.missed)
 
 
 def merge(commits: Iterable[QueueChanges]) -> QueueChanges:
-    """The changes of several commits as one. Messages that have ended meanwhile are left out."""
-    messages, deliveries, ended = dict[str, CopiedMessage](), dict[tuple[str, int], str](), dict[str, None]()
-    histories = dict[str, str]()
+    """Combine the changes of several commits. Messages that have ended meanwhile are left out."""
+    messages, histories, ended = dict[str, CopiedMessage](), dict[str, str](), dict[str, None]()
+    deliveries = defaultdict[str, dict[int, str]](dict)
     whole = missed = False
     for changes in commits:
         for message in changes.messages:
             messages[message.queue_id] = message
+            deliveries.pop(message.queue_id, None)
             ended.pop(message.queue_id, None)
-        deliveries.update({(queue_id, copy): columns for queue_id, copy, columns in changes.deliveries})
+        for queue_id, copy, columns in changes.deliveries:
+            deliveries[queue_id][copy] = columns
         histories.update(changes.histories)
         for queue_id in changes.ended:
-            messages.pop(queue_id, None)
+            for rows in (messages, deliveries, histories):
+                rows.pop(queue_id, None)
             ended[queue_id] = None
         whole, missed = whole or changes.whole, missed or changes.missed
-    left = [(*key, columns) for key, columns in deliveries.items() if key[0] not in ended]
-    told = [(queue_id, notes) for queue_id, notes in histories.items() if queue_id not in ended]
-    return QueueChanges(list(messages.values()), left, told, list(ended), whole=whole, missed=missed)
+    left = [(queue_id, copy, columns) for queue_id, copies in deliveries.items() for copy, columns in copies.items()]
+    return QueueChanges(list(messages.values()), left, list(histories.items()), list(ended), whole, missed)
 
 
 def begin_capture(connection: Connection) -> None:
@@ -114,8 +134,31 @@ def begin_capture(connection: Connection) -> None:
         connection.execute(statement)
 
 
+def begin_lineage(connection: Connection) -> list[Mark]:
+    """Record a new start and count the messages that are stored from now on. Returns the lineage, oldest first."""
+    with connection:
+        connection.execute("BEGIN IMMEDIATE")
+        connection.execute(
+            "CREATE TABLE IF NOT EXISTS lineage"
+            " (position INTEGER PRIMARY KEY, start INTEGER NOT NULL, stored INTEGER NOT NULL)"
+        )
+        added = connection.execute("INSERT INTO lineage (start, stored) VALUES ((random() & ~(1 << 63)) | 1, 0)")
+        position = added.lastrowid or 0
+        connection.execute("DELETE FROM lineage WHERE position <= ?", (position - STARTS_MAX,))
+        connection.execute(
+            "CREATE TEMP TRIGGER count_stored AFTER INSERT ON main.entry WHEN NEW.finished_at IS NULL"
+            f" BEGIN UPDATE lineage SET stored = stored + 1 WHERE position = {position}; END"
+        )
+        return [Mark(*row) for row in connection.execute("SELECT start, stored FROM lineage ORDER BY position")]
+
+
+def read_mark(connection: Connection) -> Mark:
+    """Return the last mark of the lineage."""
+    return Mark(*connection.execute("SELECT start, stored FROM lineage ORDER BY position DESC LIMIT 1").fetchone())
+
+
 def read_changes(connection: Connection) -> QueueChanges:
-    """What was changed since the last call. Outside of a transaction."""
+    """Return what has changed since the last call. No transaction may be open."""
     if connection.execute("SELECT 1 FROM temp.touched LIMIT 1").fetchone() is None:
         return QueueChanges()
     messages = [
@@ -136,7 +179,8 @@ def read_changes(connection: Connection) -> QueueChanges:
     ]
     ended = _read_lines(
         connection,
-        f"SELECT t.queue_id AS line FROM {_TOUCHED} WHERE t.copy = {WHOLE} AND e.finished_at IS NOT NULL",
+        "SELECT t.queue_id AS line FROM temp.touched t LEFT JOIN entry e USING (queue_id)"
+        f" WHERE t.copy = {WHOLE} AND (e.queue_id IS NULL OR e.finished_at IS NOT NULL)",
         1,
     )
     notes = defaultdict[str, list[str]](list)
@@ -154,9 +198,9 @@ def read_changes(connection: Connection) -> QueueChanges:
 
 
 def _read_lines(connection: Connection, query: str, words: int) -> list[list[str]]:
-    """What a query returns in its column `line`, split into words. JSON has no line breaks.
+    """Return the column `line` of a query, with each line split into `words` fields. JSON has no line breaks.
 
-    SQLite returns it as one row: each row lets other threads run, and waits for its turn again.
+    All lines are fetched as one row, because each row makes the thread wait for the interpreter's lock.
     """
     (text,) = connection.execute(f"SELECT group_concat(line, char(10)) FROM ({query})").fetchone()
     return [line.split(" ", words - 1) for line in text.split("\n")] if text else []
@@ -170,7 +214,7 @@ def _build_message(row: Sequence[Any], header_bytes: int, content: bytes) -> Cop
 
 @dataclass(frozen=True, slots=True)
 class CopyAgain(Change[str]):
-    """Have some waiting messages copied again, after a queue id. The result is the last one, or empty."""
+    """Have the waiting messages that follow a queue id copied again. The result is the last id, or empty."""
 
     after: str
     limit: int

@@ -33,12 +33,13 @@ class Part(_message.Message):
     WHOLE_FIELD_NUMBER: _builtins.int
     TAKEN_NOTED_FIELD_NUMBER: _builtins.int
     HISTORIES_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """counts groups; 0: more parts follow"""
     whole: _builtins.bool
     """all waiting mail has been sent since the opening: the keeper forgets what was not"""
     taken_noted: _builtins.bool
-    """the owner has given up what the keeper had taken over"""
+    """the owner has given up what the keeper had taken over; the part has no changes"""
     @_builtins.property
     def opening(self) -> Global___Opening:
         """alone in the first part of a stream"""
@@ -55,6 +56,10 @@ class Part(_message.Message):
 
     @_builtins.property
     def histories(self) -> _containers.RepeatedCompositeFieldContainer[Global___History]: ...
+    @_builtins.property
+    def mark(self) -> Global___Mark:
+        """in the last part of a group: how far the owner's queue has come"""
+
     def __init__(
         self,
         *,
@@ -67,10 +72,11 @@ class Part(_message.Message):
         whole: _builtins.bool = ...,
         taken_noted: _builtins.bool = ...,
         histories: _abc.Iterable[Global___History] | None = ...,
+        mark: Global___Mark | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["opening", b"opening"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "opening", b"opening"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "ended", b"ended", "histories", b"histories", "messages", b"messages", "number", b"number", "opening", b"opening", "pieces", b"pieces", "taken_noted", b"taken_noted", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "ended", b"ended", "histories", b"histories", "mark", b"mark", "messages", b"messages", "number", b"number", "opening", b"opening", "pieces", b"pieces", "taken_noted", b"taken_noted", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -83,25 +89,57 @@ class Opening(_message.Message):
     QUEUE_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     OWNER_NAME_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """id of the queue: another one after the loss of a disk"""
     session: _builtins.int
     """counts the openings of a queue, wherever its copies are"""
     owner_name: _builtins.str
+    @_builtins.property
+    def lineage(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mark]:
+        """the last mark of each recent start, oldest first; empty from earlier releases"""
+
     def __init__(
         self,
         *,
         queue: _builtins.str = ...,
         session: _builtins.int = ...,
         owner_name: _builtins.str = ...,
+        lineage: _abc.Iterable[Global___Mark] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner_name", b"owner_name", "queue", b"queue", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "owner_name", b"owner_name", "queue", b"queue", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Opening: _TypeAlias = Opening  # noqa: Y015
+
+@_typing.final
+class Mark(_message.Message):
+    """A point in the history of a queue. A queue that was restored from a backup does not know the later marks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """a random number for one start of the owner; 0: there is no mark"""
+    stored: _builtins.int
+    """messages stored since that start"""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        stored: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["start", b"start", "stored", b"stored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Mark: _TypeAlias = Mark  # noqa: Y015
 
 @_typing.final
 class Message(_message.Message):
@@ -216,6 +254,7 @@ class Receipt(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    ADOPTIONS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """of the group that is on disk; 0: the answer to the opening, perhaps in several receipts"""
     more: _builtins.bool
@@ -224,16 +263,21 @@ class Receipt(_message.Message):
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in an answer to the opening: messages that the keeper has taken over"""
 
+    @_builtins.property
+    def adoptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of each taken message at the keeper; empty from earlier releases, which counts as 1"""
+
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         taken: _abc.Iterable[_builtins.str] | None = ...,
         more: _builtins.bool = ...,
+        adoptions: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -246,21 +290,31 @@ class Question(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    UNREPORTED_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """node id"""
     queue: _builtins.str
     taken: _builtins.int
     """the asking relay has taken over so many messages of the owner; no question then"""
+    unreported: _builtins.bool
+    """to the owner: the asking relay has taken over mail that the owner has not given up"""
+    @_builtins.property
+    def mark(self) -> Global___Mark:
+        """of the asking relay's copies"""
+
     def __init__(
         self,
         *,
         owner: _builtins.str = ...,
         queue: _builtins.str = ...,
         taken: _builtins.int = ...,
+        mark: Global___Mark | None = ...,
+        unreported: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "queue", b"queue", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "owner", b"owner", "queue", b"queue", "taken", b"taken", "unreported", b"unreported"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -313,6 +367,7 @@ class Transfers(_message.Message):
     RELAYS_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """whose copies these are"""
     @_builtins.property
@@ -323,16 +378,21 @@ class Transfers(_message.Message):
     def sessions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """queue id -> session in which the asking relay got its copy"""
 
+    @_builtins.property
+    def mark(self) -> Global___Mark:
+        """of the asking relay's copies"""
+
     def __init__(
         self,
         *,
         relays: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         queue: _builtins.str = ...,
         sessions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        mark: Global___Mark | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["queue", b"queue", "relays", b"relays", "sessions", b"sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "queue", b"queue", "relays", b"relays", "sessions", b"sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -394,14 +454,20 @@ class Answer(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     OWN_QUEUE_FIELD_NUMBER: _builtins.int
     KEPT_BY_YOU_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
+    HAS_FILE_FIELD_NUMBER: _builtins.int
     away: _builtins.bool
-    """the owner is held for dead here"""
+    """the answering relay considers the owner dead"""
     session: _builtins.int
-    """of the latest whole copy of the queue here; 0: there is none"""
+    """of the latest whole copy here that descends from the mark in the question; 0: there is none"""
     own_queue: _builtins.str
     """id of the answering relay's own queue; empty: it has no second copies"""
     kept_by_you: _builtins.bool
     """the answering relay names the asking one as a keeper of its mail"""
+    restored: _builtins.bool
+    """from the owner: its queue does not descend from the mark in the question"""
+    has_file: _builtins.bool
+    """the answering relay has copies of the queue, or has taken it over"""
     def __init__(
         self,
         *,
@@ -409,10 +475,12 @@ class Answer(_message.Message):
         session: _builtins.int = ...,
         own_queue: _builtins.str = ...,
         kept_by_you: _builtins.bool = ...,
+        restored: _builtins.bool = ...,
+        has_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "kept_by_you", b"kept_by_you", "own_queue", b"own_queue", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "has_file", b"has_file", "kept_by_you", b"kept_by_you", "own_queue", b"own_queue", "restored", b"restored", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sqlite3
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,14 +15,15 @@ import pytest
 from gossip.linkstate import NodeId
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.copies.kept_queue import KeptMessage, KeptQueue, SessionOverError
-from smtp_edge.copies.parts import build_parts
+from smtp_edge.copies.parts import build_parts, encode_mark
+from smtp_edge.copies.states import KeeperState
 from smtp_edge.envelope import MailData
 from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote
 from smtp_edge.queue.errors import StoreDoubt, StoreError
 from smtp_edge.queue.folder.layout import DATABASE
-from smtp_edge.queue.sql.transfer import TAKEN_OVER, list_transfers, read_messages
+from smtp_edge.queue.sql.transfer import TAKEN_OVER, count_adoptions, list_transfers, read_messages
 from smtp_edge.queue.sqlite.copied import CopiedStore
-from smtp_edge.queue.sqlite.copy_capture import CopiedMessage, QueueChanges, merge
+from smtp_edge.queue.sqlite.copy_capture import CopiedMessage, Mark, QueueChanges, merge
 from smtp_edge.queue.store import MessageStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note
@@ -31,20 +33,40 @@ from tests.unit.smtp_edge.queue.test_sqlite_store import build_store, spooled
 OWNER = NodeId("a" * 32)
 
 
+def build_opening(session: int, *lineage: Mark) -> pb.Opening:
+    return pb.Opening(session=session, owner_name="relay-a", lineage=[encode_mark(mark) for mark in lineage])
+
+
+def build_part(*names: str, number: int = 1, **fields: Any) -> pb.Part:
+    messages = [pb.Message(queue_id=name, columns=f'{{"queue_id": "{name}"}}') for name in names]
+    return pb.Part(number=number, messages=messages, **fields)
+
+
+def open_kept(folder: Path, opening: pb.Opening, *parts: pb.Part) -> KeptQueue:
+    kept = KeptQueue(folder, "q")
+    kept.open(OWNER, opening)
+    for part in parts:
+        kept.add(opening, part)
+    return kept
+
+
 class Keeper:
-    """Satisfies CopyFeed. It has the copies in a file, as soon as it is asked for them."""
+    """Implements CopyFeed. It has the copies in a file, as soon as it is asked for them."""
 
     def __init__(self, folder: Path) -> None:
         self.directory, self.changes = folder / "queue", list[QueueChanges]()
-        self.kept = KeptQueue(folder / "copies", uuid.uuid4().hex)
-        self.kept.open(OWNER, "relay-a", 1)
-        self.answer, self.refusing = True, False
+        self.opening, self.lineage = build_opening(1), list[Mark]()
+        self.kept = open_kept(folder / "copies", self.opening)
+        self.answer, self.refusing, self.defers = True, False, False
+
+    def begin(self, lineage: list[Mark]) -> None:
+        self.lineage = lineage
 
     def add(self, changes: QueueChanges) -> None:
         self.changes.append(changes)
 
-    def when_kept(self, then: Callable[[bool], None]) -> None:
-        then(self.answer)
+    async def wait_kept(self) -> bool:
+        return self.answer
 
     def refuses(self) -> bool:
         return self.refusing
@@ -56,7 +78,7 @@ class Keeper:
         """All copies."""
         for number, changes in enumerate(self.changes, 1):
             async for part in build_parts(number, changes, self.directory / "spool"):
-                self.kept.add(1, part)
+                self.kept.add(self.opening, part)
         self.changes.clear()
         return self.kept.read()
 
@@ -181,66 +203,132 @@ async def test_mail_from_before_is_copied_when_it_is_asked_for(tmp_path: Path, k
     await store.close()
 
 
-async def test_clients_hear_that_no_copy_could_be_made(store: CopiedStore, keeper: Keeper) -> None:
-    keeper.answer = False
-    with pytest.raises(StoreDoubt):
-        await store.put(build_new())
-    assert store.entries_count == 1, "it is delivered nevertheless: the client may not come back"
+@pytest.mark.parametrize("claim", [True, False])
+async def test_a_message_that_is_refused_for_lack_of_a_copy_is_taken_back(store, keeper, claim) -> None:
+    keeper.answer, keeper.defers = False, True
+    with pytest.raises(StoreError, match="no other relay has a copy"):
+        await store.put(build_new(), claim=claim)
+    assert (store.entries_count, await store.claim(10, AT), await keeper.read()) == (0, [], [])
     keeper.refusing = True
-    with pytest.raises(StoreError, match="no other relay"):
+    with pytest.raises(StoreError, match="no other relay is there"):
         await store.put(build_new())
-    assert store.entries_count == 1
 
 
-async def test_after_a_takeover_no_session_changes_the_copies(store: CopiedStore, keeper: Keeper) -> None:
+async def test_a_message_cannot_be_claimed_while_it_may_yet_be_refused(store, keeper, monkeypatch) -> None:
+    async def wait_kept() -> bool:
+        assert not await store.claim(10, AT)
+        return True
+
+    keeper.defers = True
+    monkeypatch.setattr(keeper, "wait_kept", wait_kept)
+    assert not (await store.put(build_new(), claim=False)).claims
+    assert [claim.delivery.attempts for claim in await store.claim(10, AT)] == [0]
+
+
+async def test_a_transfer_without_a_copy_stays_and_its_repeat_is_recognised(store, keeper) -> None:
+    keeper.answer, keeper.defers, new = False, True, build_new()
+    with pytest.raises(StoreDoubt):
+        await store.put(new, accept_token="token")
+    keeper.answer = True
+    assert (await store.put(build_new(), accept_token="token")).duplicate_of == new.entry.queue_id
+
+
+async def test_a_raised_custody_number_reaches_the_keeper(store: CopiedStore, keeper: Keeper) -> None:
     await store.put(build_new())
     (copy,) = await keeper.read()
-    kept, queue_id = keeper.kept, copy.queue_id
-    kept.begin_takeover()
+    await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
+    assert [count_adoptions(item.message) for item in await keeper.read()] == [1]
+
+
+async def test_the_lineage_counts_starts_and_stored_messages(tmp_path: Path, keeper: Keeper) -> None:
+    for count in (2, 0, 1, 0):
+        store = build_copied(tmp_path, keeper)
+        await store.open()
+        for _ in range(count):
+            await store.put(build_new())
+        await store.close()
+    assert [mark.stored for mark in keeper.lineage] == [2, 0, 1, 0]
+    assert keeper.changes[-1].mark == keeper.lineage[2]
+
+
+def test_after_a_takeover_no_session_changes_the_copies(tmp_path: Path) -> None:
+    first, second = build_opening(1), build_opening(2)
+    kept = open_kept(tmp_path, first, build_part("taken", "left"))
+    kept.begin_takeover(held=False)
     with pytest.raises(SessionOverError):
-        kept.add(1, pb.Part(number=9, ended=[queue_id]))
-    kept.end_takeover()
-    assert not kept.read()
-    assert kept.open(OWNER, "relay-a", 2) == [queue_id], "the owner learns what is not its own any more"
-    kept.add(2, pb.Part(taken_noted=True))
-    assert kept.count() == 0
+        kept.add(first, pb.Part(number=9, ended=["taken"]))
+    kept.finish_step({"taken": 3})
+    assert kept.open(OWNER, second) == {"taken": 3}, "the owner learns what was taken before the takeover stopped"
+    kept.add(second, pb.Part(taken_noted=True))
+    assert (kept.count_taken(), [item.queue_id for item in kept.read()]) == (0, ["left"])
+
+
+@pytest.mark.parametrize(
+    ("columns", "phase", "taken"), [("", KeeperState.TAKEN, {"x": 1}), ("{}", KeeperState.KEEPING, {})]
+)
+def test_a_file_of_an_earlier_release_opens(tmp_path: Path, columns, phase, taken) -> None:
+    """It stayed in the state "done" after an empty takeover, although new copies came."""
+    with closing(sqlite3.connect(tmp_path / "q.copies")) as connection:
+        connection.executescript(
+            "CREATE TABLE state (owner, name, session, taken);"
+            "CREATE TABLE message (queue_id TEXT PRIMARY KEY, session, header_bytes, columns);"
+            f"INSERT INTO state VALUES ('{OWNER}', 'relay-a', 4, 'done');"
+            f"INSERT INTO message VALUES ('x', 4, 0, '{columns}');"
+        )
+    kept = KeptQueue(tmp_path, "q")
+    assert (kept.state.phase, kept.state.members) == (phase, (OWNER,))
+    assert kept.open(OWNER, build_opening(5)) == taken
 
 
 def test_while_copies_move_each_message_has_one_heir(tmp_path: Path) -> None:
-    """Two relays have a part each. One knows more of those that were sent to it since."""
-
-    def build_part(*names: str, **fields: Any) -> pb.Part:
-        messages = [pb.Message(queue_id=name, columns=f'{{"queue_id": "{name}"}}') for name in names]
-        return pb.Part(number=1, messages=messages, **fields)
-
-    queue, before, since = uuid.uuid4().hex, KeptQueue(tmp_path / "b", "q"), KeptQueue(tmp_path / "c", "q")
-    before.open(OWNER, queue, 1)
-    before.add(1, build_part("copied", "delivered", "left", whole=True))
-    since.open(OWNER, queue, 2)
-    since.add(2, build_part("copied", "new", ended=["delivered"]))
+    """Two relays have a part each. One knows more about those that were sent to it since."""
+    before = open_kept(tmp_path / "b", build_opening(1), build_part("copied", "delivered", "left", whole=True))
+    since = open_kept(tmp_path / "c", build_opening(2), build_part("copied", "new", ended=["delivered"]))
     assert (before.state.session, before.latest, since.state.session, since.latest) == (1, 1, 0, 2)
 
     def ask(asking: KeptQueue, other: KeptQueue) -> list[str]:
-        return other.find_newer({item.queue_id: item.session for item in asking.read()})
+        return other.find_newer({item.queue_id: item.session for item in asking.read()}, None)
 
-    assert sorted(ask(before, since)) == ["copied", "delivered"]
+    assert ask(before, since) == ["copied", "delivered"]
     assert not ask(since, before)
-    since.begin_takeover()
-    since.end_takeover()
-    before.leave(ask(before, since))
+    since.begin_takeover(held=False)
+    since.finish_step({"copied": 1, "new": 1})
+    since.retire()
+    before.finish_step({}, ask(before, since))
     assert [item.queue_id for item in before.read()] == ["left"]
     since.close()
     assert KeptQueue(tmp_path / "c", "q").latest == 2, "also after a restart"
 
 
-def test_a_whole_copy_replaces_all_that_is_older(tmp_path: Path) -> None:
-    before, since = KeptQueue(tmp_path / "b", "q"), KeptQueue(tmp_path / "c", "q")
-    message = pb.Message(queue_id="x", columns='{"queue_id": "x"}')
-    before.open(OWNER, "relay-a", 1)
-    before.add(1, pb.Part(number=1, messages=[message], whole=True))
-    since.open(OWNER, "relay-a", 2)
-    since.add(2, pb.Part(number=1, whole=True))
-    assert since.find_newer({"x": 1}) == ["x"], "it has ended"
+def test_no_keeper_relies_on_a_group_that_is_not_committed(tmp_path: Path) -> None:
+    assert open_kept(tmp_path, build_opening(2), build_part("x", number=0)).find_newer({"x": 1}, None) == []
+
+
+def test_a_whole_copy_replaces_only_what_it_descends_from(tmp_path: Path) -> None:
+    kept = open_kept(tmp_path, build_opening(9, Mark(1, 5), Mark(2, 0)), build_part(whole=True))
+    assert kept.find_newer({"x": 1}, Mark(1, 5)) == ["x"], "it has ended"
+    assert kept.find_newer({"x": 1}, Mark(3, 1)) == [], "it came after a restore, which set the session back"
+    restored = build_opening(2, Mark(1, 2), Mark(4, 0))
+    kept.open(OWNER, restored)
+    kept.add(restored, build_part(whole=True))
+    kept.close()
+    state = KeptQueue(tmp_path, "q").state
+    assert [state.find_whole(mark) for mark in (Mark(1, 5), Mark(4, 0), Mark(4, 1))] == [9, 2, 0]
+
+
+@pytest.mark.parametrize(
+    ("opening", "ahead"),
+    [
+        (build_opening(6, Mark(1, 3), Mark(2, 0)), False),
+        (build_opening(6, Mark(1, 2), Mark(2, 9)), True),  # a snapshot that was taken during the last session
+        (build_opening(99, Mark(7, 9)), True),
+        (build_opening(6), False),  # an earlier release
+        (build_opening(5), True),
+    ],
+)
+def test_a_keeper_recognises_a_restored_queue(tmp_path: Path, opening: pb.Opening, ahead: bool) -> None:
+    kept = open_kept(tmp_path, build_opening(5, Mark(1, 0)), build_part("x", mark=encode_mark(Mark(1, 3))))
+    assert kept.is_ahead_of(opening) is ahead
 
 
 async def test_what_others_have_received_is_not_sent_again(store: CopiedStore, keeper: Keeper, tmp_path: Path) -> None:
