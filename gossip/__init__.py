@@ -1,8 +1,7 @@
-"""How nodes share what they measure.
+"""The gossip protocol, by which nodes share what they measure.
 
-A link-state database whose records only their origin issues, versions and signs; its dissemination over one stream per
-pair of nodes; and the detection of lost sessions. The protocol is a sans-IO machine (`gossip.protocol.machine`);
-`gossip.transport.service` is its grpc.aio shell. Nothing here depends on SMTP or routing.
-
-`docs/gossip.md` describes the protocol.
+Every node holds a link-state database. Only the origin of a record issues, numbers and signs it. Records spread over
+one stream for each pair of neighbours, and the nodes detect lost sessions. `gossip.protocol.machine` is the protocol as
+a state machine without I/O, and `gossip.transport.service` runs it on grpc.aio. Nothing here depends on SMTP or
+routing. `docs/gossip.md` describes the protocol.
 """

@@ -8,9 +8,10 @@ from pathlib import Path
 
 
 def replace_file(path: Path, content: bytes, *, mode: int) -> None:
-    """Write a file beside `path`, sync it, rename it over `path`, and sync the folder. OSError: `path` is as it was.
+    """Replace a file atomically and durably. Raises OSError.
 
-    The name beside it is fixed, so what a run that crashed has left there is overwritten by the next one.
+    The content is written beside `path`, synced and renamed, and then the folder is synced. The temporary name is
+    fixed, so the next call overwrites what a crash has left behind.
     """
     draft = path.with_name(f".{path.name}.new")
     draft.unlink(missing_ok=True)
@@ -31,7 +32,7 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
 
 
 def _sync_folder(folder: Path) -> None:
-    """A rename is durable only once its folder is synced."""
+    """Sync a folder, which makes a rename in it durable."""
     number = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(number)

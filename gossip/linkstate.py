@@ -1,7 +1,7 @@
-"""Link-state values: what an advertisement says, and which of two is newer.
+"""The values that advertisements carry, and the order of their versions.
 
 Only the origin issues a record about itself, as in OSPF (RFC 2328 section 12.1). Scores are bounded integers on the
-wire and in memory, so there is no NaN, no infinity and no negative capacity to defend against downstream.
+wire and in memory, so other code never meets NaN, infinity or a negative capacity.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ class Kind(enum.IntEnum):
 TAG_PATTERN = r"[a-z0-9][a-z0-9._-]{0,31}"
 TAGS_MAX = 16
 KIND_MAX = 255
-"""Kinds that this version does not know are kept and passed on as they are: a newer version may have issued them."""
+"""The highest kind number. Unknown kinds are stored and forwarded unchanged, because a newer release may issue them."""
 
 
 class Urgency(enum.IntEnum):
-    """How a new version differs from the last one; what waits for the wire goes in this order."""
+    """How a new version of a record differs from the previous one. Queued records are sent in this order."""
 
     WITHDRAW = 0
     DEGRADE = 1
@@ -52,7 +52,7 @@ class LinkStatus(enum.IntEnum):
 
 
 class TlsLevel(enum.IntEnum):
-    """What a link promises of every transaction; opportunistic encryption promises nothing."""
+    """The encryption that a link guarantees for every transaction. Opportunistic TLS guarantees nothing."""
 
     NONE = 0
     ENCRYPTED = 1
@@ -61,7 +61,7 @@ class TlsLevel(enum.IntEnum):
 
 
 class Version(NamedTuple):
-    """Total order over the records of one key: epoch counts restarts of the origin, sequence its changes."""
+    """Orders the records of one key. The epoch grows when the origin restarts, the sequence with each change."""
 
     epoch: int
     sequence: int
@@ -72,7 +72,7 @@ NEVER = Version(0, 0)
 
 
 class Key(NamedTuple):
-    """Names one record of the database. A tuple, because every record that arrives looks several of them up."""
+    """Identifies one record of the database. It is a tuple for speed: every arriving record needs several lookups."""
 
     origin: NodeId
     kind: int
@@ -105,21 +105,22 @@ class NodeInfo:
     sinks_digest: str = ""
     """Hash of which sinks are bound and when; nodes that differ are shown to the operator."""
     left: bool = False
-    """The node was stopped in an orderly way: its last word until it starts again."""
+    """The node was shut down cleanly. This is its last advertisement until it starts again."""
 
 
 @dataclass(frozen=True, slots=True)
 class LearnedRate:
-    """How many messages a host takes from all nodes in a minute, as its refusals showed (`links.learned_rate`)."""
+    """The messages per minute that a host accepts from all nodes together, as learned from its deferrals."""
 
     per_minute: int = 0
     """0 = no limit is known."""
     finding: int = 0
-    """Numbers what nodes find out about the host; the highest counts."""
+    """Sequence number of what the nodes have learned about the host. The finding with the highest number is used."""
     placed: int | None = None
-    """Messages that the host took from the origin in the minute before this finding, if the sum is the limit."""
+    """Messages that the host accepted from the origin in the minute before this finding. The sum over all nodes is the
+    limit. None if the limit was not found that way."""
     confirmed: int = 0
-    """How often more was tried in vain."""
+    """How often the host refused an attempt to exceed the limit."""
     tried: int = 0
     """Messages beyond the limit that the origin tries each minute, to see whether the host takes more by now."""
 
@@ -130,9 +131,9 @@ class RevealedLimits:
 
     rate: LearnedRate = LearnedRate()
     connections_max: int = 0
-    """From the origin."""
+    """Most simultaneous connections from the origin."""
     recipients_max: int = 0
-    """Of a message."""
+    """Most recipients of one message."""
 
 
 NO_LIMITS = RevealedLimits()
@@ -154,19 +155,19 @@ class LinkState:
     latency_us: int
     """Typical time from MAIL to the final reply, microseconds."""
     samples: int = 0
-    """Attempts behind the reliability, after forgetting; 0 = nothing but the prior."""
+    """Number of recent attempts on which the reliability is based; 0 if it is only the initial assumption."""
     cost: int = 0
-    """What the operator set; added to the rank."""
+    """The cost that the operator set. It is added to the rank."""
     classes: tuple[str, ...] = ()
     """Destination classes that an exit serves; empty for peers."""
     tags: tuple[str, ...] = ()
-    """Of an exit, as of a node; sorted."""
+    """The operator's labels of an exit, sorted."""
     tls: TlsLevel = TlsLevel.NONE
     size_bytes_max: int = 0
-    """Largest message that an exit takes; 0 = any that gets here."""
+    """Largest message that an exit accepts; 0 if it has no limit."""
     sustained_mmps: int = 0
-    """What it was seen to carry: on average while it was full, else at best; 0 = nothing yet. Of links that several
-    nodes fill at once the sum is what their common end takes, which `capacity_mmps` overrates."""
+    """The measured rate: the average while the link was full, otherwise the highest seen; 0 if there is none yet. If
+    several nodes fill one host, the sum of their rates is what the host accepts; the sum of `capacity_mmps` is more."""
     revealed: RevealedLimits = NO_LIMITS
 
 
@@ -182,13 +183,13 @@ class ClassLoad:
 
 @dataclass(frozen=True, slots=True)
 class WaitingMail:
-    """All undelivered mail of one class on the origin, also what is deferred or held; for people, not for routing."""
+    """All undelivered mail of one class on the origin, including deferred and held mail. Routing does not use it."""
 
     class_id: str
-    """Empty for all classes that were not named."""
+    """Empty for the sum of all classes that are not listed by name."""
     count: int
     oldest_at: int
-    """Unix seconds at which the oldest of it was accepted."""
+    """When the oldest message was accepted, in Unix seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,9 +199,9 @@ class Load:
     accept_capacity_mmps: int = 0
     headroom_permille: int = 1000
     classes: tuple[ClassLoad, ...] = ()
-    """Mail that could leave now: it attracts routes."""
+    """Mail that could be sent now. Routing uses these backlogs."""
     waiting: tuple[WaitingMail, ...] = ()
-    """All mail, in case the node dies with it."""
+    """All undelivered mail, so that operators can see what is stranded if the node dies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +223,7 @@ class Sessions:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """An operator's order: this node will not come back. It holds until the node is heard with a newer epoch."""
+    """An operator's statement that a node will not return. It applies until the node is heard with a newer epoch."""
 
     node_id: NodeId
     epoch: int
@@ -230,7 +231,7 @@ class Forgotten:
 
 @dataclass(frozen=True, slots=True)
 class Notices:
-    """Payload of a NOTICES record: what the origin noticed about members that cannot say it themselves."""
+    """Payload of a NOTICES record: what the origin reports about other members."""
 
     forgotten: tuple[Forgotten, ...] = ()
     duplicated: tuple[NodeId, ...] = ()
@@ -258,7 +259,7 @@ class NodeRecord:
     age_s: float = 0.0
     """Seconds since the newest of the records was received (0 for this node)."""
     sessions: tuple[NodeId, ...] = ()
-    """Peers with which it has a gossip session, as it says itself."""
+    """The peers with which the origin says that it has a gossip session."""
     load_age_s: float = 0.0
     """Seconds since `load` was received."""
 
@@ -274,7 +275,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class SessionStatus:
-    """One gossip session as seen from here, for people."""
+    """The state of one gossip session at this node, for display."""
 
     node_id: NodeId
     address: str
@@ -282,6 +283,6 @@ class SessionStatus:
     since_s: float
     """Seconds in this state."""
     heard_s: float | None
-    """Seconds since its last frame; None = never."""
+    """Seconds since the last frame was received; None if none was."""
     reason: str = ""
-    """Why it is down."""
+    """Why the session is down."""

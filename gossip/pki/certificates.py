@@ -1,4 +1,4 @@
-"""What X.509 asks for: making, reading and comparing the certificates of `gossip.pki.identity`. Pure."""
+"""Builds, reads and compares the X.509 certificates of `gossip.pki.identity`. Pure."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from gossip.linkstate import NodeId
 
 NODE_ID_DIGITS = 32
 BACKDATE = timedelta(hours=1)
-"""Certificates are valid from a little before their making, for machines whose clock is behind."""
+"""Certificates are valid from this long before they are issued, for machines whose clock is behind."""
 MALFORMED = (ValueError, UnsupportedAlgorithm, x509.InvalidVersion)
-"""What parsing a damaged certificate raises."""
+"""The exceptions that parsing a damaged certificate raises."""
 SIGNATURE = ec.ECDSA(hashes.SHA256())
 
 
 def certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, at: datetime, days: int
 ) -> x509.CertificateBuilder:
-    """A certificate to which extensions are added before it is signed."""
+    """Start a certificate that is valid for `days` days. The caller adds extensions and signs it."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -37,7 +37,7 @@ def certificate_builder(
 
 
 def key_usage(*, authority: bool) -> x509.KeyUsage:
-    """What the key of an authority, or of a node, may be used for."""
+    """Return the key usage extension for an authority or for a node."""
     return x509.KeyUsage(
         digital_signature=not authority,
         key_cert_sign=authority,
@@ -52,37 +52,37 @@ def key_usage(*, authority: bool) -> x509.KeyUsage:
 
 
 def key_pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """A private key as it is written to a file."""
+    """Encode a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
 def encode_public_key(key: object) -> bytes:
-    """Its SubjectPublicKeyInfo, DER."""
+    """Encode a public key as a DER SubjectPublicKeyInfo."""
     assert hasattr(key, "public_bytes")
     encoded: bytes = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return encoded
 
 
 def id_of_key(key: object) -> NodeId:
-    """The node id that belongs to a public key."""
+    """Compute the node id of a public key."""
     return NodeId(hashlib.sha256(encode_public_key(key)).hexdigest()[:NODE_ID_DIGITS])
 
 
 def id_of_certificate(certificate: x509.Certificate) -> NodeId:
-    """The node id that belongs to a certificate's key."""
+    """Compute the node id of a certificate's key."""
     return id_of_key(certificate.public_key())
 
 
 def common_name(certificate: x509.Certificate) -> str:
-    """The subject's common name; empty if it has none."""
+    """Return the subject's common name, or an empty string if it has none."""
     values = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(values[0].value) if values else ""
 
 
 def is_authority(certificate: x509.Certificate) -> bool:
-    """True if it may sign other certificates."""
+    """Return True if the certificate may sign other certificates."""
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
@@ -90,7 +90,7 @@ def is_authority(certificate: x509.Certificate) -> bool:
 
 
 def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    """True if the authority's key signed the certificate."""
+    """Return True if the authority's key signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -99,12 +99,12 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
 
 
 def has_key(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> bool:
-    """True if the certificate is of this key."""
+    """Return True if the certificate belongs to this private key."""
     return encode_public_key(certificate.public_key()) == encode_public_key(key.public_key())
 
 
 def is_signed(key: ec.EllipticCurvePublicKey, signature: bytes, message: bytes) -> bool:
-    """True if the key made the signature over the message."""
+    """Return True if the signature over the message was made with the key."""
     try:
         key.verify(signature, message, SIGNATURE)
     except InvalidSignature:
@@ -113,7 +113,7 @@ def is_signed(key: ec.EllipticCurvePublicKey, signature: bytes, message: bytes) 
 
 
 def uris_of(certificate: x509.Certificate) -> list[str]:
-    """The URIs among the certificate's names."""
+    """Return the URIs among the certificate's subject alternative names."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):

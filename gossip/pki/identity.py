@@ -52,15 +52,15 @@ SCHEME = "smtpmesh"
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 825
 AUTHORITIES_MAX = 16
-"""Certificates in a trust bundle: a rotation needs two."""
+"""Most certificates in a trust bundle. Replacing an authority needs two."""
 
 
 class IdentityError(Exception):
-    """Key material that cannot be used; `str()` says what is wrong and the way out."""
+    """A key or certificate cannot be used. The message says what is wrong and how to fix it."""
 
 
 class UnknownAuthorityError(IdentityError):
-    """Signed by an authority that this node does not trust. The peer that passed it on is not at fault."""
+    """The signing authority is not trusted by this node. The peer that forwarded the data is not at fault."""
 
 
 class RevokedError(IdentityError):
@@ -68,7 +68,7 @@ class RevokedError(IdentityError):
 
 
 def node_id_of(certificate_der: bytes) -> NodeId:
-    """The node id of the key in a certificate. IdentityError if it is not a certificate."""
+    """Return the node id of the key in a certificate. Raises IdentityError if the certificate cannot be read."""
     try:
         return id_of_certificate(x509.load_der_x509_certificate(certificate_der))
     except MALFORMED as error:
@@ -76,7 +76,7 @@ def node_id_of(certificate_der: bytes) -> NodeId:
 
 
 def certificate_der(pem: bytes) -> bytes:
-    """The first certificate of a PEM file, as it travels. IdentityError if there is none."""
+    """Return the first certificate of a PEM file as DER. Raises IdentityError if there is none."""
     try:
         return x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.DER)
     except ValueError as error:
@@ -84,14 +84,14 @@ def certificate_der(pem: bytes) -> bytes:
 
 
 def new_key() -> tuple[bytes, bytes]:
-    """A new node's private key and the public half of it, both PEM."""
+    """Generate a key for a new node, and return its private and its public half as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     encoded = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     return key_pem_of(key), encoded
 
 
 def server_name(node_id: NodeId) -> str:
-    """The DNS name in a node's certificate: what a dialling TLS library must be told to expect."""
+    """Return the DNS name in a node's certificate, which a TLS client must expect."""
     return f"{node_id}.{SCHEME}"
 
 
@@ -108,15 +108,15 @@ class Member:
     """When membership ends (aware UTC): the earlier of the certificate's own end and its authority's."""
 
     def verify(self, signature: bytes, message: bytes) -> bool:
-        """True if this member's key made the signature."""
+        """Return True if the signature was made with this member's key."""
         return is_signed(self.key, signature, message)
 
 
 class TrustBundle:
-    """The authorities by which members are known: usually one, two while they are exchanged, all of one cluster."""
+    """The authorities of one cluster that this node trusts: usually one, and two while one is being replaced."""
 
     def __init__(self, pem: bytes, *, source: str = "the trust bundle") -> None:
-        """`source` is what sentences call it: the file."""
+        """Parse and check the bundle. `source` names it in error messages. Raises IdentityError."""
         try:
             found = x509.load_pem_x509_certificates(pem)
         except ValueError as error:
@@ -137,16 +137,19 @@ class TrustBundle:
 
     @classmethod
     def load(cls, path: Path) -> TrustBundle:
-        """Read the file. IdentityError names it."""
+        """Read a bundle from a file. Raises IdentityError, which names the file."""
         return cls(_read(path), source=str(path))
 
     @property
     def pem(self) -> bytes:
-        """The certificates and nothing else, in the order of the file."""
+        """The certificates without any text between them, in the order of the file."""
         return b"".join(authority.public_bytes(serialization.Encoding.PEM) for authority in self._authorities)
 
     def member(self, certificate_der: bytes, *, at: datetime) -> Member:
-        """The member that a certificate speaks for. IdentityError: other authority or cluster, expired, wrong id."""
+        """Check a certificate and return the member that it identifies.
+
+        Raises IdentityError if it is from another authority or cluster, has expired, or names the wrong node id.
+        """
         try:
             certificate = x509.load_der_x509_certificate(certificate_der)
         except MALFORMED as error:
@@ -166,7 +169,7 @@ class TrustBundle:
         return Member(node_id, self.cluster, common_name(certificate), certificate_der, key, not_after)
 
     def check_issued(self, certificate_der: bytes) -> None:
-        """IdentityError if these authorities did not sign it. Whether it is still valid is not asked."""
+        """Raise IdentityError unless one of these authorities signed the certificate. Expiry is not checked."""
         try:
             certificate = x509.load_der_x509_certificate(certificate_der)
         except MALFORMED as error:
@@ -174,14 +177,17 @@ class TrustBundle:
         self.issuers(certificate)
 
     def issuers(self, certificate: x509.Certificate) -> list[x509.Certificate]:
-        """The authorities whose key signed a certificate: more than one if an authority was renewed. IdentityError."""
+        """Return the authorities that signed a certificate, which are several if an authority was renewed.
+
+        Raises IdentityError if there is none.
+        """
         found = [authority for authority in self._authorities if is_issued_by(certificate, authority)]
         if not found:
             raise IdentityError("the certificate was not issued by this cluster's authority")
         return found
 
     def check_revocation(self, body: bytes, signature: bytes) -> Revocation:
-        """See `Identity.check_revocation`."""
+        """Verify a signed revocation and return it. Raises RevocationError or IdentityError."""
         revocation = Revocation.decode(body)
         if revocation.cluster != self.cluster:
             raise IdentityError(f"the revocation is of the cluster {revocation.cluster!r}, not {self.cluster!r}")
@@ -204,11 +210,11 @@ class Authority:
         self._certificate, self._key = certificate, key
         self.cluster = common_name(certificate)
         self.trust = trust or TrustBundle(self.certificate_pem)
-        """What its nodes carry as ca.crt: itself, and during a rotation the other authority."""
+        """The content of ca.crt on the nodes: this authority, and the other one during a replacement."""
 
     @classmethod
     def create(cls, cluster: str, *, at: datetime) -> Authority:
-        """A new authority for a new cluster."""
+        """Create the authority of a new cluster."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, cluster)])
         certificate = (
@@ -222,7 +228,11 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: Path, key: Path) -> Authority:
-        """Read both files; of a bundle, the certificate of the key. IdentityError names the file at fault."""
+        """Read an authority from its files.
+
+        If `certificate` is a bundle, the certificate of the key is used. Raises IdentityError, which names the file at
+        fault.
+        """
         trust, private = TrustBundle.load(certificate), _load_key(key)
         own = [found for found in x509.load_pem_x509_certificates(trust.pem) if has_key(found, private)]
         if not own:
@@ -231,23 +241,31 @@ class Authority:
 
     @property
     def certificate_pem(self) -> bytes:
-        """Its own certificate."""
+        """The authority's own certificate."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     def save(self, certificate: Path, key: Path) -> None:
-        """Write both files, the key readable by its owner only. FileExistsError if either is there."""
+        """Write the trust bundle and the key, which only its owner may read.
+
+        Raises FileExistsError if either file exists.
+        """
         write_new(key, key_pem_of(self._key), mode=0o600)
         write_new(certificate, self.trust.pem, mode=0o644)
 
     def issue(
         self, name: str, *, hosts: Sequence[str] = (), at: datetime, days: int = CERTIFICATE_DAYS
     ) -> tuple[bytes, bytes]:
-        """A new node's certificate and key, both PEM. `hosts` are further DNS names."""
+        """Create a key and a certificate for a new node, and return (certificate, key) as PEM. `hosts` are further DNS
+        names.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         return self._admit(name, key.public_key(), hosts, at, days), key_pem_of(key)
 
     def admit(self, name: str, public_key_pem: bytes, *, at: datetime, days: int = CERTIFICATE_DAYS) -> bytes:
-        """The certificate (PEM) of a new node that made its key itself (`new_key`). IdentityError: no such key."""
+        """Issue a PEM certificate for a node that has generated its own key (`new_key`).
+
+        Raises IdentityError if the key is not an ECDSA P-256 public key.
+        """
         try:
             key = serialization.load_pem_public_key(public_key_pem)
         except MALFORMED as error:
@@ -267,9 +285,9 @@ class Authority:
         return self._certify(subject, key, x509.SubjectAlternativeName(names), at, days)
 
     def renew(self, certificate_der: bytes, *, at: datetime, days: int = CERTIFICATE_DAYS) -> bytes:
-        """A new certificate (PEM) for the same key, and so the same node, with the same names. It may have expired.
+        """Issue a new PEM certificate with the key and the names of an old one, which may have expired.
 
-        IdentityError if it is not of this cluster: signing the key of a stranger would let it in.
+        Raises IdentityError if the old one is not of this cluster, because signing it would admit a stranger.
         """
         try:
             certificate = x509.load_der_x509_certificate(certificate_der)
@@ -284,11 +302,14 @@ class Authority:
         return self._certify(certificate.subject, key, names, at, days)
 
     def revoke(self, node_id: NodeId, *, at: datetime, reason: str = "") -> Revocation:
-        """The removal of a node for ever; `sign_revocation` gives it force. RevocationError: no id, a bad reason."""
+        """Build a permanent revocation of a node, which takes effect only with `sign_revocation`.
+
+        Raises RevocationError for an invalid node id or reason.
+        """
         return Revocation(self.cluster, node_id, int(at.timestamp()), reason, id_of_certificate(self._certificate))
 
     def sign_revocation(self, revocation: Revocation) -> bytes:
-        """The signature over `revocation.encode()`. IdentityError if it names another cluster or authority."""
+        """Sign `revocation.encode()`. Raises IdentityError if the revocation names another cluster or authority."""
         if (revocation.cluster, revocation.authority) != (self.cluster, id_of_certificate(self._certificate)):
             raise IdentityError("the revocation is for another authority to sign")
         return self._key.sign(revocation.encode(), SIGNATURE)
@@ -317,7 +338,7 @@ class Authority:
 
 
 class Identity:
-    """This node's own key and certificate, the authorities by which it knows others, and who was revoked."""
+    """This node's key and certificate, the authorities that it trusts, and the nodes that were revoked."""
 
     def __init__(self, ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> None:
         self._trust = TrustBundle(ca_pem)
@@ -332,11 +353,11 @@ class Identity:
         self.node_id = id_of_certificate(certificate)
         self._revoked: dict[NodeId, Revocation] = {}
         self._contexts: weakref.WeakSet[ssl.SSLContext] = weakref.WeakSet()
-        """All TLS contexts that were given out and are in use: a renewal updates them."""
+        """All TLS contexts that were handed out and are still in use. A renewal updates them."""
 
     @classmethod
     def load(cls, ca: Path, certificate: Path, key: Path) -> Identity:
-        """Read and check the three files. IdentityError is one sentence with the file and the way out."""
+        """Read and check the three files. Raises IdentityError, which names the file and says how to fix it."""
         trust, own, private = TrustBundle.load(ca), _load_certificate(certificate), _load_key(key)
         if stat.S_IMODE(key.stat().st_mode) & 0o077:
             raise IdentityError(f"{key} can be read by others; run: chmod 600 {key}")
@@ -350,10 +371,11 @@ class Identity:
         return identity
 
     def renew(self, fresh: Identity) -> bool:
-        """Take over a renewed certificate and bundle, everywhere this identity is used; False if they are the same.
+        """Switch to a renewed certificate and trust bundle. Return False if nothing has changed.
 
-        TLS contexts given out before show the new certificate from the next handshake on; sessions stay. Certificates
-        of an authority that left the bundle are not accepted any more. IdentityError if `fresh` is of another node.
+        Existing TLS contexts present the new certificate from their next handshake on, and open sessions stay.
+        Certificates of an authority that has left the bundle are no longer accepted. Raises IdentityError if `fresh`
+        belongs to another node.
         """
         self.check_renewal(fresh)
         if (fresh.ca_pem, fresh.certificate_pem) == (self.ca_pem, self.certificate_pem):
@@ -366,28 +388,29 @@ class Identity:
         return True
 
     def check_renewal(self, fresh: Identity) -> None:
-        """Whether `renew` would take it. IdentityError."""
+        """Raise IdentityError if `fresh` belongs to another node or cluster, so that `renew` would refuse it."""
         if (fresh.node_id, fresh.cluster) != (self.node_id, self.cluster):
             raise IdentityError(f"the files are of the node {fresh.node_id} now; another key needs a restart")
 
     @property
     def not_after(self) -> datetime:
-        """End of this node's certificate (aware UTC)."""
+        """When this node's certificate expires (aware UTC)."""
         return x509.load_der_x509_certificate(self.certificate_der).not_valid_after_utc
 
     @property
     def authority_ends(self) -> tuple[datetime, ...]:
-        """End of each authority of the trust bundle."""
+        """When each authority of the trust bundle expires."""
         return tuple(found.not_valid_after_utc for found in x509.load_pem_x509_certificates(self.ca_pem))
 
     def sign(self, message: bytes) -> bytes:
-        """Signature of this node over a message (ECDSA P-256, SHA-256, DER)."""
+        """Sign a message with this node's key (ECDSA P-256, SHA-256, DER)."""
         return self._key.sign(message, SIGNATURE)
 
     def member(self, certificate_der: bytes, *, at: datetime) -> Member:
-        """The member that a certificate speaks for. IdentityError: other authority or cluster, expired, wrong id.
+        """Check a certificate and return the member that it identifies.
 
-        RevokedError if only that is wrong with it.
+        Raises IdentityError if it is from another authority or cluster, has expired, or names the wrong node id. Raises
+        RevokedError if it is valid but its node was revoked.
         """
         member = self._trust.member(certificate_der, at=at)
         revocation = self._revoked.get(member.node_id)
@@ -397,23 +420,29 @@ class Identity:
         return member
 
     def check_revocation(self, body: bytes, signature: bytes) -> Revocation:
-        """The revocation that an authority of this cluster signed. Changes nothing.
+        """Verify a signed revocation and return it, without applying it.
 
-        RevocationError: the bytes are none. IdentityError: of another cluster, or not signed by one of the bundle. An
-        authority that has expired still counts: what it took away does not come back with time.
+        Raises RevocationError if the bytes are malformed, and IdentityError if they are of another cluster or no
+        trusted authority signed them. The signature of an expired authority is accepted, because revocations are
+        permanent.
         """
         return self._trust.check_revocation(body, signature)
 
     def apply_revocation(self, revocation: Revocation) -> None:
-        """Revoke a node: `member` refuses it from now on. Takes a value of `check_revocation`; the first one stays."""
+        """Make `member` refuse a node from now on.
+
+        The revocation must come from `check_revocation`. If the node is revoked already, the first revocation is kept.
+        """
         self._revoked.setdefault(revocation.node_id, revocation)
 
     def server_context(self) -> ssl.SSLContext:
-        """Mutual TLS for the accepting side: a caller without a certificate of these authorities is refused."""
+        """Return a server context for mutual TLS, which refuses clients without a certificate of the cluster."""
         return self._context(ssl.PROTOCOL_TLS_SERVER)
 
     def client_context(self) -> ssl.SSLContext:
-        """Mutual TLS for the dialling side. The caller compares `member(peer certificate).node_id` with its wish."""
+        """Return a client context for mutual TLS. The caller must check with `member` that it has reached the right
+        node.
+        """
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         return context
@@ -434,7 +463,7 @@ class Identity:
 
 
 def write_new(path: Path, content: bytes, *, mode: int) -> None:
-    """Create a file that must not exist yet, with its mode from the first instant."""
+    """Create a file that has its mode from the start. Raises FileExistsError if it exists."""
     number = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(number, "wb") as file:
         file.write(content)
@@ -442,7 +471,7 @@ def write_new(path: Path, content: bytes, *, mode: int) -> None:
 
 @contextlib.contextmanager
 def _key_as_file(pem: bytes) -> Iterator[str]:
-    """An anonymous file that lives as long as its descriptor, because Python's `ssl` reads keys from files only.
+    """Yield the path of an anonymous file with this content, because Python's `ssl` reads keys only from files.
 
     A Python that was built for an old glibc, as conda's is, lacks `memfd_create`.
     """
@@ -480,7 +509,10 @@ def _read(path: Path) -> bytes:
 
 
 def _check_names(certificate: x509.Certificate, cluster: str) -> NodeId:
-    """The node id of its key, which its names must hold together with the cluster. IdentityError."""
+    """Return the node id of a certificate's key.
+
+    Raises IdentityError unless the certificate names that id and cluster.
+    """
     node_id = id_of_certificate(certificate)
     expected, uris = f"{SCHEME}://{cluster}/{node_id}", uris_of(certificate)
     if expected not in uris:

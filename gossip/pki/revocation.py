@@ -1,11 +1,11 @@
-"""Removal of a node for ever: the authority's signed word that a key is no longer of the cluster.
+"""Revocations: statements, signed by the authority, that a key no longer belongs to the cluster.
 
-A certificate cannot be taken back, so its end before its time needs a statement that every node can check by itself.
-It names the node id, which is the hash of the key: a renewed certificate of the same key stays revoked, and the way
-back is a new key. There is no taking back.
+A certificate cannot be taken back, so ending it early needs a statement that every node can check by itself. The
+statement names the node id, which is the hash of the key. A renewed certificate for the same key therefore stays
+revoked, and the machine can return only with a new key. A revocation cannot be undone.
 
-What is signed is text of one form only (same values, same bytes), told apart from anything else that an authority
-signs by its first line:
+The signed text is canonical: the same values give the same bytes. Its first line distinguishes it from everything else
+that an authority signs:
 
     smtpmesh revocation v1
     cluster: east
@@ -14,8 +14,8 @@ signs by its first line:
     reason: stolen disk
     authority: fedcba9876543210fedcba9876543210
 
-ECDSA signatures are not unique: compare revocations by body or by node id, never by signature. Who may sign is the
-trust bundle's matter (`Identity.check_revocation`); here are the value and its bytes.
+ECDSA signatures are not unique, so compare revocations by body or by node id, never by signature. This module has the
+value and its encoding. `Identity.check_revocation` verifies the signature.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from dataclasses import dataclass
 from gossip.linkstate import NodeId
 
 CLUSTER_CHARACTERS_MAX = 64
-"""What a common name of X.509 may hold."""
+"""The longest common name that X.509 allows."""
 REASON_CHARACTERS_MAX = 200
 REVOKED_AT_MAX = 2**53
-"""Whole seconds that every JSON reader keeps; far beyond any calendar."""
+"""The largest integer that every JSON reader keeps exactly."""
 BODY_BYTES_MAX = 2048
 SIGNATURE_BYTES_MAX = 256
 _ID = re.compile(r"[0-9a-f]{32}")
@@ -44,21 +44,21 @@ _BODY = re.compile(
 
 
 class RevocationError(ValueError):
-    """Bytes, values or a file that are no revocation; `str()` says what is wrong."""
+    """A revocation is malformed. The message says what is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
 class Revocation:
-    """One node's key is no longer of one cluster. RevocationError for values outside their bounds."""
+    """The statement that a node's key no longer belongs to a cluster. Invalid values raise RevocationError."""
 
     cluster: str
     node_id: NodeId
     revoked_at: int
-    """Unix seconds; for people: a revocation holds from the moment it is known, whatever this says."""
+    """Unix seconds, for display only. A revocation applies as soon as it is known."""
     reason: str
     """Printable, at most REASON_CHARACTERS_MAX; may be empty."""
     authority: str
-    """Digest of the key that signs, made like a node id: which certificate of the bundle to check with."""
+    """Digest of the signing key, computed like a node id. It selects the certificate of the trust bundle."""
 
     def __post_init__(self) -> None:
         if not 0 < len(self.cluster) <= CLUSTER_CHARACTERS_MAX or not self.cluster.isprintable():
@@ -74,7 +74,7 @@ class Revocation:
             raise RevocationError("the revocation's authority is not 32 hexadecimal digits")
 
     def encode(self) -> bytes:
-        """The bytes that are signed."""
+        """Return the bytes that are signed."""
         return (
             "smtpmesh revocation v1\n"
             f"cluster: {self.cluster}\n"
@@ -86,7 +86,7 @@ class Revocation:
 
     @classmethod
     def decode(cls, body: bytes) -> Revocation:
-        """The value of signed bytes, the only one that encodes to them. RevocationError for anything else."""
+        """Parse the signed bytes. Raises RevocationError unless they are exactly what `encode` produces."""
         if len(body) > BODY_BYTES_MAX:
             raise RevocationError(f"a revocation has at most {BODY_BYTES_MAX} bytes")
         try:

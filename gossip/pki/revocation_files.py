@@ -19,12 +19,12 @@ _TEXT = re.compile(
 
 
 def build_text(body: bytes, signature: bytes) -> str:
-    """A revocation and its signature as one text file."""
+    """Encode a revocation and its signature as the text of one file."""
     return _armour("REVOCATION", body) + _armour("SIGNATURE", signature)
 
 
 def parse_text(text: bytes) -> tuple[bytes, bytes]:
-    """Body and signature of such a file, neither of them checked yet. RevocationError."""
+    """Return the body and the signature in a revocation file, without verifying them. Raises RevocationError."""
     found = _TEXT.fullmatch(text.strip()) if len(text) <= FILE_BYTES_MAX else None
     if found is None:
         raise RevocationError("this is no file of `smtpmesh revoke`")
@@ -36,9 +36,11 @@ def parse_text(text: bytes) -> tuple[bytes, bytes]:
 
 
 def load_revocations(folder: Path, identity: Identity | TrustBundle) -> list[tuple[bytes, bytes]]:
-    """Body and signature of every `*.revoked` file of a folder, by file name, all checked against the trust bundle.
+    """Read and verify every `*.revoked` file of a folder, and return the bodies and signatures in the order of the
+    names.
 
-    No folder is no revocation. RevocationError names the first file at fault: a half-read list would let somebody in.
+    A missing folder gives an empty list. Raises RevocationError at the first bad file, because a partial list would
+    admit a revoked node.
     """
     try:
         files = sorted(path for path in folder.iterdir() if path.name.endswith(SUFFIX))
@@ -64,7 +66,7 @@ def load_revocations(folder: Path, identity: Identity | TrustBundle) -> list[tup
 
 
 def _read(path: Path) -> bytes:
-    """At most one byte more than the limit: a folder may hold anything."""
+    """Read at most one byte more than `FILE_BYTES_MAX`, since the folder may hold files of any size."""
     with path.open("rb") as file:
         return file.read(FILE_BYTES_MAX + 1)
 

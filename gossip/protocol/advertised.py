@@ -1,16 +1,12 @@
-"""What a node advertises of its links and sessions: as they are, except that what flaps is shown as down. Pure.
+"""Decides what a node advertises about its links and sessions, and how urgently. Pure.
 
-Flap damping at the origin: a link that keeps going down and up is advertised as down until it is stable. Pure.
-
-Figures of merit as in RFC 2439, but for the origin's own links only: a penalty for each recovery, decaying by half
-every 100 s, so that a link is damped if and only if it goes on changing more than twice a minute. That a
-link is down is never damped. If damping would hide more than half of the links that are up, or all of them, nothing is
-damped: an unstable path is better than none.
-
-How urgent a change of this node's links is, and whether it is worth a new version at all. Pure.
-
-Scores are divided into levels, and only a change of two levels is advertised at once, because measurements vary. A
+Urgency: measurements vary, so scores are divided into levels, and only a change of two levels is advertised at once. A
 change of state is always advertised.
+
+Flap damping: a link that keeps going down and up is advertised as down until it is stable. This follows RFC 2439, but
+only for the node's own links. Each recovery adds a penalty that halves every 100 s, so a link is damped if it goes on
+changing more than twice a minute. The news that a link is down is never held back. If damping would hide more than half
+of the links that are up, nothing is damped: an unstable path is better than none.
 """
 
 from __future__ import annotations
@@ -27,13 +23,13 @@ RATIO_LEVEL = math.log(1.25)
 """One level of capacity and latency: a quarter more or less."""
 LEVELS_MIN = 2
 GOOD = frozenset({LinkStatus.UP, LinkStatus.UNKNOWN})
-"""States in which a link is used. UNKNOWN is one: no attempt has failed yet."""
+"""States in which a link is used. UNKNOWN is among them, because no attempt has failed yet."""
 TRIED = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
 """States in which a link is not used: a change from one to the other is not urgent."""
 
 
 def urgency_of(before: Iterable[LinkState], after: Iterable[LinkState]) -> Urgency | None:
-    """How urgent the second version is after the first one; None if it can wait for the next refresh."""
+    """Return how urgent a change of the links is, or None if it can wait for the next refresh."""
     old = {link.hop: link for link in before}
     worst: Urgency | None = None
     for link in after:
@@ -45,7 +41,7 @@ def urgency_of(before: Iterable[LinkState], after: Iterable[LinkState]) -> Urgen
 
 
 def is_return(before: Iterable[LinkState], after: Iterable[LinkState]) -> bool:
-    """True if a link is up in the second version and was down in the first one: other nodes may hold mail for it."""
+    """Return True if a link that was down is up again. Other nodes may be holding mail for it."""
     down = {link.hop for link in before if link.status in TRIED}
     return bool(down) and any(link.hop in down and link.status == LinkStatus.UP for link in after)
 
@@ -73,7 +69,7 @@ def _compare(was: LinkState, link: LinkState) -> Urgency | None:
 
 
 def _configured(link: LinkState) -> tuple[object, ...]:
-    """What the operator set, and the host's limits."""
+    """Return the parts of a link that come from the configuration or from the host's limits."""
     return link.cost, link.classes, link.tags, link.tls, link.size_bytes_max, link.revealed
 
 
@@ -99,7 +95,7 @@ class Merit:
     suppressed_at: float | None = None
 
     def decay(self, now: float) -> None:
-        """Let the penalty fade, and the suppression end."""
+        """Reduce the penalty for the time that has passed, and end the suppression if it is due."""
         self.penalty *= 0.5 ** (max(0.0, now - self.at) / HALF_LIFE_S)
         self.at = now
         if self.suppressed_at is not None and (self.penalty < REUSE_AT or now - self.suppressed_at >= SUPPRESSED_MAX_S):
@@ -108,12 +104,12 @@ class Merit:
 
 @dataclass(slots=True)
 class Damping:
-    """All links of one origin, by name."""
+    """The flap damping of all links of one origin, by name."""
 
     merits: dict[str, Merit] = field(default_factory=dict)
 
     def record_recovery(self, name: str, now: float) -> None:
-        """A link went from down to up."""
+        """Add a penalty for a link that went from down to up."""
         merit = self.merits.setdefault(name, Merit(at=now))
         merit.decay(now)
         merit.penalty += PENALTY
@@ -121,7 +117,7 @@ class Damping:
             merit.suppressed_at = now
 
     def hide_links(self, links: Sequence[LinkState], now: float) -> tuple[LinkState, ...]:
-        """The links as they are to be advertised: flapping ones as down, except for the last exit of a class."""
+        """Return the links with the flapping ones marked as down, except for the last exit of a class."""
         up = {link.hop for link in links if link.status in GOOD}
         hidden = self.hidden(up, now)
         if not hidden:
@@ -133,7 +129,7 @@ class Damping:
         )
 
     def hidden(self, up: Collection[str], now: float) -> frozenset[str]:
-        """The links that are up and are to be advertised as down."""
+        """Return the links among `up` that must be advertised as down."""
         for name in [name for name, merit in self.merits.items() if merit.penalty < KEPT_AT]:
             del self.merits[name]
         for merit in self.merits.values():
@@ -142,16 +138,16 @@ class Damping:
         return frozenset() if 2 * len(hidden) > len(up) or len(hidden) == len(up) else hidden
 
     def next_change(self) -> float:
-        """When a suppression may end at the latest look, monotonic seconds; infinity if nothing is suppressed."""
+        """Return when to check again whether a suppression has ended; infinity if nothing is suppressed."""
         times = [merit.at + 1.0 for merit in self.merits.values() if merit.suppressed_at is not None]
         return min(times, default=float("inf"))
 
 
 class AdvertisedLinks:
-    """The links of the LINKS record. Those that go down and up again and again are shown as down until they are stable.
+    """The links of the LINKS record. A link that flaps is shown as down until it is stable.
 
-    Only the states that mean "down" count as flapping: a link that loses every seventh connection is suspected once a
-    minute, and a drain is an order.
+    Only recoveries from DOWN and HALF_OPEN count as flapping. A link that loses every seventh connection is suspected
+    once a minute, and a drain is an operator's decision.
     """
 
     def __init__(self) -> None:
@@ -161,7 +157,7 @@ class AdvertisedLinks:
         self._down: frozenset[str] = frozenset()
 
     def update(self, payloads: Sequence[Payload], now: float) -> list[Payload]:
-        """Take the links as measured; they come back as they are to be advertised."""
+        """Store the links as measured, and return them as they must be advertised."""
         self._measured = tuple(payloads)
         links = [link for payload in payloads if isinstance(payload, Links) for link in payload.links]
         up = frozenset(link.hop for link in links if link.status in GOOD)
@@ -175,11 +171,11 @@ class AdvertisedLinks:
         ]
 
     def update_if_due(self, now: float) -> list[Payload] | None:
-        """The last measured links again, if one of them may be stable by now."""
+        """Return the links to advertise if a suppression may have ended, otherwise None."""
         return self.update(self._measured, now) if self._damping.next_change() <= now else None
 
     def damped_count(self, now: float) -> int:
-        """Links that are up and advertised as down."""
+        """Count the links that are up but advertised as down."""
         return len(self._damping.hidden(self._up, now))
 
 
@@ -190,10 +186,10 @@ class AdvertisedSessions:
         self._damping = Damping()
         self._lost_once: frozenset[NodeId] = frozenset()
         self.listed: frozenset[NodeId] = frozenset()
-        """Before damping."""
+        """The peers that are listed before damping is applied."""
 
     def update(self, two_way: Iterable[NodeId], lingering: Iterable[NodeId], now: float) -> frozenset[NodeId]:
-        """Take the sessions that are up now; those that are to be advertised come back."""
+        """Store which sessions are up now, and return the peers to advertise."""
         up = set(two_way)
         for peer in up - self.listed:
             if self.listed and peer in self._lost_once:
@@ -204,5 +200,5 @@ class AdvertisedSessions:
         return self.listed - self._damping.hidden([str(peer) for peer in up], now)
 
     def damped_count(self, sessions: Collection[NodeId], now: float) -> int:
-        """Peers with a session that are advertised as down."""
+        """Count the peers that have a session but are advertised as down."""
         return len(self._damping.hidden([str(peer) for peer in sessions], now))

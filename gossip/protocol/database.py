@@ -1,11 +1,13 @@
-"""The link-state database: which record is newer, who may issue it, when it ends. Pure.
+"""The link-state database, which verifies, stores and expires records. Pure.
 
-    a record is stored only if
-        its cluster is ours, its origin's certificate is known and valid, and its signature is the origin's
-        it is newer than what is held for its key, or equally old with different bytes and a larger hash
+A record is stored only if both conditions hold:
 
-Certificates arrive in NODE records, which verify themselves; records of an origin without one are dropped and come
-again by repair. An expired record leaves a tombstone, so that no older version of it comes back.
+    it is of this cluster, its origin's certificate is known and valid, and the origin signed it
+    it is newer than the stored record of its key, or has the same version, other bytes and a larger hash
+
+Certificates arrive in NODE records, which can be verified on their own. Other records of an origin without a
+certificate are dropped, and repair fetches them later. An expired record leaves a tombstone, so that no older version
+of it comes back.
 """
 
 from __future__ import annotations
@@ -36,18 +38,18 @@ from gossip.wire.frames import Held as HeldLine
 
 RECORDS_MAX = 60_000
 ORIGIN_RECORDS_MAX = 1000
-"""Of one origin: one member cannot fill the database."""
+"""Most records of one origin, so that one member cannot fill the database."""
 BUCKETS = 256
 SUM_MASK = 2**64 - 1
 MARK_MASK = 2**32 - 1
 TOMBSTONE_S = float(LIFETIME_MAX_S)
-"""The longest lifetime that any older version can have."""
+"""How long a tombstone is kept: the longest lifetime that any older version can have."""
 TOMBSTONES_MAX = 100_000
 """Bounds the memory that a member can take by issuing and abandoning keys; the oldest tombstones go first."""
 
 
 class RecordVerifier(Protocol):
-    """A member by its certificate (`identity.Member`), or a simulator's."""
+    """Verifies the signatures of one member. This is `identity.Member`, or a cheaper substitute in simulations."""
 
     @property
     def node_id(self) -> NodeId: ...
@@ -57,17 +59,17 @@ class RecordVerifier(Protocol):
 
 
 class RecordVerdict(enum.Enum):
-    """What became of an offered record."""
+    """The result of offering a record to the database."""
 
     STORED = "stored"
     KNOWN = "known"
-    """Held already, or older than what is held."""
+    """The record is stored already, or is older than the stored one."""
     CONFLICT = "conflict"
     """Same version, other bytes: two nodes use one key, or its origin is faulty. The larger hash is kept."""
     UNKNOWN_ORIGIN = "unknown origin"
     UNTRUSTED = "untrusted origin"
-    """Its certificate is not valid here: it has expired by the local clock, or only other nodes know its
-    authority. The peer that passed it on is not blamed."""
+    """The origin's certificate is not valid here: it has expired by the local clock, or this node does not know its
+    authority. The peer that forwarded the record is not blamed."""
     REFUSED = "refused"
 
 
@@ -79,21 +81,22 @@ class StoredRecord:
     received: float
     expires: float
     age_s: float
-    """How old it was when it was received."""
+    """The record's age when it was received."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tombstone:
-    """What is left of an expired record."""
+    """The version of an expired record, kept so that older versions are refused."""
 
     version: Version
     until: float
 
 
 class LinkStateDatabase:
-    """Records by key. `member_of` checks a certificate against the cluster's authority (IdentityError if it fails).
+    """All records by key.
 
-    `held` is where records are kept; a simulator gives one that shares what all its nodes have in common.
+    `member_of` checks a certificate against the cluster's authority and raises IdentityError if it is not valid. `held`
+    is the mapping that stores the records. A simulator passes one that its nodes share.
     """
 
     def __init__(
@@ -117,9 +120,9 @@ class LinkStateDatabase:
         """No record and no tombstone expires before this."""
 
     def offer(self, record: Record, now: float, age_s: float = 0.0) -> tuple[RecordVerdict, str]:
-        """Verify a record and store it if it is new. Returns the verdict, and the reason of a refusal.
+        """Verify a record and store it if it is new. Return the verdict and, for a refusal, the reason.
 
-        `age_s`: since its origin issued it.
+        `age_s` is the time since the origin issued the record.
         """
         if record.key.origin in self._revoked:
             return RecordVerdict.KNOWN, "revoked"
@@ -150,7 +153,7 @@ class LinkStateDatabase:
         )
 
     def expire(self, now: float, local: NodeId) -> list[Key]:
-        """Remove the records that are past their lifetime. Returns their keys."""
+        """Remove the expired records of all origins except `local`, and return their keys."""
         if now < self._expire_from:
             return []
         gone = [key for key, held in self._held.items() if held.expires <= now and key.origin != local]
@@ -165,7 +168,7 @@ class LinkStateDatabase:
         return gone
 
     def revoke(self, origin: NodeId, now: float) -> list[Key]:
-        """Remove all records of a revoked origin, and accept no more of them. Returns their keys."""
+        """Remove all records of a revoked origin and refuse further ones. Return the removed keys."""
         self._revoked.add(origin)
         gone = [key for key in self._held if key.origin == origin]
         for key in gone:
@@ -174,24 +177,24 @@ class LinkStateDatabase:
         return gone
 
     def get(self, key: Key) -> Record | None:
-        """The record held for a key."""
+        """Return the stored record of a key, or None."""
         held = self._held.get(key)
         return held.record if held is not None else None
 
     def age_s(self, key: Key, now: float) -> float:
-        """How long ago the origin issued what is held for a key; 0 if nothing is."""
+        """Return the seconds since the stored record of a key was issued; 0 if there is none."""
         held = self._held.get(key)
         return held.age_s + max(0.0, now - held.received) if held is not None else 0.0
 
     def is_expired(self, key: Key, version: Version) -> bool:
-        """True if this version, or a newer one, has ended here, or its origin was revoked."""
+        """Return True if this version or a newer one has expired here, or if the origin was revoked."""
         if key.origin in self._revoked:
             return True
         tombstone = self._tombstones.get(key)
         return tombstone is not None and tombstone.version >= version
 
     def is_news(self, record: Record) -> bool:
-        """True if the record is newer than what is held, so that its signature is worth verifying."""
+        """Return True if a record may replace the stored one, so that its signature is worth verifying."""
         held = self._held.get(record.key)
         if held is None:
             return not self.is_expired(record.key, record.version)
@@ -200,26 +203,25 @@ class LinkStateDatabase:
         )
 
     def sessions(self, node_id: NodeId) -> tuple[NodeId, ...]:
-        """The peers that a node lists."""
+        """Return the peers that a node's SESSIONS record lists."""
         held = self._held.get(Key(node_id, Kind.SESSIONS))
         payload = held.record.payload if held is not None else None
         return payload.peers if isinstance(payload, Sessions) else ()
 
     def notices(self) -> list[tuple[NodeId, Notices]]:
-        """The notices of all nodes that have any."""
+        """Return all NOTICES payloads, sorted by origin."""
         found = [(key.origin, held.record.payload) for key, held in self._held.items() if key.kind == Kind.NOTICES]
         return sorted((origin, payload) for origin, payload in found if isinstance(payload, Notices))
 
     def is_revoked(self, node_id: NodeId) -> bool:
-        """True if no record of the node is accepted any more."""
         return node_id in self._revoked
 
     def member(self, node_id: NodeId) -> RecordVerifier | None:
-        """The certificate with which a node's records are verified."""
+        """Return the verifier of a node's records, or None if its certificate is not known."""
         return self._members.get(node_id)
 
     def isolated(self, node_id: NodeId) -> bool:
-        """True if the node lists peers and none of them lists it: all of its neighbours have lost it."""
+        """Return True if a node lists peers but none of them lists the node: all its neighbours have lost it."""
         peers = self.sessions(node_id)
         return bool(peers) and not any(node_id in self.sessions(peer) for peer in peers)
 
@@ -228,34 +230,40 @@ class LinkStateDatabase:
 
     @property
     def tombstones(self) -> int:
-        """Remembered versions of expired records."""
+        """The number of expired records whose versions are remembered."""
         return len(self._tombstones)
 
     def aged(self, record: Record, now: float) -> Aged:
-        """A held record with its age, as it is sent."""
+        """Add its current age to a stored record, for sending."""
         return Aged(record, self.age_s(record.key, now))
 
     def records(self) -> list[Record]:
-        """Every record, NODE records first."""
+        """Return all records, NODE records first."""
         return [self._held[key].record for key in sorted(self._held, key=order)]
 
     def root(self) -> int:
-        """64-bit sum over the marks of all records but LOAD, which changes all the time and repairs itself."""
+        """Return the 64-bit sum of the marks of all records.
+
+        LOAD records are left out, because they change all the time and are soon replaced.
+        """
         return self._root
 
     def sums(self) -> tuple[int, ...]:
-        """The same for each bucket of origins."""
+        """Return the 64-bit sum of the records' marks for each bucket of origins, without LOAD records."""
         return tuple(self._sums)
 
     def lines(self, buckets: frozenset[int]) -> list[HeldLine]:
-        """What some buckets hold, LOAD left out."""
+        """Return the key, version and short mark of each record in some buckets, without LOAD records."""
         wanted = {f"{bucket:02x}" for bucket in buckets}
         keys = [key for key in self._held if key.origin[:2] in wanted and key.kind != Kind.LOAD]
         found = ((key, self._held[key].record) for key in sorted(keys, key=order))
         return [HeldLine(key, record.version, record.mark & MARK_MASK) for key, record in found]
 
     def after(self, key: Key | None, bytes_max: int) -> tuple[list[Record], bool]:
-        """The next records in `order` after a key, at most so many bytes (but one at least); True if it was the end."""
+        """Return the records that follow a key in `order`, and whether they are the last ones.
+
+        Together they have at most `bytes_max` bytes, but a first record is returned even if it is larger.
+        """
         keys = sorted((found for found in self._held if key is None or order(found) > order(key)), key=order)
         chunk: list[Record] = []
         for found in keys:
@@ -267,16 +275,16 @@ class LinkStateDatabase:
         return chunk, True
 
     def info(self, node_id: NodeId) -> NodeInfo | None:
-        """What a node advertises about itself."""
+        """Return the payload of a node's NODE record, or None."""
         record = self.get(Key(node_id, Kind.NODE))
         return record.payload if record is not None and isinstance(record.payload, NodeInfo) else None
 
     def nodes(self) -> list[NodeId]:
-        """Nodes with a NODE record, sorted."""
+        """Return the sorted ids of all nodes that have a NODE record."""
         return sorted(key.origin for key in self._held if key.kind == Kind.NODE)
 
     def snapshot(self, now: float) -> Snapshot:
-        """A consistent copy."""
+        """Return an immutable copy of the database."""
         by_origin: dict[NodeId, list[StoredRecord]] = {}
         for key in sorted(self._held):
             by_origin.setdefault(key.origin, []).append(self._held[key])
@@ -327,12 +335,12 @@ class LinkStateDatabase:
 
 
 def order(key: Key) -> tuple[int, NodeId, int]:
-    """NODE records first: they carry the certificates that verify the others."""
+    """Return the sort key that puts NODE records first, because their certificates verify the other records."""
     return key.kind, key.origin, key.shard
 
 
 def bucket_of(key: Key) -> int:
-    """0..255, by origin."""
+    """Return the bucket of a key's origin, from 0 to 255."""
     return int(key.origin[:2], 16)
 
 

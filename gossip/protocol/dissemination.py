@@ -23,7 +23,7 @@ ID_SHIFT = 32
 
 
 def id_of(record: Record) -> int:
-    """What announcements carry: the upper 96 bits of the mark."""
+    """Return the id by which a record is announced: the upper 96 bits of its mark."""
     return record.mark >> ID_SHIFT
 
 
@@ -44,7 +44,7 @@ class Dissemination:
         self._missing: dict[int, Missing] = {}
 
     def queue(self, record: Record, sessions: Mapping[NodeId, GossipSession], *, tree: bool) -> list[NodeId]:
-        """Queue a new record for each peer that lacks it. Returns these peers."""
+        """Queue a new record, or its announcement, for each peer that lacks it. Return these peers."""
         self._remember(record)
         touched: list[NodeId] = []
         for peer, session in sessions.items():
@@ -58,12 +58,12 @@ class Dissemination:
         return touched
 
     def record_arrival(self, record: Record) -> None:
-        """The record arrived and need not be requested."""
+        """Note that a record has arrived and need not be requested."""
         if self._missing:
             self._missing.pop(id_of(record), None)
 
     def on_announce(self, peer: NodeId, ids: tuple[int, ...], now: float) -> None:
-        """A peer has these records; wait a moment for them to arrive on the tree."""
+        """Note that a peer has these records. They are requested if they do not arrive within `graft_s`."""
         for item in ids:
             if item in self._recent:
                 continue
@@ -74,12 +74,12 @@ class Dissemination:
                 missing.peers.append(peer)
 
     def on_graft(self, ids: tuple[int, ...], get: Callable[[Key], Record | None]) -> list[Record]:
-        """The records that a peer asks for, as far as they are still held."""
+        """Return the requested records that are still stored."""
         found = (get(self._recent[item]) for item in ids if item in self._recent)
         return [record for record in found if record is not None]
 
     def grafts(self, now: float, sessions: Mapping[NodeId, GossipSession]) -> list[tuple[NodeId, Frame]]:
-        """Requests for what was announced and did not come, each to the next of its announcers."""
+        """Return requests for announced records that have not arrived. Each goes to the next peer that announced it."""
         wanted: dict[NodeId, list[int]] = {}
         for item, missing in list(self._missing.items()):
             if missing.due > now:
@@ -96,7 +96,7 @@ class Dissemination:
         return [(peer, Graft(tuple(ids))) for peer, ids in wanted.items()]
 
     def next_due(self) -> float:
-        """When a graft is due."""
+        """Return the monotonic time at which `grafts` has the next request."""
         return min((missing.due for missing in self._missing.values()), default=float("inf"))
 
     def _remember(self, record: Record) -> None:
@@ -107,5 +107,4 @@ class Dissemination:
 
 
 def announce(ids: list[int]) -> Announce:
-    """The frame."""
     return Announce(tuple(ids))

@@ -29,20 +29,20 @@ class PeerChange:
 
 @dataclass(slots=True)
 class Effects:
-    """In the order in which they arose."""
+    """The actions and news that result from one event. Each list is in the order in which its items arose."""
 
     frames: list[tuple[NodeId, Frame]] = field(default_factory=list)
     drops: list[tuple[NodeId, str]] = field(default_factory=list)
     """Sessions to close, with the reason. The machine has forgotten them already."""
     dials: list[tuple[NodeId, str]] = field(default_factory=list)
-    """Members to dial, with their addresses. Report with `on_session` or `on_dial_failed`."""
+    """Members to dial, with their addresses. The shell reports the result with `on_session` or `on_dial_failed`."""
     peers: list[PeerChange] = field(default_factory=list)
     refusals: list[PeerRefusal] = field(default_factory=list)
     complaints: list[str] = field(default_factory=list)
     """What this node could not advertise, as sentences for the log."""
     events: list[GossipEvent] = field(default_factory=list)
     changed: bool = False
-    """The database is different."""
+    """The database has changed."""
 
     def event(self, kind: EventKind, node: NodeId, text: str = "", peer: NodeId | None = None) -> None:
         """Add an event for the monitor."""

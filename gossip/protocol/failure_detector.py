@@ -1,14 +1,11 @@
-"""Finds the sessions that are lost: measures silence, asks other neighbours of the silent peer, and decides. Pure.
+"""Detects lost sessions. Pure.
 
-A session is silent when nothing was heard for longer than its limit (`silence`). The peer is then a suspect, and
-up to two of its other neighbours are asked whether they hear it. A node that was paused itself
-suspects no peer until a grace period is over: messages that it missed during the pause prove nothing.
+A peer becomes a suspect when its session has been silent for longer than its limit (`silence`). To tell a dead peer
+from a bad path, this node asks up to two of the suspect's other neighbours whether they hear it. The question travels
+along existing sessions that avoid the suspect, like the indirect probe of SWIM. If a neighbour hears the suspect, the
+limit is doubled. If none does, or none can be asked, the link is withdrawn at once.
 
-A session is silent for too long: is the peer dead, or only the path to it? Its other neighbours are asked. Pure.
-
-The question travels along sessions that avoid the suspect, to two of its other neighbours (SWIM's indirect probe, over
-sessions that exist already). If one of them hears the suspect, only the local path is bad, and the suspect gets as much
-time again. If none does, or none can be asked, the link is withdrawn at once.
+A node that was paused suspects nobody until a grace period is over, because the silence was its own fault.
 """
 
 from __future__ import annotations
@@ -33,27 +30,27 @@ FRESH_S = 2.5
 
 @dataclass(slots=True)
 class Suspicion:
-    """The question about one suspect."""
+    """The state of the check of one silent peer."""
 
     number: int
     until: float
     asked: set[NodeId] = field(default_factory=set)
     vouched: bool = False
-    """Another neighbour hears it."""
+    """Another neighbour hears the suspect."""
 
     def record_answer(self, asked: NodeId, heard: bool) -> None:
-        """A neighbour answered."""
+        """Record whether a neighbour that was asked hears the suspect."""
         if asked in self.asked:
             self.asked.discard(asked)
             self.vouched = self.vouched or heard
 
     def decided(self, now: float) -> bool:
-        """True if no further answer can change the result."""
+        """Return True if no further answer can change the result."""
         return self.vouched or not self.asked or now >= self.until
 
 
 class FailureDetector:
-    """Watches `sessions`, which belong to the machine. `peers_of` are the sessions that another node advertises."""
+    """Watches the machine's `sessions` for silence. `peers_of` returns the sessions that another node advertises."""
 
     def __init__(
         self,
@@ -73,12 +70,12 @@ class FailureDetector:
         self._timer_due = now
         self.timeout_factor = TimeoutFactor()
         self.grace_until = float("-inf")
-        """No peer is judged before this: the node itself was paused."""
+        """No peer is declared lost before this time, because this node was paused."""
 
     # -- this node's own delays ----------------------------------------------------------------------------------------
 
     def notice_pause(self, now: float) -> float:
-        """Call first whenever the node does something. How long it was paused just now, seconds; 0 if it was not."""
+        """Return the seconds for which this node has just been paused, or 0. Call this first for every event."""
         gap_s = now - max(self._active_at, self._timer_due)
         self._active_at = now
         if gap_s <= self._settings.pause_s:
@@ -93,31 +90,31 @@ class FailureDetector:
         return gap_s
 
     def record_timer(self, now: float) -> float:
-        """The node's timer fired; how late it was, seconds."""
+        """Record that the node's timer has fired, and return by how many seconds it was late."""
         late_s = max(0.0, now - self._timer_due)
         self.timeout_factor.record_lag(late_s, now)
         return late_s
 
     def set_timer(self, due: float) -> None:
-        """The node's timer is to fire then."""
+        """Record when the node's timer should fire next."""
         self._timer_due = max(self._active_at, due)
 
     # -- sessions ------------------------------------------------------------------------------------------------------
 
     def is_suspect(self, peer: NodeId) -> bool:
-        """Its session is silent, and nothing is decided."""
+        """Return True if a peer is silent and has not been declared lost yet."""
         return peer in self._suspicions
 
     def clear(self, peer: NodeId) -> None:
-        """Its session was replaced or is gone: there is nothing to decide any more."""
+        """Drop the suspicion of a peer whose session was replaced or closed."""
         self._suspicions.pop(peer, None)
 
     def is_due(self, now: float) -> bool:
-        """True if `find_lost` may have something to say."""
+        """Return True if `find_lost` should be called now."""
         return now >= self._look_at or bool(self._suspicions)
 
     def next_due(self, now: float) -> float:
-        """When `find_lost` is to be called, monotonic seconds."""
+        """Return the monotonic time at which `find_lost` should be called next."""
         waiting = [suspicion.until for suspicion in self._suspicions.values() if suspicion.until > now]
         return min([self._look_at, *waiting])  # a suspect that another node hears waits for `_look_at`
 
@@ -127,7 +124,7 @@ class FailureDetector:
         self._look_at = min(times, default=float("inf")) + 0.001
 
     def find_lost(self, effects: Effects, now: float) -> Iterator[tuple[NodeId, str]]:
-        """Lost peers with the reason. The caller removes each one's session before it asks for the next one."""
+        """Yield each lost peer with the reason. The caller must remove that session before it takes the next item."""
         for peer, session in list(self._sessions.items()):
             silent_s = now - session.silence.heard_at
             limit_s = self._limit_s(session, now)
@@ -186,7 +183,7 @@ class FailureDetector:
         effects.frames.append((peer, Answer(check.number, check.target, back, target is not None, silent_ms)))
 
     def on_answer(self, peer: NodeId, session: GossipSession, answer: Answer, effects: Effects, now: float) -> bool:
-        """Take the answer to a question of this node, or pass it on. True if a suspicion may be decided by it."""
+        """Handle or forward an answer. Return True if it concerns a current suspicion of this node."""
         if not self._is_on_path(peer, session, answer, now) or self._pass_on(answer, effects):
             return False
         suspicion = self._suspicions.get(answer.target)
@@ -196,13 +193,13 @@ class FailureDetector:
         return True
 
     def _is_on_path(self, peer: NodeId, session: GossipSession, frame: Check | Answer, now: float) -> bool:
-        """True if the frame comes from the node before this one on its path, and the peer's budget allows it."""
+        """Return True if a frame comes from the previous node on its path, and the peer has not used up its budget."""
         if not session.checks.take(now) or self._node_id not in frame.path[1:]:
             return False
         return frame.path[frame.path.index(self._node_id) - 1] == peer
 
     def _pass_on(self, frame: Check | Answer, effects: Effects) -> bool:
-        """Send the frame to the next node of its path; False if this node is the last one."""
+        """Forward a frame to the next node on its path. Return False if this node is the last one."""
         next_index = frame.path.index(self._node_id) + 1
         if next_index == len(frame.path):
             return False

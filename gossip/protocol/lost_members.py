@@ -1,7 +1,7 @@
-"""Members that are away with mail: what they had waiting when they were last heard, until they return or are forgotten.
+"""Remembers how much mail was waiting on members that are away, until they return or are forgotten. Pure.
 
-The records of a dead node expire within an hour. Its mail is still on its disk the next morning, so this outlives the
-records, and restarts of this node (`gossip.transport.state_file`). Pure.
+The records of a dead node expire within an hour, but its mail is still on its disk the next morning. This list
+therefore outlives the records, and also restarts of this node (`gossip.transport.state_file`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from gossip.protocol.database import LinkStateDatabase
 from gossip.protocol.notices import NoticeBoard
 
 LOST_MAX = 1000
-"""The ones lost longest are dropped above it."""
+"""Most lost members that are remembered. Those that were lost first are dropped first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class LostMember:
     name: str
     epoch: int
     left: bool
-    """It was stopped in an orderly way."""
+    """The member was shut down cleanly."""
     lost_at: int
     """Unix seconds."""
     waiting: tuple[WaitingMail, ...]
@@ -32,14 +32,14 @@ class LostMember:
 
 @dataclass(slots=True)
 class LostMembers:
-    """All of them, the ones lost longest first."""
+    """The members that are away with mail, in the order in which they were lost."""
 
     by_node: dict[NodeId, LostMember] = field(default_factory=dict)
 
     def update(
         self, database: LinkStateDatabase, is_away: Callable[[NodeId], bool], board: NoticeBoard, now: float, wall: int
     ) -> None:
-        """Compare with the database: add who is away with mail, remove who is back, forgotten or revoked."""
+        """Add the members that are away with mail, and remove those that are back, forgotten or revoked."""
         for node in database.nodes():
             info, waiting = database.info(node), waiting_mail(database, node, now, wall)
             if not is_away(node) or waiting == ():
@@ -58,7 +58,7 @@ class LostMembers:
 
 
 def waiting_mail(database: LinkStateDatabase, node: NodeId, now: float, wall: int) -> tuple[WaitingMail, ...] | None:
-    """What a node advertised last of its undelivered mail; None if its record has expired or never came.
+    """Return the undelivered mail that a node last advertised, or None if it has no LOAD record.
 
     Nodes of 0.1.0 advertise only the mail that could leave at once.
     """

@@ -55,11 +55,11 @@ from gossip.wire.frames import (
 )
 
 EXPIRE_S = 5.0
-"""Between two searches for expired records."""
+"""Time between two searches for expired records."""
 
 
 class Machine:
-    """One node's part in the protocol."""
+    """The state of one node in the gossip protocol."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Machine:
         zones: dict[NodeId, str] | None = None,
         check_revocation: Callable[[bytes, bytes], NodeId] | None = None,
     ) -> None:
-        """`member_of` checks a certificate (IdentityError)."""
+        """Create the machine. `member_of` checks a certificate and raises IdentityError if it is not valid."""
         self._node_id, self._settings = node_id, settings
         self.database = database if database is not None else LinkStateDatabase(cluster, member_of)
         by_peer: dict[NodeId, GossipSession] = {}
@@ -90,7 +90,7 @@ class Machine:
         members = Membership(node_id, self.database, zones, rings_of)
         self._origination.members = max(1, len(members))
         self.notices = NoticeBoard(self.database)
-        """To be read only."""
+        """Callers must not change the notice board."""
         self._links = AdvertisedLinks()
         self._hello_at = now + settings.hello_s * rng.random()
         self._expire_at = now + EXPIRE_S
@@ -121,11 +121,11 @@ class Machine:
             self.notices,
         )
         self._paused_s = 0.0
-        """How long this node was paused just now."""
+        """The length of a pause of this node that has not been reported yet."""
         self.event_counts: dict[str, int] = {}
 
     def resume(self, payloads: dict[Kind, Payload], sessions: Sequence[NodeId], rings: Rings, now: float) -> None:
-        """Start as a member of a cluster that has run for a while: records are stored, sessions up (for simulators)."""
+        """Start with stored records and open sessions, as in a cluster that has run for a while. For simulators."""
         self._origination.resume({kind: (payload,) for kind, payload in payloads.items()}, now)
         self._sessions.resume(sessions, now)
         self._neighbourhood.members.adopt(rings)
@@ -135,7 +135,7 @@ class Machine:
         self._detector.plan(now)
 
     def restore(self, record: Record, now: float, age_s: float) -> None:
-        """Take a record from before a restart: whom to dial, and what to believe while nobody answers yet."""
+        """Load a record that was saved before a restart, so that peers are known before any of them answers."""
         self.database.offer(record, now, age_s)
         if self.database.get(record.key) is record and isinstance(record.payload, NodeInfo):
             self._records.record_member(record.key.origin, record.payload.zone)
@@ -144,7 +144,7 @@ class Machine:
 
     @property
     def synced(self) -> bool:
-        """The database was equal to a peer's once."""
+        """Whether the database has been equal to a peer's at least once."""
         return self._repair.synced
 
     @property
@@ -158,43 +158,43 @@ class Machine:
         return self._origination.epoch
 
     def is_away(self, node: NodeId) -> bool:
-        """True if no path of sessions leads to a node."""
+        """Return True if no path of sessions leads to a node."""
         return node not in self._neighbourhood.reached and node not in self._sessions.by_peer
 
     def snapshot(self, now: float) -> Snapshot:
-        """The database."""
+        """Return an immutable copy of the database."""
         return self.database.snapshot(now)
 
     def session(self, peer: NodeId) -> GossipSession | None:
-        """The session with a peer, to be read only."""
+        """Return the session with a peer, or None. The caller must not change it."""
         return self._sessions.by_peer.get(peer)
 
     def peers(self) -> list[NodeId]:
-        """Members with a session here."""
+        """Return the members that have a session with this node."""
         return list(self._sessions.by_peer)
 
     def reached(self) -> frozenset[NodeId]:
-        """Members on a path of two-way sessions from here, when it was last computed."""
+        """Return the members to which a path of two-way sessions led when that was last computed."""
         return self._neighbourhood.reached
 
     def is_suspect(self, peer: NodeId) -> bool:
-        """Its session is silent or broken and nothing is decided."""
+        """Return True if a peer's session is silent or broken, but the peer has not been declared lost yet."""
         return self._detector.is_suspect(peer) or peer in self._contacts.lingering()
 
     def lost_reason(self, peer: NodeId) -> tuple[float, str] | None:
-        """When and why a session was lost here."""
+        """Return when and why the session with a peer was lost, or None if it was not."""
         contact = self._contacts.by_node.get(peer)
         return (contact.lost_at, contact.reason) if contact is not None and contact.lost_at is not None else None
 
     def in_sync(self, peer: NodeId) -> bool | None:
-        """The peer's last root is, or was a moment ago, the root of the local database; None without a session."""
+        """Return whether a peer's database equals the local one, or did a moment ago; None before its first hello."""
         session = self._sessions.by_peer.get(peer)
         if session is None or session.hello is None:
             return None
         return self._repair.is_recent_root(session.hello.root)
 
     def stats(self, now: float) -> GossipStats:
-        """What the machine knows of `GossipStats`; the shell adds frames and bytes."""
+        """Return the machine's statistics. The shell adds the counts of frames and bytes."""
         nodes = self.database.nodes()
         timeout_factor = self._detector.timeout_factor
         damped_sessions = self._sessions.advertised.damped_count(self._sessions.by_peer, now)
@@ -232,14 +232,14 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def rotate(self, certificate: bytes, sign: Callable[[bytes], bytes], now: float, wall: int) -> Effects:
-        """Go on with a renewed certificate of the same key."""
+        """Switch to a renewed certificate for the same key."""
         self._origination.rotate(certificate, sign)
         effects = Effects()
         self._records.issue_due(effects, now, wall)
         return self._finish(effects, now, wall)
 
     def leave(self, waiting: tuple[WaitingMail, ...], now: float, wall: int) -> Effects:
-        """This node is being stopped: its last records go to all peers at once. `waiting`: the mail that stays here."""
+        """Send this node's last records to all peers at shutdown. `waiting` is the mail that stays on this node."""
         effects = Effects()
         for record in self._origination.leave(waiting, now, wall):
             self._records.pass_on(record)
@@ -247,19 +247,19 @@ class Machine:
         return effects
 
     def forget(self, node: NodeId, epoch: int, now: float, wall: int) -> Effects:
-        """An operator's order: a member that is away will not come back. `epoch`: with which it was heard last."""
+        """Advertise an operator's decision that a member will not return. `epoch` is the last one heard from it."""
         self.notices.forget(node, epoch, wall)
         return self.publish(Kind.NOTICES, [self.notices.payload()], now, wall)
 
     def report_duplicated(self, nodes: tuple[NodeId, ...], now: float, wall: int) -> Effects:
-        """Members whose key was seen on two machines here; advertised to all."""
+        """Advertise the members whose key this node has seen on two machines."""
         if nodes == self.notices.duplicated:
             return Effects()
         self.notices.duplicated = nodes
         return self.publish(Kind.NOTICES, [self.notices.payload()], now, wall)
 
     def revoke(self, items: Sequence[Revocation], now: float, wall: int) -> Effects:
-        """Take revocations from the operator. What is new is passed on to all peers."""
+        """Apply revocations from the operator, and forward the new ones to all peers."""
         effects = Effects()
         self._take_revocations(items, None, effects, now, wall)
         return self._finish(effects, now, wall)
@@ -305,11 +305,11 @@ class Machine:
     # -- in: sessions --------------------------------------------------------------------------------------------------
 
     def is_excluded(self, peer: NodeId, now: float) -> bool:
-        """True if a peer is in quarantine or revoked; the shell refuses its sessions."""
+        """Return True if a peer is in quarantine or revoked. The shell refuses its sessions."""
         return self._excluded.is_excluded(peer, now)
 
     def on_session(self, peer: NodeId, now: float, wall: int) -> Effects:
-        """A session with an authenticated peer is up, or was replaced by a newer one."""
+        """Handle a new session with an authenticated peer. It may replace an older one."""
         self._notice_pause(now)
         effects = Effects()
         is_news = self._sessions.begin(peer, effects, now)
@@ -321,7 +321,7 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_session_lost(self, peer: NodeId, now: float, wall: int, reason: str = "reset") -> Effects:
-        """Its stream broke, or the peer closed it."""
+        """Handle the end of a session whose stream broke or was closed by the peer."""
         self._notice_pause(now)
         effects = Effects()
         if not self._sessions.end(peer, reason, effects, now):
@@ -330,7 +330,10 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_dial_failed(self, peer: NodeId, now: float, wall: int, *, refused: bool) -> Effects:
-        """A dial that `Effects.dials` asked for failed. `refused`: the machine answers, and nothing listens there."""
+        """Handle the failure of a dial from `Effects.dials`.
+
+        `refused` means that the host answered, but nothing listens on the port.
+        """
         self._notice_pause(now)
         effects = Effects()
         before = self._contacts.stepped_over(peer)
@@ -343,7 +346,10 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def on_blocked(self, peer: NodeId, now: float, wall: int, *, blocked: bool) -> Effects:
-        """The peer reads slowly (or again): what is new waits here, the newest version of each key."""
+        """Stop or resume sending to a peer that reads too slowly.
+
+        Meanwhile the newest version of each record is queued.
+        """
         session = self._sessions.by_peer.get(peer)
         if session is not None:
             session.blocked = blocked
@@ -353,7 +359,7 @@ class Machine:
     # -- in: frames ----------------------------------------------------------------------------------------------------
 
     def on_frame(self, peer: NodeId, frame: Frame, now: float, wall: int) -> Effects:
-        """A frame arrived on a session."""
+        """Handle a frame that was received from a peer."""
         self._notice_pause(now)
         effects = Effects()
         session = self._sessions.by_peer.get(peer)
@@ -424,7 +430,7 @@ class Machine:
         return self._finish(effects, now, wall)
 
     def next_timer(self, now: float) -> float:
-        """When `on_timer` is due."""
+        """Return the monotonic time at which `on_timer` must be called next."""
         settings = self._settings
         due = min(
             self._hello_at,
@@ -445,14 +451,14 @@ class Machine:
     # -- the beginning and the end of a turn ---------------------------------------------------------------------------
 
     def _notice_pause(self, now: float) -> None:
-        """Detect a pause of this node before peers are judged: messages that it missed meanwhile prove nothing."""
+        """Detect whether this node was paused, so that its peers are not blamed for the silence."""
         paused_s = self._detector.notice_pause(now)
         if paused_s:
             self._contacts.extend(self._detector.grace_until + self._settings.linger_s)
             self._paused_s = paused_s
 
     def _finish(self, effects: Effects, now: float, wall: int) -> Effects:
-        """Compute what became stale, dial the neighbours that are due, and send what may go now."""
+        """End an event: recompute stale values, dial the neighbours that are due, and send what may be sent now."""
         if self._paused_s:
             effects.event(EventKind.PAUSED, self._node_id, f"for {self._paused_s:.1f} s")
             self._paused_s = 0.0

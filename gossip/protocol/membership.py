@@ -1,14 +1,10 @@
-"""The members with their zones, and the neighbours that the overlay gives this node. Pure.
+"""The members of the cluster, and the overlay that decides which of them have sessions with each other. Pure.
 
-Members are nodes whose NODE record is held. A simulation of thousands gives all its machines one dictionary of zones;
-the first machine that sees a change goes on with a copy.
-
-Which members have sessions with each other. Every node computes it from the same member list. Pure.
-
-Up to `MESH_MAX` members all are neighbours. Above, members stand on 3 hash rings (4 above 500), the
-first one sorted by zone so that most of its edges stay inside a zone; neighbours are the next ones on both sides of
-each ring (a union of random cycles is an expander: Law and Siu, INFOCOM 2003). Neighbourhood is symmetric, because a
-node is the predecessor of its successor. A member that cannot be reached is stepped over from both sides.
+A member is a node whose NODE record is stored. Every node computes the overlay from the same list of members. Up to
+`MESH_MAX` members, all are neighbours. Larger clusters are placed on 3 hash rings (4 above 500 members), and a member's
+neighbours are the next ones on both sides of each ring. A union of random cycles is an expander (Law and Siu, INFOCOM
+2003). The first ring is sorted by zone, so that most of its edges stay inside a zone. The relation is symmetric, and an
+unreachable member is skipped from both sides.
 """
 
 from __future__ import annotations
@@ -22,15 +18,15 @@ from gossip.linkstate import NodeId
 from gossip.protocol.database import LinkStateDatabase
 
 MESH_MAX = 7
-"""Members with a full mesh."""
+"""Up to this many members, every pair has a session."""
 RINGS = 3
 RINGS_LARGE = 4
 LARGE = 500
 STEPS_MAX = 64
-"""Members stepped over on one side of a ring at most."""
+"""Most unreachable members that are skipped on one side of a ring."""
 
 Place = tuple[str, int, NodeId]
-"""Order on a ring: zone (empty but on the first), hash, node id."""
+"""Sort key on a ring: the zone (only on the first ring), a hash, and the node id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,17 +38,16 @@ class Rings:
 
     @classmethod
     def of(cls, zones: Mapping[NodeId, str]) -> Rings:
-        """Rings of members by zone."""
+        """Place the members on the rings. `zones` maps each member to its zone."""
         number = RINGS_LARGE if len(zones) > LARGE else RINGS
         rings = tuple(tuple(sorted(_place(ring, node, zone) for node, zone in zones.items())) for ring in range(number))
         return cls(rings, len(zones))
 
     def members(self) -> list[NodeId]:
-        """All members."""
         return [node for _, _, node in self.rings[0]]
 
     def neighbours(self, node: NodeId, zone: str, skipped: Callable[[NodeId], bool]) -> list[NodeId]:
-        """The neighbours of a member, nearest first, without those that are `skipped`. Distinct."""
+        """Return the distinct neighbours of a member, passing over those for which `skipped` is true."""
         if self.count <= MESH_MAX:
             return [member for member in self.members() if member != node]
         found: dict[NodeId, None] = {}
@@ -73,11 +68,16 @@ def _place(ring: int, node: NodeId, zone: str) -> Place:
 
 
 RingsOf = Callable[[int, dict[NodeId, str]], Rings]
-"""Rings of members by zone. The number identifies the set of members, so that a result can be cached."""
+"""A function that builds the rings from the members' zones. Its first argument is a cache key for the set of members.
+"""
 
 
 class Membership:
-    """The members that this node knows. `shared` are the zones of `database`, also used by other machines."""
+    """The members that this node knows.
+
+    A simulation of thousands of nodes passes one dictionary of zones to all of them as `shared`. A node copies it
+    before its first change.
+    """
 
     def __init__(
         self, node_id: NodeId, database: LinkStateDatabase, shared: dict[NodeId, str] | None, rings_of: RingsOf | None
@@ -97,11 +97,11 @@ class Membership:
         return iter(self._zones)
 
     def adopt(self, rings: Rings) -> None:
-        """Take rings that were computed for the current members."""
+        """Use rings that were already computed for the current members."""
         self._rings, self.stale = rings, False
 
     def record(self, node: NodeId, zone: str) -> bool:
-        """A NODE record names a zone; True if its origin is a new member."""
+        """Record the zone of a member. Return True if the member is new."""
         if self._zones.get(node) == zone:
             return False
         new = node not in self._zones
@@ -110,14 +110,14 @@ class Membership:
         return new
 
     def remove(self, node: NodeId) -> bool:
-        """Its NODE record is gone; True if it was a member."""
+        """Remove a node whose NODE record is gone. Return True if it was a member."""
         if self._writable_zones().pop(node, None) is None:
             return False
         self.stale = True
         return True
 
     def neighbours(self, stepped_over: Callable[[NodeId], bool]) -> frozenset[NodeId] | None:
-        """Neighbours that can be reached, and the lost ones that they replace; None before this node is a member."""
+        """Return this node's regular neighbours and the substitutes for unreachable ones; None until it is a member."""
         if self.stale:
             self.stale = False
             self._rings = self._rings_of(hash(frozenset(self._zones.items())), self._zones)
@@ -129,7 +129,7 @@ class Membership:
         return frozenset(named) | frozenset(have)
 
     def _writable_zones(self) -> dict[NodeId, str]:
-        """The zones, to be changed: no longer shared with other machines."""
+        """Return the zones for changing, after copying them if they are shared with other machines."""
         if self._shared:
             self._shared, self._zones = False, dict(self._zones)
         return self._zones

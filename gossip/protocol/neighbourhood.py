@@ -1,9 +1,7 @@
-"""With which members this node is to have sessions, and which ones can be reached at all. Pure.
+"""Tracks the members with which this node should have sessions, and which members are reachable at all. Pure.
 
-The overlay names the neighbours (`membership`); a neighbour that cannot be reached is stepped over. A member is
-reached if a path of two-way sessions leads to it.
-
-Which members can be reached: a walk over two-way sessions, as the SESSIONS records list them. Pure.
+The overlay (`membership`) names the neighbours, and skips those that cannot be reached. A member is reachable if a path
+of two-way sessions leads to it, according to the SESSIONS records.
 """
 
 from __future__ import annotations
@@ -23,11 +21,11 @@ from gossip.settings import GossipSettings
 from gossip.status import EventKind
 
 Sessions = Callable[[NodeId], Iterable[NodeId]]
-"""The peers that a node lists."""
+"""A function that returns the peers that a node lists."""
 
 
 def reachable(origin: NodeId, local: Iterable[NodeId], sessions: Sessions) -> frozenset[NodeId]:
-    """Nodes on a path of two-way sessions from `origin`, itself included. `local` are its current sessions."""
+    """Return `origin` and all nodes to which two-way sessions lead from it. `local` are its own current peers."""
     found = {origin, *local}
     queue = deque(local)
     while queue:
@@ -48,7 +46,10 @@ def path_to_neighbour(
     skipped: frozenset[NodeId],
     hops: int,
 ) -> list[NodeId] | None:
-    """The shortest path to another neighbour of `target` that avoids it and `skipped`; both ends included."""
+    """Find the shortest path to another neighbour of `target` that avoids `target` and `skipped`.
+
+    The path includes both ends. Return None if there is none within `hops` steps.
+    """
     wanted = {node for node in sessions(target) if target in sessions(node)} - skipped - {origin}
     before: dict[NodeId, NodeId] = {}
     queue = deque((node, 1) for node in local if node != target and node not in skipped)
@@ -74,7 +75,7 @@ REACH_S_PER_MEMBER = 0.001
 
 
 class Neighbourhood:
-    """The neighbours of this node. Values are updated after each event; `sessions` belong to the machine."""
+    """The neighbours of this node and the reachable members. The machine updates both after each event."""
 
     def __init__(
         self,
@@ -98,20 +99,20 @@ class Neighbourhood:
         """This node, and the members on a path of two-way sessions from here."""
         self.reach_stale = True
         self.reach_at = now
-        """The walk over all sessions may be repeated then."""
+        """The earliest time at which `reached` may be computed again."""
         self._dial_silent_at = now + settings.silent_node_s * (0.5 + rng.random())
 
     def has_left(self, node: NodeId) -> bool:
-        """True if the last that a member advertised was that it is being stopped."""
+        """Return True if a member's last advertisement said that it was shutting down."""
         info = self._database.info(node)
         return info is not None and info.left
 
     def is_missed(self, node: NodeId) -> bool:
-        """True if a node is away, and neither by its own will nor with an operator's."""
+        """Return True if a node is unreachable although it was neither shut down nor forgotten by an operator."""
         return node not in self.reached and not self.has_left(node) and not self._notices.is_forgotten(node)
 
     def choose(self, now: float) -> None:
-        """Ask the overlay again with whom this node is to have sessions."""
+        """Recompute the neighbours with which this node should have sessions."""
         self.neighbours_stale = False
         neighbours = self.members.neighbours(self._is_stepped_over)
         if neighbours is not None:
@@ -119,13 +120,16 @@ class Neighbourhood:
             self._contacts.set_neighbours(neighbours, self._sessions, now)
 
     def _is_stepped_over(self, node: NodeId) -> bool:
-        """True if the overlay is to take the next member instead."""
+        """Return True if the overlay should skip a member because it cannot be reached."""
         if node in self._sessions:
             return False
         return self._contacts.stepped_over(node) or self._database.isolated(node)
 
     def dial_silent_member(self, now: float) -> None:
-        """Every so often dial one random lost member: this ends a partition whose two sides step over each other."""
+        """Dial a random unreachable member from time to time.
+
+        This heals a partition whose two sides skip each other.
+        """
         if now < self._dial_silent_at:
             return
         self._dial_silent_at = now + self._settings.silent_node_s * (0.5 + self._rng.random())

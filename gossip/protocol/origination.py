@@ -1,16 +1,14 @@
-"""The records that this node issues about itself: when a new version may go out, and with which number. Pure.
+"""Issues this node's own records: decides when a new version may be sent, and numbers it. Pure.
 
-Each kind of record has a rate limit. A node may hear a newer version of one of its records than
-it has issued: from before a restart, or because its clock was set back. It then issues all of them again above that
-version (RFC 2328 section 13.4). Two machines with one key would do that for ever, so after a few rounds a duplicate
-identity is reported, and further rounds are delayed.
+Each kind of record has a rate limit. After a quiet time a version is sent at once. Later versions wait for a hold time,
+which doubles while changes go on (the back-off of RFC 8405, applied to origination). Urgent versions may bypass the
+hold, so that small changes of a score do not delay them: a degradation once in each `bypass_s`, and a withdrawal or a
+recovery a few times in a row, each with its own allowance. Flapping links are damped by `advertised` instead.
 
-When the next version of one of this node's records may go out. Pure.
-
-After a quiet time a version goes out at once. Later ones wait for a hold time, which doubles while changes go on (the
-back-off of RFC 8405, applied to origination). Urgent versions may pass the hold, so that small changes of a score do
-not delay them: a degradation once in each `bypass_s`, a withdrawal or a return a few times in a row, each with a
-separate allowance. A link that flaps is damped (`gossip.protocol.advertised`), not held.
+A node may receive a newer version of one of its own records than it has issued, from before a restart or because its
+clock was set back. It then issues all its records again with a higher version (RFC 2328 section 13.4). Two machines
+with one key would do that forever, so after a few rounds a duplicate identity is reported and further rounds are
+delayed.
 """
 
 from __future__ import annotations
@@ -42,19 +40,19 @@ from gossip.wire.payloads import EPOCH_MAX
 from gossip.wire.sharding import fit
 
 PASSES_IN_A_ROW = 4.0
-"""Withdrawals that may pass the hold in a row, and as many returns; each pass comes back after `bypass_s`."""
+"""How many withdrawals may bypass the hold in a row, and how many recoveries. One more is allowed every `bypass_s`."""
 
 
 @dataclass(slots=True)
 class Passes:
-    """A token bucket: how often the hold may be passed."""
+    """A token bucket that limits how often the hold time may be bypassed."""
 
     left: float = PASSES_IN_A_ROW
-    """As of `at`."""
+    """The tokens that were left at the time `at`."""
     at: float = 0.0
 
     def due(self, pass_s: float) -> float:
-        """When there is a whole token, monotonic seconds."""
+        """Return the monotonic time at which a whole token is available."""
         return self.at + max(0.0, 1 - self.left) * pass_s
 
     def use(self, pass_s: float, now: float) -> None:
@@ -73,12 +71,15 @@ class AdvertisementRate:
     hold_s: float = 0.0
     issued_at: float = float("-inf")
     degraded_at: float = float("-inf")
-    """When a degradation passed the hold last."""
+    """When a degradation last bypassed the hold."""
     withdrawals: Passes = field(default_factory=Passes)
     returns: Passes = field(default_factory=Passes)
 
     def due(self, urgency: Urgency, *, returned: bool = False) -> float:
-        """The earliest time for a version of this urgency, monotonic seconds. `returned`: a link is back."""
+        """Return the earliest monotonic time for a version of this urgency.
+
+        `returned` means that a link has recovered.
+        """
         held = self.issued_at + self.hold_s
         if returned:
             held = min(held, self.returns.due(self.bypass_s))
@@ -89,7 +90,7 @@ class AdvertisementRate:
         return held
 
     def record_issue(self, urgency: Urgency, now: float, *, returned: bool = False) -> None:
-        """A version was issued."""
+        """Record that a version was issued, and set the next hold time."""
         if now < self.issued_at + self.hold_s:
             self._note_bypass(urgency, now, returned=returned)
         quiet = now - self.issued_at > self.quiet_s
@@ -106,7 +107,7 @@ class AdvertisementRate:
 
 
 REISSUES_MAX = 3
-"""More of them within `REISSUE_WINDOW_S` mean that another machine uses this node's key."""
+"""More reissues than this within `REISSUE_WINDOW_S` mean that another machine uses this node's key."""
 REISSUE_WINDOW_S = 60.0
 REISSUE_PAUSE_MAX_S = 60.0
 
@@ -120,17 +121,17 @@ class LocalRecords:
     pending_since: float = 0.0
     urgency: Urgency = Urgency.REFRESH
     returned: bool = False
-    """What waits shows a link as up that was down."""
+    """The pending content shows a link as up that was down."""
     issued: tuple[Payload, ...] = ()
 
     def latest(self) -> tuple[Payload, ...]:
-        """The newest content, issued or not."""
+        """Return the newest content, whether it is issued or pending."""
         return self.pending if self.pending is not None else self.issued
 
 
 @dataclass(slots=True)
 class Reissues:
-    """Recent reissues."""
+    """The times at which all records were recently issued again, and the pause that this has caused."""
 
     times: list[float] = field(default_factory=list)
     pause_until: float = float("-inf")
@@ -138,7 +139,7 @@ class Reissues:
 
 
 class Origination:
-    """Issues and stores this node's records. `wall` are Unix seconds, for people and for the epoch."""
+    """Issues and stores this node's records. `wall` arguments are Unix seconds, used for display and for the epoch."""
 
     def __init__(
         self,
@@ -157,34 +158,34 @@ class Origination:
         self._local = {kind: LocalRecords(_rate_of(kind, settings)) for kind in Kind}
         self._reissues = Reissues()
         self._refresh_at = float("inf")
-        """One time for all kinds, so that their records share frames."""
+        """All kinds are refreshed at this one time, so that their records share frames."""
         self.issued: dict[str, int] = {}
         self.members = 1
 
     def resume(self, issued: dict[Kind, tuple[Payload, ...]], now: float) -> None:
-        """These records were issued already, as the first versions of this epoch."""
+        """Treat these payloads as already issued, as the first versions of this epoch."""
         self._refresh_at = now + self._refresh_s() * self._rng.random()
         for kind, payloads in issued.items():
             self._local[kind].issued = payloads
             self._sequence += len(payloads)
 
     def rotate(self, certificate: bytes, sign: Callable[[bytes], bytes]) -> None:
-        """A renewed certificate of the same key: the NODE record carries it from the next version on."""
+        """Switch to a renewed certificate for the same key, and schedule a NODE record that carries it."""
         self.certificate, self._sign = certificate, sign
         node = self._local[Kind.NODE]
         if node.latest():
             node.pending, node.urgency, node.issued = node.latest(), Urgency.RECOVER, ()
 
     def advertised_sessions(self) -> frozenset[NodeId]:
-        """The peers that the last SESSIONS record lists."""
+        """Return the peers that the last issued SESSIONS record lists."""
         return frozenset(
             peer for item in self._local[Kind.SESSIONS].issued if isinstance(item, Sessions) for peer in item.peers
         )
 
     def publish(self, kind: Kind, payloads: Sequence[Payload], now: float, *, calm: bool = False) -> list[str]:
-        """Have new content issued by a later `issue_due`. Returns what cannot be advertised, as sentences.
+        """Queue new content for `issue_due`. Return a sentence for each part that does not fit into a record.
 
-        `calm`: the sessions that disappear still work, so that the change is not urgent.
+        `calm` means that the change is not urgent, because the sessions that it withdraws still work.
         """
         fitted = [fit(payload) for payload in payloads]
         local = self._local[kind]
@@ -203,7 +204,7 @@ class Origination:
         return [text for _, texts in fitted for text in texts]
 
     def issue_due(self, now: float, wall: int) -> list[Record]:
-        """Issue what is due. The records are stored already."""
+        """Issue and store the records that are due, and return them."""
         if now < self._reissues.pause_until or not self._local[Kind.NODE].latest():
             return []  # the NODE record comes first: its certificate verifies the others
         records: list[Record] = []
@@ -218,7 +219,7 @@ class Origination:
         return records
 
     def leave(self, waiting: tuple[WaitingMail, ...], now: float, wall: int) -> list[Record]:
-        """Issue the last records of this node: it is being stopped. None while another machine uses its key."""
+        """Issue this node's last records at shutdown. Return an empty list while another machine uses its key."""
         node = self._local[Kind.NODE]
         info = node.latest()[0] if node.latest() else None
         if not isinstance(info, NodeInfo) or now < self._reissues.pause_until:
@@ -232,16 +233,18 @@ class Origination:
         ]
 
     def next_due(self) -> float:
-        """When `issue_due` has something, monotonic seconds."""
+        """Return the monotonic time at which `issue_due` has the next record."""
         if not self._local[Kind.NODE].latest():
             return float("inf")
         times = [self._due(kind, local) for kind, local in self._local.items() if local.pending is not None]
         return max(min([*times, self._refresh_at]), self._reissues.pause_until)
 
     def reissue(self, heard: Version, now: float, wall: int) -> tuple[bool, bool]:
-        """A peer holds a newer record of this node than was issued here: issue all again above it (RFC 2328 13.4).
+        """Schedule all records with a higher version, because a peer has a newer one than was issued here (RFC 2328
+        13.4).
 
-        Returns whether a new epoch began, and whether another machine seems to use this node's key."""
+        Return whether a new epoch began, and whether another machine seems to use this node's key.
+        """
         if heard < Version(self.epoch, self._sequence) or now < self._reissues.pause_until:
             return False, False
         reissues = self._reissues
@@ -258,7 +261,7 @@ class Origination:
         return True, duplicate
 
     def withdraw_shard(self, key: Key) -> None:
-        """A peer holds a shard of links from before a restart that is not used any more: have an empty one issued."""
+        """Schedule an empty version of an unused LINKS shard that a peer still has from before a restart."""
         local = self._local[Kind.LINKS]
         latest = local.latest()
         if key.kind == Kind.LINKS and latest and key.shard >= len(latest):

@@ -25,13 +25,13 @@ from gossip.status import EventKind
 from gossip.wire.frames import Hello
 
 CHECKS_PER_S = 50.0
-"""Questions about other nodes, and answers, that one peer may send."""
+"""Most checks of other nodes, and answers to them, that one peer may send in a second."""
 CONTINUES_S = 2.5
 """How long a session that follows a broken one may take to show that it is two-way."""
 
 
 class PeerSessions:
-    """`by_peer` is shared with the other parts of the machine; sessions are added and removed here only."""
+    """Opens, greets and closes the sessions in `by_peer`. The other parts of the machine only read that mapping."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class PeerSessions:
         self.advertised = AdvertisedSessions()
 
     def resume(self, peers: Sequence[NodeId], now: float) -> None:
-        """These sessions have been up for a while."""
+        """Create sessions that have been up for a while. For simulators."""
         for peer in peers:
             session = self.by_peer[peer] = self._create(now)
             session.hello, session.hellos_sent, session.hello_at = Hello(1, 1, self._database.root()), 1, now
@@ -70,7 +70,7 @@ class PeerSessions:
         )
 
     def advertise(self, now: float) -> None:
-        """Have the sessions advertised as they are now."""
+        """Queue a SESSIONS record with the current sessions."""
         neighbours = self._neighbourhood.neighbours
         up = [
             peer
@@ -85,7 +85,7 @@ class PeerSessions:
     # -- begin and end -------------------------------------------------------------------------------------------------
 
     def begin(self, peer: NodeId, effects: Effects, now: float) -> bool:
-        """A session is up, or was replaced by a newer one. True if the peer was advertised as down before."""
+        """Start a session, which may replace an older one. Return True if the peer was not advertised as up before."""
         known = peer in self.by_peer
         self.by_peer[peer] = self._create(now, continues=peer in self.advertised.listed)
         self._detector.clear(peer)
@@ -95,7 +95,7 @@ class PeerSessions:
         return is_news and not known
 
     def end(self, peer: NodeId, reason: str, effects: Effects, now: float) -> bool:
-        """Its stream broke, or the peer closed it. False if there was none."""
+        """Remove a session whose stream broke or was closed by the peer. Return False if there was no session."""
         session = self.by_peer.pop(peer, None)
         if session is None:
             return False
@@ -112,14 +112,14 @@ class PeerSessions:
         return True
 
     def close(self, peer: NodeId, reason: str, effects: Effects) -> None:
-        """End the session with a peer, if there is one. It does not count as lost."""
+        """Close the session with a peer, if there is one, without reporting the peer as lost."""
         if self.by_peer.pop(peer, None) is not None:
             effects.drops.append((peer, reason))
 
     # -- hellos --------------------------------------------------------------------------------------------------------
 
     def send_hellos(self, effects: Effects, now: float, late_s: float) -> None:
-        """Once in each hello interval, on all sessions; those that neither end wants any more are closed instead."""
+        """Send a hello on every session, and close the sessions that neither end wants any more."""
         for peer, session in list(self.by_peer.items()):
             session.age_known()
             session.continues = session.continues and now - session.since < CONTINUES_S and not session.heard_back
@@ -149,7 +149,7 @@ class PeerSessions:
         effects.frames.append((peer, hello))
 
     def on_hello(self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float) -> None:
-        """The peer's next hello."""
+        """Handle a hello from a peer."""
         first, now_two_way = session.hello is None, session.hear_hello(hello, now)
         if first:
             self._send_hello(peer, effects, now)
@@ -160,12 +160,12 @@ class PeerSessions:
     # -- lost sessions -------------------------------------------------------------------------------------------------
 
     def drop_silent(self, effects: Effects, now: float) -> None:
-        """End the sessions that the failure detector gives up."""
+        """Close the sessions that the failure detector declares lost."""
         for peer, reason in self._detector.find_lost(effects, now):
             self.drop(peer, reason, effects, now)
 
     def drop(self, peer: NodeId, reason: str, effects: Effects, now: float) -> None:
-        """End a session that counts as lost."""
+        """Close a session and report its peer as lost."""
         del self.by_peer[peer]
         self._detector.clear(peer)
         self._neighbourhood.neighbours_stale = self._neighbourhood.reach_stale = True
@@ -174,12 +174,12 @@ class PeerSessions:
         self.report_lost(peer, reason, effects, now)
 
     def expire_lingering(self, effects: Effects, now: float) -> None:
-        """Report the peers that did not come back within their moment."""
+        """Report as lost the peers that have not reconnected within `linger_s`."""
         for peer, reason in self._contacts.take_expired(now):
             self.report_lost(peer, reason, effects, now)
 
     def report_lost(self, peer: NodeId, reason: str, effects: Effects, now: float) -> None:
-        """The link to a peer is down from now on."""
+        """Report the link to a peer as down, and withdraw it from the advertisement."""
         self._neighbourhood.neighbours_stale = self._neighbourhood.reach_stale = True
         effects.peers.append(PeerChange(peer, False, reason))
         effects.event(EventKind.SESSION_DOWN, peer, reason)

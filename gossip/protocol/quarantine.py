@@ -1,7 +1,4 @@
-"""Peers that a node does not accept: forgers for a while (quarantine), and revoked members for ever. Pure.
-
-How many signatures one peer may have verified, and for how long a forger is quarantined. Pure.
-"""
+"""Protection against bad peers: a budget for signature checks, quarantine for forgers, and revocations. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from gossip.settings import GossipSettings
 
 @dataclass(slots=True)
 class VerifyBudget:
-    """A token bucket. `rate` tokens per second, at most `burst` of them."""
+    """A token bucket that limits the work that one peer can cause: `rate` tokens a second, at most `burst`."""
 
     rate: float
     burst: float
@@ -23,11 +20,11 @@ class VerifyBudget:
 
     @classmethod
     def full(cls, rate: float, burst: float, now: float) -> VerifyBudget:
-        """A full bucket."""
+        """Create a bucket with all its tokens."""
         return cls(rate, burst, burst, now)
 
     def take(self, now: float) -> bool:
-        """True if one more is allowed."""
+        """Take a token. Return False if there is none."""
         self.tokens = min(self.burst, self.tokens + max(0.0, now - self.at) * self.rate)
         self.at = now
         if self.tokens < 1.0:
@@ -46,7 +43,7 @@ class PeerQuarantine:
     until: float = float("-inf")
 
     def begin(self, now: float) -> float:
-        """Begin a quarantine. Returns its length, seconds."""
+        """Start a quarantine, and return its length in seconds."""
         self.length_s = min(self.max_s, self.length_s * 2) if self.length_s else self.first_s
         self.until = now + self.length_s
         return self.length_s
@@ -56,7 +53,7 @@ REFUSALS_MAX = 20
 """Refused advertisements after which a session is dropped and its peer is quarantined."""
 
 Revocation = tuple[bytes, bytes]
-"""Body and signature."""
+"""The signed body of a revocation, and its signature."""
 
 
 class ExcludedMembers:
@@ -68,14 +65,14 @@ class ExcludedMembers:
         self.revocations: dict[NodeId, Revocation] = {}
 
     def is_excluded(self, peer: NodeId, now: float) -> bool:
-        """True if a peer is in quarantine or revoked."""
+        """Return True if a peer is in quarantine or revoked."""
         if peer in self.revocations:
             return True
         found = self._quarantine.get(peer)
         return found is not None and now < found.until
 
     def begin_quarantine(self, peer: NodeId, now: float) -> float:
-        """Quarantine a peer. Returns for how long, seconds."""
+        """Put a peer in quarantine, and return for how many seconds."""
         settings = self._settings
         found = self._quarantine.setdefault(
             peer, PeerQuarantine(settings.quarantine_first_s, settings.quarantine_max_s)
@@ -83,18 +80,18 @@ class ExcludedMembers:
         return found.begin(now)
 
     def quarantined_count(self, now: float) -> int:
-        """Peers in quarantine."""
+        """Count the peers in quarantine."""
         return sum(now < item.until for item in self._quarantine.values())
 
     def unknown(self, items: Sequence[Revocation]) -> list[Revocation]:
-        """Revocations that were not seen before."""
+        """Return the revocations that have not been applied yet."""
         known = set(self.revocations.values())
         return [item for item in items if item not in known] if self._check is not None else []
 
     def revoke(self, revocation: Revocation) -> NodeId | None:
-        """Apply a revocation. Returns the node that it removes; None if it was removed before.
+        """Apply a revocation and return the revoked node, or None if it was revoked already.
 
-        ValueError or IdentityError if the revocation is not genuine.
+        Raises ValueError or IdentityError if the revocation is not genuine.
         """
         if self._check is None:
             return None

@@ -1,4 +1,4 @@
-"""The records that pass through this node: what arrives is verified, stored and passed on; its own are issued. Pure."""
+"""Verifies, stores and forwards the records that arrive, and sends out this node's own records. Pure."""
 
 from __future__ import annotations
 
@@ -42,20 +42,20 @@ class RecordExchange:
         self._notices = notices
         self._dissemination = Dissemination(settings)
         self.to_flush: dict[NodeId, None] = {}
-        """Sessions that may have something to send at the end of this turn."""
+        """The sessions that may have something to send when the current event has been handled."""
         self.counts: dict[str, int] = {}
-        """Offered records by verdict."""
+        """The number of received records for each verdict."""
 
     # -- members -------------------------------------------------------------------------------------------------------
 
     def record_member(self, node: NodeId, zone: str) -> bool:
-        """A NODE record is held; True if its origin is a new member."""
+        """Record a member whose NODE record was stored. Return True if the member is new."""
         is_new = self._neighbourhood.members.record(node, zone)
         self._origination.members = len(self._neighbourhood.members)
         return is_new
 
     def remove_member(self, node: NodeId) -> bool:
-        """Its NODE record is gone; True if it was a member."""
+        """Remove a node whose NODE record is gone. Return True if it was a member."""
         was_member = self._neighbourhood.members.remove(node)
         self._origination.members = max(1, len(self._neighbourhood.members))
         return was_member
@@ -92,7 +92,7 @@ class RecordExchange:
         now: float,
         wall: int,
     ) -> None:
-        """Records of a peer, and what could not be read of its frame."""
+        """Handle the records of one frame. `faults` describe the items of the frame that could not be parsed."""
         for fault in faults:
             self.refuse(peer, session, "?", fault, effects, now)
         for item in items:
@@ -157,7 +157,7 @@ class RecordExchange:
     def _on_local_record(
         self, peer: NodeId, session: GossipSession, record: Record, effects: Effects, now: float, wall: int
     ) -> None:
-        """A peer holds a record of this node: it counts only if it bears this node's signature."""
+        """Handle one of this node's own records that a peer has sent back. It must bear this node's signature."""
         session.known[record.key] = record.mark
         held = self._database.get(record.key)
         if held is not None and (held.mark == record.mark or held.version > record.version):
@@ -185,7 +185,7 @@ class RecordExchange:
     def refuse(
         self, peer: NodeId, session: GossipSession, origin: str, reason: str, effects: Effects, now: float
     ) -> None:
-        """A peer sent what no honest node sends. After too many of these it is quarantined."""
+        """Count data that no honest node would send against a peer, and quarantine the peer after `REFUSALS_MAX`."""
         session.refusals += 1
         effects.refusals.append(PeerRefusal(peer, origin, reason))
         effects.event(EventKind.REFUSED, peer, reason)
@@ -197,7 +197,7 @@ class RecordExchange:
         self._contacts.by_node.pop(peer, None)
 
     def expire(self, effects: Effects, now: float) -> None:
-        """Remove the records whose time is over."""
+        """Remove the expired records."""
         expired = self._database.expire(now, self._node_id)
         for key in expired:
             effects.changed = self._neighbourhood.reach_stale = True
@@ -219,26 +219,26 @@ class RecordExchange:
         self.to_flush.update(dict.fromkeys(self._dissemination.queue(record, self._sessions.by_peer, tree=tree)))
 
     def on_announce(self, peer: NodeId, announced: Announce, now: float) -> None:
-        """A peer has these records."""
+        """Handle a peer's announcement of the records that it has."""
         self._dissemination.on_announce(peer, announced.ids, now)
 
     def on_graft(self, peer: NodeId, session: GossipSession, wanted: Graft) -> None:
-        """A peer asks for announced records, and for bodies from now on."""
+        """Queue the announced records that a peer requests, and send it whole records from now on."""
         session.eager = True
         for record in self._dissemination.on_graft(wanted.ids, self._database.get):
             session.queue(record)
         self.to_flush[peer] = None
 
     def request_missing(self, effects: Effects, now: float) -> None:
-        """Ask for what was announced and did not come."""
+        """Request the records that were announced but have not arrived."""
         effects.frames += self._dissemination.grafts(now, self._sessions.by_peer)
 
     def next_due(self) -> float:
-        """When `request_missing` is due, monotonic seconds."""
+        """Return the monotonic time at which `request_missing` should be called next."""
         return self._dissemination.next_due()
 
     def _is_on_tree(self, record: Record) -> bool:
-        """True if its body travels on a tree of sessions: a second copy shows a session that is not needed for that."""
+        """Return True if a record is sent along the broadcast tree, so that a duplicate reveals a redundant session."""
         if record.urgency <= Urgency.DEGRADE:
             return False
         return record.urgency is Urgency.REFRESH or len(self._neighbourhood.members) > self._settings.tree_above
@@ -249,7 +249,7 @@ class RecordExchange:
             effects.frames.append((peer, Prune()))
 
     def flush_due(self, effects: Effects, now: float) -> None:
-        """Send what may go now, at the end of a turn."""
+        """Send the queued records of the sessions whose batch is due."""
         for peer in self.to_flush:
             session = self._sessions.by_peer.get(peer)
             if session is not None and session.due(self._settings.batch_s, self._settings.batch_busy_s) <= now:
@@ -257,7 +257,7 @@ class RecordExchange:
         self.to_flush.clear()
 
     def flush_all(self, effects: Effects, now: float) -> None:
-        """Send everything at once: this node is being stopped."""
+        """Send a batch to every peer without waiting, because this node is shutting down."""
         for peer, session in self._sessions.by_peer.items():
             self._flush(peer, session, effects, now)
 

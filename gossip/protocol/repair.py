@@ -19,23 +19,24 @@ from gossip.status import EventKind
 from gossip.wire.frames import Buckets, Chunk, Digest, Fetch, Frame, Held, Hello, Record, Request
 
 MISMATCHES_BEFORE_REPAIR = 2
-"""Hellos with another root: one alone may have crossed a record on its way."""
+"""Hellos with a different root before a repair starts. A single one may just have crossed a record in transit."""
 REPAIR_FIRST_S = 2.0
 REPAIR_MAX_S = 30.0
 """Pause between two repairs with one peer; it doubles while the roots stay different."""
 FETCH_TOKENS = 2000
-"""Verifications beyond the peer's budget that each fetched chunk may cost."""
+"""Signature checks that each fetched chunk may cost in addition to the peer's budget."""
 FETCH_TIMEOUT_S = 3.0
-"""A peer whose next chunk takes longer is given up, and the fetch goes on with another one."""
+"""If a peer's next chunk takes longer than this, the fetch continues with another peer."""
 ROOTS_KEPT = 128
-"""Recent roots of this node: a peer that shows one of them is in sync, and only a moment behind."""
+"""How many recent roots of this node are kept. A peer that has one of them is in sync and only a moment behind."""
 
 LINES_MAX = 4000
-"""Lines of one digest frame; a bucket is never split."""
+"""Most lines in one digest frame. A bucket is never split."""
 KEYS_MAX = 4000
 CHUNK_BYTES_MAX = 256 * 1024
 FETCH_ABOVE = 64
-"""Records of a peer above which a node that has less than half of them fetches."""
+"""A node fetches a peer's whole database if that has more records than this, and the node has less than half as many.
+"""
 
 
 class DatabaseRepair:
@@ -46,22 +47,22 @@ class DatabaseRepair:
         self._roots: deque[int] = deque(maxlen=ROOTS_KEPT)
         self._fetched_to: Key | None = None
         self.synced = False
-        """The root was equal to a peer's once."""
+        """Whether the root has been equal to a peer's at least once."""
 
     def record_root(self) -> None:
-        """The database changed."""
+        """Remember the current root, after the database has changed."""
         root = self._database.root()
         if not self._roots or self._roots[-1] != root:
             self._roots.append(root)
 
     def is_recent_root(self, root: int) -> bool:
-        """True if the local database has, or had a moment ago, this root."""
+        """Return True if the local database has this root, or had it a moment ago."""
         return root == self._database.root() or root in self._roots
 
     def on_hello(
         self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float, *, first: bool
     ) -> None:
-        """Compare roots, and begin a repair if they go on differing. `first`: of this session."""
+        """Compare roots, and start a repair if they keep differing. `first` marks the first hello of a session."""
         if self.is_recent_root(hello.root):
             session.mismatches, session.repair_pause_s = 0, 0.0
             session.fetching = False
@@ -80,7 +81,7 @@ class DatabaseRepair:
         session.repair_after = now + session.repair_pause_s
         if hello.records > FETCH_ABOVE and 2 * len(self._database) < hello.records:
             if any(other.fetching and now - other.fetched_at < FETCH_TIMEOUT_S for other in self._sessions.values()):
-                return  # one after the other: all of them have the same
+                return  # fetch from one peer at a time, since they all have the same records
             session.fetching, session.fetched_at = True, now
             session.budget.tokens += FETCH_TOKENS
             effects.frames.append((peer, Fetch(self._fetched_to)))
@@ -115,7 +116,7 @@ class DatabaseRepair:
         effects.frames.append((peer, Chunk(aged, last, done)))
 
     def on_chunk(self, peer: NodeId, session: GossipSession, chunk: Chunk, effects: Effects, now: float) -> None:
-        """A chunk is stored: fetch the next one."""
+        """Request the next chunk of a peer's database, or end the fetch after the last one."""
         if chunk.done or chunk.last is None:
             session.fetching, self._fetched_to = False, None
             session.repair_after = now
@@ -126,12 +127,12 @@ class DatabaseRepair:
 
 
 def differing(ours: tuple[int, ...], theirs: tuple[int, ...]) -> list[int]:
-    """Buckets whose sums differ."""
+    """Return the numbers of the buckets whose sums differ."""
     return [bucket for bucket, (one, other) in enumerate(zip(ours, theirs, strict=True)) if one != other]
 
 
 def digests(database: LinkStateDatabase, buckets: Iterable[int]) -> list[Frame]:
-    """The contents of some buckets, as frames of bounded size."""
+    """Return frames of bounded size that list the contents of some buckets."""
     frames: list[Frame] = []
     lines: list[Held] = []
     chosen: set[int] = set()
@@ -150,7 +151,7 @@ def digests(database: LinkStateDatabase, buckets: Iterable[int]) -> list[Frame]:
 
 
 def compare(database: LinkStateDatabase, digest: Digest) -> tuple[list[Record], list[Key]]:
-    """What the sender of a digest lacks, and what it has that is missing here."""
+    """Return the records that the sender of a digest lacks, and the keys of those that this node lacks."""
     theirs = {line.key: line for line in digest.held}
     newer: list[Record] = []
     for line in database.lines(digest.buckets):

@@ -14,13 +14,13 @@ from gossip.protocol.silence import Silence
 from gossip.wire.frames import Hello, Record
 
 PUSH_MAX = 64
-"""Advertisements in one frame."""
+"""Most advertisements in one frame."""
 FLUSH_MAX = 256
-"""Advertisements of one turn; the rest waits for the next one."""
+"""Most advertisements in one batch. The rest waits for the next batch."""
 BUSY = 16
-"""Advertisements of one turn after which the next turn waits longer, to send more at once."""
+"""After a batch with more advertisements than this, the next batch waits longer, to send more at once."""
 SENT_KEPT = 8
-"""Hellos whose times are kept, for the round trip."""
+"""How many send times of hellos are kept, for measuring the round trip."""
 
 
 @dataclass(slots=True)
@@ -32,13 +32,13 @@ class GossipSession:
     budget: VerifyBudget
     checks: VerifyBudget
     eager: bool = True
-    """Bodies go to this peer; else announcements."""
+    """True if the peer gets whole records, False if it gets only announcements."""
     blocked: bool = False
-    """The peer reads too slowly: what is new waits here."""
+    """The peer reads too slowly, so new records stay queued."""
     urgent: dict[Key, Record] = field(default_factory=dict)
-    """Withdrawals and degradations that wait."""
+    """Queued withdrawals and degradations."""
     waiting: dict[Key, Record] = field(default_factory=dict)
-    """All else that waits."""
+    """All other queued records."""
     announcing: dict[int, None] = field(default_factory=dict)
     flushed_at: float = float("-inf")
     busy: bool = False
@@ -46,9 +46,9 @@ class GossipSession:
     """Marks of records that the peer has sent or was sent since the last hello, by key."""
     known_before: dict[Key, int] = field(default_factory=dict)
     continues: bool = False
-    """It follows a two-way session that broke a moment ago, and counts as two-way until `CONTINUES_S` is over."""
+    """The session replaces a two-way session that just broke, and counts as two-way for up to `CONTINUES_S`."""
     hello: Hello | None = None
-    """The last one heard."""
+    """The last hello received."""
     hello_at: float = 0.0
     hellos_sent: int = 0
     sent_at: dict[int, float] = field(default_factory=dict)
@@ -65,16 +65,16 @@ class GossipSession:
     repair_pause_s: float = 0.0
     fetching: bool = False
     fetched_at: float = 0.0
-    """When its last chunk came, or was asked for first."""
+    """When the last chunk of a fetch arrived, or when the first one was requested."""
     refusals: int = 0
     pruned_at: float = float("-inf")
 
     def has(self, key: Key, mark: int) -> bool:
-        """The peer has exactly this content already."""
+        """Return True if the peer is known to have exactly this record."""
         return self.known.get(key) == mark or self.known_before.get(key) == mark
 
     def next_hello(self, root: int, records: int, now: float, *, lag_ms: int, wanted: bool) -> Hello:
-        """The next hello to this peer: what was heard of it, and what is held here."""
+        """Build the next hello, which acknowledges the peer's last one and describes the local database."""
         self.hellos_sent += 1
         self.sent_at[self.hellos_sent] = now
         if len(self.sent_at) > SENT_KEPT:
@@ -85,7 +85,7 @@ class GossipSession:
         return Hello(self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms)
 
     def hear_hello(self, hello: Hello, now: float) -> bool:
-        """The peer's next hello; True if it is the first one that shows that the peer hears us."""
+        """Record a hello from the peer. Return True if it is the first to show that the peer hears this node."""
         self.silence.hear(now)
         now_two_way = hello.heard > 0 and (self.hello is None or self.hello.heard == 0)
         self.hello, self.hello_at = hello, now
@@ -100,29 +100,29 @@ class GossipSession:
         return now_two_way
 
     def two_way(self) -> bool:
-        """The peer hears us, too."""
+        """Return True if the peer hears this node too."""
         return self.continues or (self.hello is not None and self.hello.heard > 0)
 
     def age_known(self) -> None:
-        """Forget what was known longer than one hello ago."""
+        """Forget which records the peer had before the previous hello."""
         self.known_before, self.known = self.known, {}
 
     def queue(self, record: Record) -> None:
-        """Send a body at the next turn, instead of any older version of its key."""
+        """Queue a record for the next batch, replacing any queued version of its key."""
         self.unqueue(record.key)
         (self.urgent if record.urgency <= Urgency.DEGRADE else self.waiting)[record.key] = record
 
     def unqueue(self, key: Key) -> None:
-        """The peer has it now."""
+        """Remove a record from the queue."""
         self.urgent.pop(key, None)
         self.waiting.pop(key, None)
 
     def queued(self) -> int:
-        """Records that wait."""
+        """Count the queued records."""
         return len(self.urgent) + len(self.waiting)
 
     def due(self, batch_s: float, busy_s: float) -> float:
-        """When the next turn is; infinity if nothing waits."""
+        """Return the monotonic time of the next batch; infinity if nothing is queued or the peer is blocked."""
         if self.blocked:
             return float("inf")
         if self.urgent:
@@ -132,7 +132,7 @@ class GossipSession:
         return float("inf")
 
     def take(self, now: float) -> tuple[list[Record], list[int]]:
-        """One turn: bodies, most urgent first, and announcements."""
+        """Remove and return the next batch: the records, most urgent first, and the ids to announce."""
         taken: list[Record] = []
         for waiting in (self.urgent, self.waiting):
             first = sorted(waiting.values(), key=lambda record: record.urgency)[: FLUSH_MAX - len(taken)]

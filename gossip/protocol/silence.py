@@ -22,7 +22,7 @@ PEER_LAG_MAX_S = 5.0
 
 @dataclass(slots=True)
 class Silence:
-    """Frames heard on one session."""
+    """Tracks when frames arrive on one session, and how long the session may be silent."""
 
     settings: GossipSettings
     heard_at: float
@@ -36,7 +36,7 @@ class Silence:
         self.limit_s = self._compute_limit()
 
     def hear(self, now: float) -> None:
-        """A hello arrived."""
+        """Record the arrival of a hello, and update the limit."""
         interval = now - self.heard_at
         self.heard_at = now
         self.intervals.append(interval)
@@ -49,11 +49,11 @@ class Silence:
         self.limit_s = self._compute_limit()
 
     def touch(self, now: float) -> None:
-        """A frame other than a hello arrived."""
+        """Record the arrival of a frame other than a hello."""
         self.heard_at = max(self.heard_at, now)
 
     def excuse(self, now: float) -> None:
-        """This node was paused: the silence so far does not count."""
+        """Disregard the silence so far, because this node was paused."""
         self.heard_at = max(self.heard_at, now)
 
     def _compute_limit(self) -> float:
@@ -73,12 +73,12 @@ class TimeoutFactor:
     at: float = float("-inf")
 
     def record_lag(self, lag_s: float, now: float) -> None:
-        """The local timer fired this much too late."""
+        """Record by how much the local timer was late."""
         if lag_s > self.lag_s or now - self.at > LAG_KEPT_S:
             self.lag_s, self.at = lag_s, now
 
     def factor(self, now: float) -> float:
-        """How many times longer than usual a peer may be silent: 1 to `TIMEOUT_FACTOR_MAX`."""
+        """Return how many times longer than usual a peer may be silent, from 1 to `TIMEOUT_FACTOR_MAX`."""
         if self.lag_s < 0.1 or now - self.at > LAG_KEPT_S:
             return 1.0
         return min(TIMEOUT_FACTOR_MAX, 1.0 + self.lag_s)

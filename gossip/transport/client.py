@@ -1,7 +1,4 @@
-"""Opens gossip sessions: whose certificate is shown at an address, and a stream once the peer has taken it.
-
-One live gRPC stream with a peer, and the frames that wait for it.
-"""
+"""The client side of gossip on gRPC, and `PeerStream`, which both ends of a session use."""
 
 from __future__ import annotations
 
@@ -22,49 +19,49 @@ from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 OUTBOX_MAX = 1000
-"""Frames waiting for one peer; a peer that does not read at all is dropped, and repaired when it is back."""
+"""Most frames queued for one peer. A peer that does not read is dropped then, and repaired when it is back."""
 OUTBOX_BLOCKED = 32
-"""Frames waiting for one peer above which the machine holds back what is new, the newest version of each key."""
+"""With more frames than this queued for a peer, the machine holds back new records."""
 OUTBOX_OPEN = 4
-"""Frames waiting for one peer at which the machine goes on."""
+"""When the queue of a blocked peer has shrunk to this many frames, the machine resumes sending."""
 
 
 @dataclass(eq=False)
 class PeerStream:
-    """The shell's side of a gossip session."""
+    """One open gRPC stream with a peer, and the frames that are queued for it."""
 
     peer: NodeId
     name: str
-    """Of the peer, by its certificate."""
+    """The name in the peer's certificate."""
     address: str
     dialled: bool
-    """By this node."""
+    """True if this node opened the stream."""
     not_after: datetime
-    """End of the peer's certificate, and of this session."""
+    """When the peer's certificate expires, which ends the session."""
     instance: int = 0
-    """Names the peer's process (`gossip.transport.duplicate_identity`); 0 if the peer names none."""
+    """Identifies the peer's process (`gossip.transport.duplicate_identity`); 0 if the peer does not send one."""
     outbox: asyncio.Queue[pb.Frame | None] = field(default_factory=lambda: asyncio.Queue(OUTBOX_MAX))
     on_open: Callable[[], None] = lambda: None
     """Called when a blocked peer reads again."""
     blocked: bool = False
     closed: str = ""
-    """Why this node closed it; empty while it is open, and if the peer closed it."""
+    """Why this node closed the stream; empty while it is open, or if the peer closed it."""
 
     def finish(self, reason: str) -> None:
-        """End the stream from this side, once the peer has all that waits."""
+        """End the stream after the queued frames have been sent."""
         self.closed = self.closed or reason
         if not self.outbox.full():
             self.outbox.put_nowait(None)
 
     def close(self, reason: str) -> None:
-        """End the stream from this side at once."""
+        """End the stream at once, discarding the queued frames."""
         self.closed = self.closed or reason
         while not self.outbox.empty():
             self.outbox.get_nowait()
         self.outbox.put_nowait(None)
 
     async def frames(self) -> AsyncIterator[pb.Frame]:
-        """Frames to send, until the stream is closed."""
+        """Yield the frames to send, until the stream is closed."""
         while (frame := await self.outbox.get()) is not None:
             yield frame
             if self.blocked and self.outbox.qsize() <= OUTBOX_OPEN:
@@ -78,14 +75,13 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.so_reuseport", 0),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-"""Of both ends of a stream."""
+"""The gRPC options of both client and server."""
 
 
 async def fetch_certificate(identity: Identity, address: str) -> bytes:
-    """The certificate (DER) that is shown at an address; it may be anybody's.
+    """Return the certificate (DER) that the server at an address presents, without verifying it.
 
-    The handshake itself checks nothing here, so that a node of another cluster is refused by both sides, with a line in
-    both logs: here because of its certificate, there when the other node sees this one's.
+    Because the handshake is completed, a node of another cluster is refused by both sides, and both log the reason.
     """
     context = identity.client_context()
     context.verify_mode = ssl.CERT_NONE
@@ -99,7 +95,7 @@ async def fetch_certificate(identity: Identity, address: str) -> bytes:
 
 
 def open_channel(identity: Identity, node: NodeId, address: str) -> grpc.aio.Channel:
-    """A channel to the member at an address, which has to show the certificate of that node."""
+    """Open a channel to an address, where the server must present the certificate of `node`."""
     credentials = grpc.ssl_channel_credentials(identity.ca_pem, identity.key_pem, identity.certificate_pem)
     options = [*OPTIONS, ("grpc.ssl_target_name_override", server_name(node))]
     return grpc.aio.secure_channel(address, credentials, options=options)
@@ -109,9 +105,9 @@ def open_channel(identity: Identity, node: NodeId, address: str) -> grpc.aio.Cha
 async def open_stream(
     identity: Identity, member: Member, address: str, *, instance: int, timeout_s: float
 ) -> AsyncIterator[tuple[PeerStream, AsyncIterator[pb.Frame]]]:
-    """A stream with the member at an address, and the frames that it sends. It is closed at the end.
+    """Open a session with a member, and yield the stream and an iterator over the received frames.
 
-    grpc.aio.AioRpcError if the peer refuses the session, TimeoutError if it says nothing.
+    Raises grpc.aio.AioRpcError if the peer refuses the session, and TimeoutError if it does not answer.
     """
     async with open_channel(identity, member.node_id, address) as channel:
         async with asyncio.timeout(timeout_s):

@@ -14,25 +14,26 @@ from typing import Any
 from gossip.linkstate import NodeId
 
 INSTANCE_KEY = "smtpmesh-instance"
-"""In the metadata of a gRPC call, from both ends."""
+"""The key under which both ends send their instance in the gRPC metadata."""
 INSTANCE_DIGITS_MAX = 30
 INSTANCE_BITS = 16
 """Random bits below the epoch, for two machines that start in the same second."""
 ALIVE_S = 2.5
-"""A session on which something was heard within this time may belong to a running process: two hellos and a half."""
+"""A session that was heard within this time, two and a half hellos, may belong to a running process."""
 MARGIN_S = 0.3
-"""What a killed process had sent may arrive this long after its successor's first connection."""
+"""Frames of a killed process may arrive this long after its successor's first connection."""
 REPORTED_S = 180.0
 """A member counts as duplicated this long after the last sighting; a refused machine tries again each minute."""
 REFUSED_S = 600.0
-"""The refused machine stays out this long after both were alive, so that it does not take over in a restart."""
+"""A refused machine stays refused this long after both were seen, so that it does not take over during a restart."""
 UNKNOWN_REPLACED_MAX = 3
 UNKNOWN_WINDOW_S = 10.0
-"""Peers of 0.1.0 name no instance. After so many replacements of a live session within this time the live one stays."""
+"""Peers of 0.1.0 send no instance. After `UNKNOWN_REPLACED_MAX` replacements of a live session within this time, the
+live session is kept."""
 
 
 def read_instance(metadata: Iterable[Any] | None) -> int:
-    """The instance that a peer names in its metadata; 0 if there is none, or no number."""
+    """Return the instance in a peer's metadata; 0 if it is missing or not a number."""
     # Not dict(metadata): in grpcio 1.76 the keys() of grpc.aio.Metadata are pairs, so dict() raises KeyError.
     text = next((str(value) for key, value in metadata or () if key == INSTANCE_KEY), "")
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= INSTANCE_DIGITS_MAX else 0
@@ -40,33 +41,35 @@ def read_instance(metadata: Iterable[Any] | None) -> int:
 
 @dataclass(slots=True)
 class Sighting:
-    """Two instances of one member at the same time, as it seems."""
+    """An observation that two instances of one member seem to run at the same time."""
 
     first_at: float
     last_at: float
     confirmed: bool = False
-    """Something was heard of the one after the other had appeared: so it is no restart."""
+    """One instance was heard after the other had appeared, so this is not a restart."""
 
 
 @dataclass(slots=True)
 class DuplicateIdentities:
-    """Finds members with the same key on two machines. `instance` 0: the peer names none."""
+    """Detects members whose key is used on two machines. An instance of 0 means that the peer sent none."""
 
     _seen: dict[NodeId, Sighting] = field(default_factory=dict)
     _refused: dict[tuple[NodeId, int], float] = field(default_factory=dict)
-    """Machines that lost, and until when they are refused."""
+    """Until when each losing instance is refused."""
     _replaced: dict[NodeId, list[float]] = field(default_factory=dict)
 
     def is_refused(self, peer: NodeId, instance: int, now: float) -> bool:
-        """True if another machine with this key was preferred a while ago."""
+        """Return True if this instance recently lost against another machine with the same key."""
         for key in [key for key, until in self._refused.items() if until <= now]:
             del self._refused[key]
         return (peer, instance) in self._refused
 
     def keeps_session(self, peer: NodeId, held: int, offered: int, heard_s: float, now: float) -> bool | None:
-        """Whether a session stays although its peer opens another one. None: the same machine, or a restarted one.
+        """Decide whether to keep a session although its peer opens another one. Return None if both seem to come from
+        one machine.
 
-        `held` and `offered` are the instances of the two, `heard_s` the time since something was heard on the first.
+        `held` and `offered` are the instances of the old and the new session, and `heard_s` is the time since the old
+        one was last heard.
         """
         if heard_s > ALIVE_S or (held == offered and held):
             return None
@@ -82,13 +85,13 @@ class DuplicateIdentities:
         return True
 
     def duplicated(self, now: float) -> tuple[NodeId, ...]:
-        """Members that were recently seen on two machines, sorted."""
+        """Return the members that were recently seen on two machines, sorted."""
         for node in [node for node, found in self._seen.items() if now - found.last_at > REPORTED_S]:
             del self._seen[node]
         return tuple(sorted(node for node, found in self._seen.items() if found.confirmed))
 
     def _record(self, peer: NodeId, heard_s: float, now: float) -> bool:
-        """Note a sighting; True if the member is duplicated for certain."""
+        """Record a sighting. Return True if the member is certainly duplicated."""
         found = self._seen.get(peer)
         if found is None or now - found.last_at > REPORTED_S:
             found = self._seen[peer] = Sighting(now, now)

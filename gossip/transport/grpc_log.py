@@ -1,10 +1,8 @@
-"""Turns what gRPC's C core writes on descriptor 2 about refused TLS handshakes into log events.
+"""Turns the messages of gRPC's C core about refused TLS handshakes into log events, and limits repeated log lines.
 
-Python's own `sys.stderr` keeps the real descriptor; only what the core writes goes through a pipe. Lines about refused
-handshakes become `gossip.handshake_refused` events, the same reason once a minute (the core does not say who called);
-the core's informational lines (level I) are dropped, and everything else passes unchanged.
-
-Limits repeated log lines: the same refusal is logged once a minute. Pure.
+Python's own `sys.stderr` keeps the real file descriptor, and only what the core writes to descriptor 2 goes through a
+pipe. Lines about refused handshakes become `gossip.handshake_refused` events. The core's informational lines (level I)
+are dropped, and everything else passes unchanged.
 """
 
 from __future__ import annotations
@@ -26,14 +24,14 @@ KEYS_MAX = 1000
 
 
 class Repeats:
-    """When each key was logged last."""
+    """Limits repeated log lines to one for each key and period."""
 
     def __init__(self, period_s: float = PERIOD_S) -> None:
         self._period_s = period_s
         self._logged_at: dict[Hashable, float] = {}
 
     def is_new(self, key: Hashable, now: float) -> bool:
-        """True the first time, and again once the period is over."""
+        """Return True if a key has not been logged within the period, and note that it is logged now."""
         logged_at = self._logged_at.get(key)
         if logged_at is not None and now - logged_at < self._period_s:
             return False
@@ -48,7 +46,8 @@ log = structlog.get_logger()
 
 _HANDSHAKE = re.compile(rb"Handshake failed with error (.*)")
 HANDSHAKE_PERIOD_S = 1.0
-"""The core does not name the client, so refusals with the same reason are one line only within this time."""
+"""Refusals with the same reason are logged once in this time. It is short, because the core does not name the client.
+"""
 _INFORMATION = re.compile(rb"I\d{4} \d\d:")
 LINE_BYTES_MAX = 64 * 1024
 REASONS = {
@@ -58,7 +57,7 @@ REASONS = {
 
 
 def install_core_log() -> None:
-    """Once for a process, before logging is configured and before gRPC starts its threads."""
+    """Redirect file descriptor 2 through the filter. Call this once, before logging is configured and gRPC starts."""
     real = os.dup(2)
     sys.stderr = os.fdopen(real, "w", buffering=1, encoding="utf-8", errors="backslashreplace")
     reading, writing = os.pipe()
@@ -69,7 +68,10 @@ def install_core_log() -> None:
 
 
 def _pump(source: BinaryIO, real: int) -> None:
-    """Must never end: a pipe that is not read would block the core, and all other writers to descriptor 2."""
+    """Filter the lines of the pipe.
+
+    This must never stop, because a full pipe would block every writer to descriptor 2.
+    """
     pending, said = b"", Repeats(HANDSHAKE_PERIOD_S)
     while chunk := source.read(4096):
         *lines, pending = (pending + chunk).split(b"\n")
@@ -90,7 +92,7 @@ def _handle(line: bytes, real: int, said: Repeats) -> None:
 
 
 def parse_refusal(line: bytes) -> str | None:
-    """Why the core refused a handshake, as a sentence where one is known; None for any other line."""
+    """Return why the core refused a handshake, or None if the line is about something else."""
     match = _HANDSHAKE.search(line)
     if match is None:
         return None

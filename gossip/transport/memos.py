@@ -1,7 +1,7 @@
-"""Memos: what a node wants to know again if its disk is lost.
+"""Memos: facts that a node stores with its neighbours, so that it can get them back if its disk is lost. Pure.
 
-It leaves them with its neighbours, and asks for them when it starts. Who keeps a memo does not read it. Its author
-signs it, so that nobody can invent a past for it. Pure.
+A node asks for its memos when it starts. The neighbours do not interpret them. The author signs each memo, so that
+nobody can forge one.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from gossip.pki.identity import Identity, IdentityError
 from gossip.wire.frames import Memo
 
 SIGNED_BEFORE = b"\0smtpmesh memo v1\n"
-"""Put before the body when it is signed. No record begins like this, so none can pass for a memo."""
+"""The prefix of the signed bytes. No record begins like this, so a record cannot pass for a memo."""
 KEPT_MAX = 256
-"""Authors; the ones heard longest ago are dropped above it."""
+"""Most authors whose memos are kept. Those that were heard longest ago are dropped first."""
 
 
 def write_memo(identity: Identity, body: bytes) -> Memo:
-    """The memo of this node."""
+    """Sign a body as a memo of this node."""
     return Memo(body, identity.sign(SIGNED_BEFORE + body))
 
 
 def is_written_by(identity: Identity, memo: Memo, at: datetime) -> bool:
-    """True if this node has signed it."""
+    """Return True if `identity` has signed the memo and its certificate is valid at the time `at`."""
     try:
         author = identity.member(identity.certificate_der, at=at)
     except IdentityError:  # its certificate has expired
@@ -40,7 +40,7 @@ class KeptMemos:
         self.by_node = dict(found)
 
     def keep(self, author: NodeId, memo: Memo) -> None:
-        """Replace what the author had left before."""
+        """Store a memo in place of its author's previous one."""
         self.by_node.pop(author, None)
         self.by_node[author] = memo
         while len(self.by_node) > KEPT_MAX:

@@ -49,12 +49,12 @@ class Failure(enum.Enum):
     """Why a dial failed."""
 
     REFUSED = "refused"
-    """The machine answers, and nothing listens at the port."""
+    """The host answers, but nothing listens on the port."""
     OTHER = "other"
 
 
 class PeerStreams(pb_grpc.GossipServicer):
-    """All streams of one node. `act` does what the machine asks for; `instance` names this process."""
+    """All streams of one node. `act` carries out the machine's effects, and `instance` identifies this process."""
 
     def __init__(
         self,
@@ -75,19 +75,19 @@ class PeerStreams(pb_grpc.GossipServicer):
         self._repeats = Repeats()
         self._tasks: set[asyncio.Task[None]] = set()
         self.stopping = False
-        """No stream begins any more, and the machine hears of no end."""
+        """When set, no new stream is accepted and the machine is not told about streams that end."""
         self.by_peer: dict[NodeId, PeerStream] = {}
         self.duplicates = DuplicateIdentities()
         self.changed = asyncio.Event()
-        """A stream began or ended."""
+        """Set when a stream begins or ends."""
         self._memo: Memo | None = None
-        """Of this node."""
+        """This node's own memo, which every new peer gets."""
         self.frames_sent: Counter[str] = Counter()
         self.frames_received: Counter[str] = Counter()
         self.bytes_sent = self.bytes_received = 0
 
     async def leave(self) -> None:
-        """End all streams: the peers have a moment to read what was sent last, and to close their ends."""
+        """End all streams, giving the peers up to `LEAVE_S` to read the last frames and close their ends."""
         self.stopping = True
         for stream in self.by_peer.values():
             stream.finish("stopping")
@@ -103,7 +103,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def member_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> Member:
-        """The member that makes a call. IdentityError."""
+        """Return the member that makes a gRPC call. Raises IdentityError if the caller is not a member."""
         return self._identity.member(_certificate_of(context), at=datetime.now(UTC))
 
     # -- accepting -----------------------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class PeerStreams(pb_grpc.GossipServicer):
     async def Session(
         self, request_iterator: AsyncIterator[pb.Frame], context: grpc.aio.ServicerContext[pb.Frame, pb.Frame]
     ) -> AsyncIterator[pb.Frame]:
-        """A peer dialled this node."""
+        """Serve a gossip session that a peer has opened."""
         try:
             member = self.member_of(context)
         except IdentityError as error:
@@ -141,7 +141,7 @@ class PeerStreams(pb_grpc.GossipServicer):
     async def Recall(
         self, request: pb.RecallRequest, context: grpc.aio.ServicerContext[pb.RecallRequest, pb.RecallResponse]
     ) -> pb.RecallResponse:
-        """A member asks for its own memo."""
+        """Return the memo that the calling member has stored here."""
         try:
             author = self.member_of(context)
         except IdentityError:
@@ -183,7 +183,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             self.changed.set()
 
     def dial(self, node: NodeId, address: str) -> None:
-        """Dial a member; the machine hears of the result."""
+        """Dial a member in the background, and report the result to the machine."""
         self._spawn(self._dial_member(node, address))
 
     async def _dial_member(self, node: NodeId, address: str) -> None:
@@ -193,7 +193,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             self._act(self._machine.on_dial_failed(node, now, wall, refused=failed is Failure.REFUSED))
 
     async def _dial(self, address: str, node: NodeId | None) -> Failure | None:
-        """Dial, and stay until the session ends. Returns why there was none."""
+        """Dial an address and wait until the session ends. Return why no session was opened, or None if one was."""
         try:
             return None if await self._dial_once(address, node) else Failure.OTHER
         except ConnectionRefusedError:
@@ -206,7 +206,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         return Failure.OTHER
 
     async def _dial_once(self, address: str, expected: NodeId | None) -> bool:
-        """True if there is a session now, or there was one that has just ended."""
+        """Dial an address. Return True if there is a session with that member now, or one has just ended."""
         async with asyncio.timeout(self._settings.dial_timeout_s):
             member = self._identity.member(await fetch_certificate(self._identity, address), at=datetime.now(UTC))
         if address in self._seeds.addresses:
@@ -235,7 +235,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         return True
 
     def _note_refusal(self, code: grpc.StatusCode) -> None:
-        """A peer refused the session. If another machine uses this node's key, say so once."""
+        """Log once that this node's key is duplicated, if that is why a peer refused the session."""
         duplicate = code is grpc.StatusCode.FAILED_PRECONDITION
         if duplicate and not self._view.is_duplicate:
             log.error("gossip.duplicate_identity", reason="another machine uses the key of this node; stop one of them")
@@ -247,7 +247,7 @@ class PeerStreams(pb_grpc.GossipServicer):
     # -- sessions ------------------------------------------------------------------------------------------------------
 
     def _adopt(self, stream: PeerStream) -> bool:
-        """Take a new stream as the session with its peer. False if an older stream stays."""
+        """Make a new stream the session with its peer. Return False if the stream is refused."""
         if self.stopping or stream.peer == self._identity.node_id:
             return False
         if self._machine.is_excluded(stream.peer, time.monotonic()):
@@ -270,7 +270,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         return True
 
     def _keeps(self, current: PeerStream, stream: PeerStream) -> bool:
-        """True if a session stays although its peer opens another one."""
+        """Return True if the current stream is kept although its peer has opened another one."""
         now = time.monotonic()
         session = self._machine.session(stream.peer)
         silent_s = now - session.silence.heard_at if session is not None else float("inf")
@@ -302,7 +302,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             self._act(self._machine.on_frame(stream.peer, frame, time.monotonic(), int(time.time())))
 
     def _is_preferred(self, stream: PeerStream) -> bool:
-        """Dialled by the node with the smaller id."""
+        """Return True if the stream was opened by the node with the smaller id."""
         return stream.dialled == (self._identity.node_id < stream.peer)
 
     def _is_current(self, stream: PeerStream) -> bool:
@@ -337,13 +337,13 @@ class PeerStreams(pb_grpc.GossipServicer):
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def show_memo(self, memo: Memo) -> None:
-        """Have all peers keep a memo of this node, also those that come later."""
+        """Send this node's memo to all current and future peers."""
         self._memo = memo
         for peer in list(self.by_peer):
             self.send(peer, memo)
 
     def send(self, peer: NodeId, frame: Frame) -> None:
-        """Send a frame, if there is a stream; a peer that does not read at all is dropped."""
+        """Queue a frame for a peer, if it has a stream. A peer whose queue is full is dropped."""
         stream = self.by_peer.get(peer)
         if stream is None:
             return

@@ -19,23 +19,26 @@ from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 FIRST_S = 3.0
-"""For the first answer."""
+"""How long to wait for the first answer."""
 OTHERS_S = 1.0
-"""For all others after it: the memos of neighbours differ by seconds at most."""
+"""How long to wait for further answers. The neighbours' memos differ by seconds at most."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recalled:
-    """A node's answer."""
+    """One node's answer to a request for this node's memo."""
 
     keeper: str
-    """Its name."""
+    """The name of the answering node."""
     body: bytes
-    """Of the memo; empty if it keeps none."""
+    """The body of the memo; empty if the node has none."""
 
 
 async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]:
-    """The answers that come in time. Nodes that are away, or of a release without memos, give none."""
+    """Ask the nodes at these addresses for this node's memo, and return the answers that arrive in time.
+
+    Nodes that are down, or run a release without memos, give no answer.
+    """
     loop = asyncio.get_running_loop()
     waiting = {asyncio.create_task(_ask(identity, address)) for address in addresses}
     answers: list[Recalled] = []

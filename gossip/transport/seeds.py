@@ -1,4 +1,4 @@
-"""The addresses in `join`: which are dialled, and when. Members are dialled when the machine asks for it. Pure."""
+"""Decides when to dial the seeds, which are the addresses in `join`. Pure."""
 
 from __future__ import annotations
 
@@ -21,20 +21,23 @@ class SeedDial:
 
 @dataclass(slots=True)
 class Seeds:
-    """Seeds are dialled until they have led to a member; all of them again while there is no session at all."""
+    """Dials each seed until it has led to a member, and all seeds again while this node has no session."""
 
     settings: GossipSettings
     node_id: NodeId
     addresses: list[str]
     rng: random.Random
     answered: dict[str, NodeId] = field(default_factory=dict)
-    """The node that answered at each seed; it may advertise another address."""
+    """The node that answered at each seed address. That node may advertise a different address."""
     _dials: dict[str, SeedDial] = field(default_factory=dict)
 
     def take_due(
         self, local: Iterable[str], known: Collection[NodeId], addresses: Collection[str], now: float, *, alone: bool
     ) -> list[str]:
-        """Seeds to dial now. `local` are this node's addresses, `known` the members with their `addresses`."""
+        """Return the seeds to dial now, and mark them as being dialled.
+
+        `local` are this node's addresses, `known` the members, and `addresses` the members' addresses.
+        """
         wanted = {
             seed
             for seed in self.addresses
@@ -53,7 +56,7 @@ class Seeds:
         return due
 
     def record_end(self, seed: str, now: float, *, was_up: bool) -> None:
-        """A dial failed, or its session ended."""
+        """Record that the dial of a seed failed or its session ended, and schedule the next dial."""
         dial = self._dials[seed]
         if was_up:
             dial.pause_s = self.settings.redial_first_s
@@ -62,5 +65,5 @@ class Seeds:
         dial.pause_s = min(self.settings.redial_max_s, dial.pause_s * 2)
 
     def next_due(self) -> float:
-        """When `take_due` may have something, monotonic seconds."""
+        """Return the monotonic time at which the next seed is due."""
         return min((dial.due for dial in self._dials.values() if not dial.dialling), default=float("inf"))

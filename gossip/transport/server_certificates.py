@@ -8,10 +8,11 @@ from gossip.pki.identity import Identity
 
 
 class ServerCertificates:
-    """Answers gRPC, which asks at each handshake, on threads of its own, whether the certificates have changed.
+    """Gives gRPC's server new certificates after a renewal. gRPC asks for them at each handshake, on its own threads.
 
     Each answer other than None replaces what all handshakes use, and a handshake that runs at that moment may crash the
-    process (grpcio 1.85, sixteen clients at once: within a thousand). So there is one such answer for each renewal.
+    process (with grpcio 1.85 and sixteen clients at once, within a thousand handshakes). Such an answer is therefore
+    given only once for each renewal.
     """
 
     def __init__(self, identity: Identity) -> None:
@@ -19,7 +20,7 @@ class ServerCertificates:
         self._in_use = self._current()
 
     def credentials(self) -> grpc.ServerCredentials:
-        """Mutual TLS for a server: a client without a certificate of the cluster's authorities is refused."""
+        """Return server credentials for mutual TLS, which refuse clients without a certificate of the cluster."""
         return grpc.dynamic_ssl_server_credentials(
             self.configuration(),
             self.renewed,  # type: ignore[arg-type]  # None is in the documentation, and not in the stubs
@@ -27,14 +28,14 @@ class ServerCertificates:
         )
 
     def configuration(self) -> grpc.ServerCertificateConfiguration:
-        """The certificates in use."""
+        """Return the certificates in use."""
         certificate_pem, ca_pem = self._in_use
         return grpc.ssl_server_certificate_configuration(
             [(self._identity.key_pem, certificate_pem)], root_certificates=ca_pem
         )
 
     def renewed(self) -> grpc.ServerCertificateConfiguration | None:
-        """New certificates, if the identity was renewed since the last answer."""
+        """Return the new certificates if the identity was renewed since the last call, otherwise None."""
         current = self._current()
         if current == self._in_use:
             return None

@@ -1,8 +1,6 @@
-"""The shell of the gossip machine: its timer, its files, and what the node asks of it and tells it.
+"""Runs the gossip machine on the event loop: its timer, its state file, and its interface to the rest of the node.
 
 The streams with peers are in `gossip.transport.peer_streams`.
-
-Reports a new database to the router: at once, unless the reports take too large a share of the time.
 """
 
 from __future__ import annotations
@@ -49,11 +47,11 @@ from gossip.wire.sharding import fit_waiting, shard_links
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 SHARE_MAX = 0.1
-"""Of the time, for reports."""
+"""The largest share of the time that reports of a changed database may take."""
 
 
 class ChangeReports:
-    """`report` takes its time on the event loop; changes that come meanwhile are reported together."""
+    """Calls `report` when the database changes: at once, unless that takes over `SHARE_MAX` of the time."""
 
     def __init__(self, report: Callable[[], None]) -> None:
         self._report = report
@@ -62,13 +60,13 @@ class ChangeReports:
         self._stopped = False
 
     def stop(self) -> None:
-        """Report nothing more."""
+        """Cancel a pending report, and make no further ones."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
 
     def changed(self) -> None:
-        """The database is different."""
+        """Report a change of the database now, or schedule a report."""
         if self._timer is not None or self._stopped:
             return
         rest_s = self._reported_at + self._cost_s / SHARE_MAX - time.monotonic()
@@ -90,12 +88,12 @@ log = structlog.get_logger()
 SAVE_S = 10.0
 AFTER_BUG_S = 1.0
 WAITING_PER_CLASS_S = 0.006
-"""Mail of ten thousand classes is counted once a minute."""
+"""How long a count of the waiting mail is reused, for each class: a minute for ten thousand classes."""
 WAITING_S = 5.0
-"""How long a count of all waiting mail is advertised: with direct delivery there are thousands of classes."""
+"""The shortest time for which a count of the waiting mail is reused. With direct delivery, counting is expensive."""
 WARN_AGAIN = timedelta(days=1)
 ASKED_MAX = 100
-"""Members that are asked for memos."""
+"""Most members that are asked for memos."""
 STATE_EVENTS = frozenset(
     {
         EventKind.SESSION_UP,
@@ -114,7 +112,7 @@ STATE_EVENTS = frozenset(
 
 
 class GossipError(Exception):
-    """Gossip cannot start; `str()` says why."""
+    """Gossip cannot start. The message says why."""
 
 
 class GossipService:
@@ -132,9 +130,10 @@ class GossipService:
         find_waiting: Callable[[], Iterable[WaitingMail]] = tuple,
         add_calls: Callable[[grpc.aio.Server], None] = lambda _: None,
     ) -> None:
-        """`find_waiting`: all undelivered mail of this node, advertised with its load.
+        """Load the saved state and create the machine.
 
-        `add_calls` adds other calls of members to the listener; `member_of` tells who calls.
+        `find_waiting` returns all undelivered mail of this node, which is advertised with its load. `add_calls` adds
+        other gRPC services for members to the listener; they can identify their callers with `member_of`.
         """
         self._add_calls = add_calls
         self._find_waiting, self._waiting, self._waiting_until = find_waiting, tuple[WaitingMail, ...](), 0.0
@@ -181,7 +180,7 @@ class GossipService:
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def start(self) -> str:
-        """Listen and begin to dial; the bound host:port. GossipError if the address cannot be had."""
+        """Start listening and dialling, and return the bound host:port. Raises GossipError if it cannot be bound."""
         credentials = ServerCertificates(self._identity).credentials()
         self._server = grpc.aio.server(options=OPTIONS)
         pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
@@ -212,9 +211,9 @@ class GossipService:
         self._save(self._encode_state())
 
     def forget(self, name: str) -> MemberStatus:
-        """An operator's order: take a member that is away and will not come back off the lists of all nodes.
+        """Remove a member that is away and will not return from the lists of all nodes, and return its last status.
 
-        `name` may be its id, too. Returns what was known of it. ForgetError says why not.
+        `name` is the member's name or node id. Raises ForgetError if it is unknown, ambiguous or not away.
         """
         member = find_forgettable(self.members(), name)
         epoch = self._view.epoch_of(member.node_id)
@@ -223,17 +222,17 @@ class GossipService:
         return member
 
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
-        """When the certificates of this node, of its authorities and of the members that are up end."""
+        """Return when the certificates of this node, its authorities and the reachable members expire."""
         database = self._machine.database
         members = (database.member(node) for node in database.nodes() if not self._machine.is_away(node))
         return find_ends(self._identity, [member for member in members if isinstance(member, Member)])
 
     def revoke(self, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Revocations from files (`revocation_files.load_revocations`); every member learns of them."""
+        """Apply revocations that were read by `revocation_files.load_revocations`, and spread them to all members."""
         self._act(self._machine.revoke(items, time.monotonic(), int(time.time())))
 
     def renewed(self) -> None:
-        """The identity was renewed in place: advertise the new certificate. Sessions stay."""
+        """Advertise the new certificate after the identity was renewed. Open sessions stay."""
         now, wall = time.monotonic(), int(time.time())
         self._act(self._machine.rotate(self._identity.certificate_der, self._identity.sign, now, wall))
 
@@ -244,7 +243,7 @@ class GossipService:
         self._act(self._machine.publish(Kind.NODE, [info], time.monotonic(), int(time.time())))
 
     def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise the local links; bad news goes out at once, other news as `gossip.protocol.origination` allows."""
+        """Advertise this node's links. Bad news is sent at once, other changes when the rate limit allows."""
         payloads, complaints = shard_links(links)
         self._act(Effects(complaints=complaints))
         self._act(self._machine.publish(Kind.LINKS, payloads, time.monotonic(), int(time.time())))
@@ -259,42 +258,42 @@ class GossipService:
         self._act(self._machine.publish(Kind.LOAD, [load], time.monotonic(), int(time.time())))
 
     def leave_memo(self, body: bytes) -> None:
-        """Have all peers keep a memo for this node; it replaces the last one."""
+        """Ask all peers to store a memo for this node, in place of the previous one."""
         self._streams.show_memo(write_memo(self._identity, body))
 
     async def recall(self) -> list[Recalled]:
-        """Ask the known members for the memos of this node; also before `start`."""
+        """Ask the known members and the seeds for this node's memo. This also works before `start`."""
         infos = map(self._machine.database.info, self._view.known_peers())
         addresses = {info.gossip_address for info in infos if info is not None} | set(self._seeds.addresses)
         return await recall(self._identity, sorted(addresses - {"", self._settings.advertise})[:ASKED_MAX])
 
     def snapshot(self) -> Snapshot:
-        """The database."""
+        """Return an immutable copy of the database."""
         return self._machine.snapshot(time.monotonic())
 
     @property
     def joining(self) -> bool:
-        """True until the database was equal to a peer's once: before that it is no basis for routing."""
+        """True until the database has been equal to a peer's once. Until then it is too incomplete for routing."""
         return not self._machine.synced and bool(self._seeds.addresses or self._view.known_peers())
 
     def sessions(self) -> tuple[SessionStatus, ...]:
-        """Every known peer, with or without a session."""
+        """Return the session status of every known peer, including those without a session."""
         return self._view.sessions(time.monotonic())
 
     def members(self) -> tuple[MemberStatus, ...]:
-        """Every member as seen from here."""
+        """Return the status of every member, as this node sees it."""
         return self._view.members(time.monotonic(), int(time.time()))
 
     def standing(self) -> Standing:
-        """Who hears this node, and who is away."""
+        """Report which members hear this node and which are away."""
         return self._view.standing(time.monotonic())
 
     def name_of(self, node: NodeId) -> str:
-        """The name of a node, for people; empty if it is not known here."""
+        """Return the name of a node, or an empty string if it is not known here."""
         return self._view.name_of(node)
 
     def stats(self) -> GossipStats:
-        """Counters and gauges."""
+        """Return the counters and gauges of gossip."""
         return dataclasses.replace(
             self._machine.stats(time.monotonic()),
             frames_sent=dict(self._streams.frames_sent),
@@ -368,7 +367,10 @@ class GossipService:
         self._lost.update(machine.database, machine.is_away, machine.notices, time.monotonic(), int(time.time()))
 
     def _warn_of_ends(self) -> None:
-        """Once a day: an authority ends soon. Each node renews its own certificate, or warns of it."""
+        """Warn once a day if an authority expires soon.
+
+        Each node renews, or warns about, its own certificate elsewhere.
+        """
         at = datetime.now(UTC)
         if at < self._warned_at + WARN_AGAIN:
             return
@@ -387,14 +389,14 @@ class GossipService:
         return revocation.node_id
 
     def member_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> Member:
-        """The member that makes a call. IdentityError."""
+        """Return the member that makes a gRPC call. Raises IdentityError if the caller is not a member."""
         return self._streams.member_of(context)
 
     def _member_of(self, certificate_der: bytes) -> Member:
         return self._identity.member(certificate_der, at=datetime.now(UTC))
 
     def _restore(self, state: SavedState) -> None:
-        """Take the members known before a restart: they are dialled, and mail may go to them meanwhile."""
+        """Load the members that were known before a restart, so that they are dialled and can get mail at once."""
         self._machine.revoke(state.revocations, time.monotonic(), int(time.time()))
         if state.forgotten:
             notices = self._machine.notices

@@ -24,14 +24,14 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """The content of the file."""
+    """The content of the state file."""
 
     epoch: int = 0
     records: tuple[tuple[bytes, bytes, int], ...] = ()
-    """NODE records: body, signature, end of life (Unix seconds)."""
+    """NODE records, each as body, signature and expiry in Unix seconds."""
     revocations: tuple[tuple[bytes, bytes], ...] = ()
     forgotten: tuple[tuple[NodeId, tuple[int, int]], ...] = ()
-    """Operators' orders: epoch, and when."""
+    """The members that an operator forgot, each with its epoch and the time in Unix seconds."""
     lost: tuple[tuple[NodeId, LostMember], ...] = ()
     memos: tuple[tuple[NodeId, Memo], ...] = ()
 
@@ -56,7 +56,7 @@ def load_state(path: Path) -> SavedState:
 
 
 def encode_state(machine: Machine, lost: LostMembers, memos: KeptMemos) -> bytes:
-    """The content of the file as things are now."""
+    """Encode the current state as the content of the state file."""
     now, wall, database = time.monotonic(), time.time(), machine.database
     records = [
         [
@@ -87,7 +87,7 @@ def _decode_lost(item: dict[str, Any]) -> LostMember:
 
 
 def save_state(path: Path, content: bytes) -> None:
-    """Replace the file. A disk that refuses is logged, and gossip goes on."""
+    """Replace the state file. An error is logged and not raised, so that gossip goes on."""
     try:
         replace_file(path, content, mode=0o644)
     except OSError as error:

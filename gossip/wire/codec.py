@@ -64,7 +64,7 @@ def encode_body(
     lifetime_s: int,
     urgency: Urgency = Urgency.REFRESH,
 ) -> bytes:
-    """The bytes that the origin signs."""
+    """Encode the body of a record, which is the bytes that its origin signs."""
     body = pb.Body(
         cluster=cluster,
         key=encode_key(key),
@@ -80,7 +80,7 @@ def encode_body(
 
 
 def decode_record(body: bytes, signature: bytes) -> Record:
-    """A record from signed bytes. The signature is not verified here. WireError if the bytes are malformed."""
+    """Decode a record without verifying its signature. Raises WireError if the bytes are malformed."""
     if len(body) > BODY_BYTES_MAX:
         raise WireError("advertisement is too long")
     try:
@@ -108,17 +108,16 @@ def decode_record(body: bytes, signature: bytes) -> Record:
 
 
 def mark_of(body: bytes) -> int:
-    """128 bits that name a record's content."""
+    """Compute the 128-bit digest that identifies a record's content."""
     return int.from_bytes(hashlib.blake2b(body, digest_size=16).digest(), "big")
 
 
 def encode_key(key: Key) -> pb.RecordKey:
-    """A key on the wire."""
     return pb.RecordKey(origin=key.origin, kind=int(key.kind), shard=key.shard)
 
 
 def decode_key(message: pb.RecordKey) -> Key:
-    """A key from the wire. WireError for a malformed one."""
+    """Decode a record key. Raises WireError if it is malformed."""
     if not _NODE_ID.fullmatch(message.origin) or message.shard > SHARD_MAX or not 1 <= message.kind <= KIND_MAX:
         raise WireError("bad record key")
     return Key(NodeId(message.origin), message.kind, message.shard)
@@ -128,7 +127,7 @@ def decode_key(message: pb.RecordKey) -> Key:
 
 
 def encode_frame(frame: Frame) -> pb.Frame:
-    """The protobuf message of a frame."""
+    """Convert a frame to its protobuf message."""
     match frame:
         case Hello():
             return pb.Frame(hello=_encode_hello(frame))
@@ -175,7 +174,7 @@ def encode_frame(frame: Frame) -> pb.Frame:
 
 
 def decode_frame(message: pb.Frame) -> Frame | None:
-    """A frame from a peer; None for a kind that this version does not know. WireError if it is malformed."""
+    """Decode a frame, or return None if this release does not know its kind. Raises WireError if it is malformed."""
     match message.WhichOneof("frame"):
         case "hello":
             return _decode_hello(message.hello)
@@ -221,17 +220,16 @@ def decode_frame(message: pb.Frame) -> Frame | None:
 
 
 def frame_kind(frame: Frame) -> str:
-    """Name of a frame, for counters."""
+    """Return the lower-case name of a frame's kind, for counters."""
     return type(frame).__name__.lower()
 
 
 def encode_memo(memo: Memo) -> pb.Memo:
-    """A memo on the wire."""
     return pb.Memo(body=memo.body, signature=memo.signature)
 
 
 def decode_memo(message: pb.Memo) -> Memo:
-    """A memo from the wire. WireError if it is too long."""
+    """Decode a memo. Raises WireError if it is too long."""
     if len(message.body) + len(message.signature) > MEMO_BYTES_MAX:
         raise WireError("memo is too long")
     return Memo(message.body, message.signature)

@@ -56,7 +56,7 @@ class Push:
 
     items: tuple[Aged, ...]
     faults: tuple[str, ...] = ()
-    """Why other items of the frame could not be read: the peer's fault."""
+    """Why other items of the frame could not be decoded. The sender is at fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class Graft:
-    """Announced records that did not arrive."""
+    """Requests announced records that have not arrived, and whole records from now on."""
 
     ids: tuple[int, ...]
 
@@ -80,7 +80,7 @@ class Prune:
 
 @dataclass(frozen=True, slots=True)
 class Buckets:
-    """256 sums over records by bucket of their origin."""
+    """The sums of the sender's records, for each of the 256 buckets of origins."""
 
     sums: tuple[int, ...]
 
@@ -97,7 +97,7 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """Everything held in some buckets."""
+    """Lists all records that the sender has in some buckets."""
 
     buckets: frozenset[int]
     held: tuple[Held, ...]
@@ -112,14 +112,14 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """The next chunk of everything, after a key."""
+    """Requests the next chunk of the whole database, starting after a key."""
 
     after: Key | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A part of everything, in the order of `database.order`."""
+    """A part of the whole database, sorted by `database.order`."""
 
     items: tuple[Aged, ...]
     last: Key | None
@@ -156,7 +156,7 @@ class Revocations:
 
 @dataclass(frozen=True, slots=True)
 class Memo:
-    """What a member wants to know again if its disk is lost (`gossip.transport.memos`)."""
+    """Signed facts that a member stores with its peers in case its disk is lost (`gossip.transport.memos`)."""
 
     body: bytes
     signature: bytes

@@ -37,14 +37,14 @@ LATENCY_MAX_US = 3600 * 10**6
 COUNT_MAX = 2**53
 SESSIONS_MAX = 256
 NOTICES_MAX = 64
-"""Members of each kind of notice."""
+"""Most members in each kind of notice."""
 EPOCH_MAX = 2**62
-"""Epochs are about Unix seconds. The bound makes sure that a node can always choose a higher one than it received."""
+"""Epochs are roughly Unix seconds. This bound ensures that a node can always choose a higher one than it received."""
 NODE_ID_BYTES = 16
 UINT32_MAX = 2**32 - 1
 RATE_MAX, CONFIRMED_MAX = 10**6, 100
 FINDING_MAX = 2**31
-"""A node can always choose a higher number than it received."""
+"""This bound on `LearnedRate.finding` ensures that a node can always choose a higher number than it received."""
 _TAG = re.compile(TAG_PATTERN)
 _HOP = re.compile(r"(?:peer:[0-9a-f]{32}|host:[A-Za-z0-9._-]{1,64}|mx:[^\s,\x00-\x20\x7f]{1,255})")
 
@@ -54,7 +54,7 @@ class WireError(ValueError):
 
 
 def encode_payload(body: pb.Body, payload: Payload, certificate: bytes) -> None:
-    """Put a payload into a record's body. `certificate`: of a NODE record."""
+    """Put a payload into a record's body. `certificate` is used only for a NODE record."""
     match payload:
         case NodeInfo():
             body.node.CopyFrom(_encode_node(payload, certificate))
@@ -71,7 +71,7 @@ def encode_payload(body: pb.Body, payload: Payload, certificate: bytes) -> None:
 
 
 def check_link(link: LinkState) -> LinkState:
-    """The link as every receiver will read it. WireError if they would reject it."""
+    """Return a link as its receivers will decode it. Raises WireError if they would reject it."""
     try:
         return _decode_link(_encode_link(link))
     except (TypeError, ValueError) as error:
@@ -79,7 +79,7 @@ def check_link(link: LinkState) -> LinkState:
 
 
 def check_class_load(item: ClassLoad) -> ClassLoad:
-    """The load of a class as every receiver will read it. WireError if they would reject it."""
+    """Return the load of a class as its receivers will decode it. Raises WireError if they would reject it."""
     try:
         return _decode_load(_encode_load(Load(classes=(item,)))).classes[0]
     except (TypeError, ValueError) as error:
@@ -87,17 +87,20 @@ def check_class_load(item: ClassLoad) -> ClassLoad:
 
 
 def fit_tags(tags: Iterable[str]) -> tuple[str, ...]:
-    """The tags that every receiver will take, as it will read them."""
+    """Return the valid tags, sorted and without duplicates, at most `TAGS_MAX`."""
     return tuple(sorted({tag for tag in tags if _TAG.fullmatch(tag)})[:TAGS_MAX])
 
 
 def link_bytes(link: LinkState) -> int:
-    """Size of a link in a LINKS record, with its frame."""
+    """Return the bytes that a link takes in a LINKS record, including the field's overhead."""
     return _encode_link(link).ByteSize() + 4
 
 
 def decode_payload(message: pb.Body, kind: int) -> tuple[Payload, bytes]:
-    """The payload of a body, and the certificate in a NODE record. WireError if they do not fit the kind."""
+    """Return the payload of a body, and the certificate if it is a NODE record.
+
+    Raises WireError if the payload does not match the kind or is out of bounds.
+    """
     which = message.WhichOneof("payload")
     if kind == Kind.NODE and which == "node":
         return _decode_node(message.node), message.node.certificate
@@ -294,7 +297,7 @@ def _decode_class_load(message: pb.ClassLoadPayload) -> ClassLoad:
 
 
 def _decode_tags(tags: Sequence[str]) -> tuple[str, ...]:
-    """Sorted and without duplicates, so that equal sets of tags compare equal."""
+    """Return the tags sorted and without duplicates, so that equal sets compare equal. Raises WireError."""
     if len(tags) > TAGS_MAX or not all(_TAG.fullmatch(tag) for tag in tags):
         raise WireError("bad tags")
     return tuple(sorted(set(tags)))

@@ -26,14 +26,15 @@ from gossip.wire.codec import SHARD_MAX
 from gossip.wire.payloads import CLASSES_MAX, TEXT_MAX, WireError, check_class_load, check_link, fit_tags, link_bytes
 
 PAYLOAD_BYTES_MAX = 48 * 1024
-"""Of one record; the rest of `wire.BODY_BYTES_MAX` is for the key, the certificate and fields to come."""
+"""Largest payload of one record. The rest of `codec.BODY_BYTES_MAX` is for the key, the certificate and future fields.
+"""
 LINKS_IN_SHARD_MAX = 128
 WAITING_MAX = 16
-"""Classes of waiting mail that a LOAD record names, some 30 bytes each."""
+"""Most classes of waiting mail that a LOAD record lists. Each takes about 30 bytes."""
 
 
 def fit(payload: Payload) -> tuple[Payload, list[str]]:
-    """The payload as it can be sent, and complaints about what had to be left out."""
+    """Return a payload cut to the limits of the wire, and a complaint about each part that was left out."""
     match payload:
         case NodeInfo():
             return _fit_info(payload)
@@ -47,7 +48,10 @@ def fit(payload: Payload) -> tuple[Payload, list[str]]:
 
 
 def shard_links(links: Sequence[LinkState]) -> tuple[list[Payload], list[str]]:
-    """LINKS payloads of bounded count and size, at least one (no links is news too); and what was left out."""
+    """Divide links into LINKS payloads of bounded size, and return these with complaints about what was left out.
+
+    There is always at least one payload, because having no links must be advertised too.
+    """
     fitting, complaints = _fit_links(links)
     shards: list[list[LinkState]] = [[]]
     size_bytes = 0
@@ -93,7 +97,7 @@ def _fit_links(links: Sequence[LinkState]) -> tuple[list[LinkState], list[str]]:
 
 
 def _fit_classes(link: LinkState) -> LinkState:
-    """The first classes of a link that fit one record."""
+    """Return the link with only as many of its classes as fit into one record."""
     left_bytes, count = PAYLOAD_BYTES_MAX - 2 * TEXT_MAX, 0
     for name in link.classes[:CLASSES_MAX]:
         left_bytes -= 4 + len(name.encode("utf-8", "replace"))
@@ -120,7 +124,7 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
 
 
 def fit_waiting(waiting: Sequence[WaitingMail]) -> tuple[WaitingMail, ...]:
-    """The classes with the most mail by name, and the sum of the others: this is sent several times a second."""
+    """Keep the classes with the most mail and sum up the others, because this is sent several times a second."""
     by_count = sorted(waiting, key=lambda item: (-item.count, item.class_id))
     named = [item for item in by_count if 0 < len(item.class_id) <= TEXT_MAX and item.class_id.isprintable()]
     named = named[: WAITING_MAX if len(named) == len(by_count) <= WAITING_MAX else WAITING_MAX - 1]
