@@ -1,6 +1,6 @@
-"""Values of a routing decision: next hops, candidates with every score term, and the rule that decided.
+"""The values of a routing decision: next hops, candidates with all their scores, and the rule that decided.
 
-A decision can be replayed: it holds all that the rule looked at.
+A decision holds everything that the rule looked at, so it can be replayed.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ class Hop:
     kind: HopKind
     name: str
     id: str = field(init=False, repr=False, compare=False)
-    """`peer:NODE_ID`, `host:NAME` or `mx:DOMAIN`: the spelling in gossip, logs and the admin API. Made once: it is
-    asked for far more often than a hop is made."""
+    """`peer:NODE_ID`, `host:NAME` or `mx:DOMAIN`, as used in gossip, logs and the admin API. It is stored, because it
+    is read far more often than a hop is created."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "id", f"{self.kind.value}:{self.name}")
 
     def __hash__(self) -> int:
-        """That of the id, which the string keeps."""
+        """Return the hash of the id, which Python caches in the string."""
         return hash(self.id)
 
     @staticmethod
     @lru_cache(maxsize=32_768)
     def parse(text: str) -> Hop:
-        """Inverse of `id`; ValueError for anything else. The same few are asked for all the time."""
+        """Parse a hop id. Raises ValueError if it is not one. Results are cached, because the same few ids recur."""
         kind, separator, name = text.partition(":")
         if not separator or not name:
             raise ValueError(f"not a hop id: {text!r}")
@@ -58,7 +58,7 @@ class HopState(enum.StrEnum):
     SUSPECT = "suspect"
     DOWN = "down"
     REFUSING = "refusing"
-    """It answers, and refuses every session."""
+    """The hop accepts connections, but refuses every session."""
     HALF_OPEN = "half-open"
     DRAINING = "draining"
 
@@ -69,13 +69,14 @@ class OutcomeKind(enum.StrEnum):
     ACCEPTED = "accepted"
     """Final 2yz reply."""
     MESSAGE_REFUSED = "message-refused"
-    """An exit refused one transaction, for now or for good. Other mail shows the reason (`router.links.refusals`)."""
+    """An exit refused one transaction with 4yz or 5yz. `router.links.refusals` finds the cause by comparing other mail.
+    """
     HOP_TEMPFAIL = "hop-tempfail"
-    """The hop refused the session: 421, or a refusal at connect, EHLO, STARTTLS or AUTH. Of a peer also 4yz at MAIL."""
+    """The hop refused the session: with 421, or at connect, EHLO, STARTTLS or AUTH. A peer's 4yz to MAIL counts too."""
     LOGIN_REFUSED = "login-refused"
-    """The hop does not take our name and password: another try with them costs more than it can bring."""
+    """The hop rejected the user name and password. Retrying soon would risk locking the account."""
     CONNECT_FAILED = "connect-failed"
-    """Refused, unreachable, no address: no session came about."""
+    """No connection was made: it was refused, the host was unreachable, or it has no address."""
     TLS_FAILED = "tls-failed"
     """The session could not be secured as the policy demands."""
     TIMEOUT = "timeout"
@@ -83,7 +84,7 @@ class OutcomeKind(enum.StrEnum):
     IN_DOUBT = "in-doubt"
     """The connection was lost between the final dot and its reply: the hop may have the message."""
     CANCELLED = "cancelled"
-    """Abandoned by ourselves (shutdown, takeover): says nothing about the hop."""
+    """This node abandoned the attempt, at shutdown or takeover. That says nothing about the hop."""
 
 
 PEER: Final = HopKind.PEER
@@ -93,11 +94,11 @@ HALF_OPEN: Final = HopState.HALF_OPEN
 ACCEPTED: Final = OutcomeKind.ACCEPTED
 TLS_FAILED: Final = OutcomeKind.TLS_FAILED
 CANCELLED: Final = OutcomeKind.CANCELLED
-"""Members that each message needs many times: Python 3.11 finds a constant sooner than a member."""
+"""Aliases of enum members that every message needs. Python 3.11 looks up a constant faster than a member."""
 
 
 class Standing(enum.StrEnum):
-    """What a hop that refused a message did with the mail of others since."""
+    """How a hop that refused a message has treated other mail since."""
 
     TAKES_OTHERS = "takes others"
     REFUSES_OTHERS = "refuses others"
@@ -107,20 +108,20 @@ class Standing(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MailFacts:
-    """What a refusal of a message may be about."""
+    """The properties of a message that may be the reason for a refusal."""
 
     message: str
-    """Names the message."""
+    """Identifies the message."""
     sender: str
     """Reverse-path."""
     domains: tuple[str, ...]
-    """Of its recipients."""
+    """The domains of the recipients."""
     repeated: bool = False
-    """It was deferred before: a refusal now is no news."""
+    """The message was deferred before, so another refusal is no new evidence."""
     refused_by: tuple[Hop, ...] = ()
-    """Exits that refused it in this round of attempts."""
+    """The exits that refused the message in this round of attempts."""
     recipient: str = ""
-    """The first one; empty if it is not known."""
+    """The first recipient; empty if it is not known."""
 
 
 @value
@@ -132,23 +133,23 @@ class AttemptOutcome:
     began: float
     """Monotonic seconds."""
     latency_s: float = 0.0
-    """MAIL to final reply; 0 when none came."""
+    """Seconds from MAIL to the final reply; 0 if no reply came."""
     size_bytes: int = 0
     probe: bool = False
     message: str = ""
-    """Names the message: one that fails again and again is one failure of the hop. Empty = each counts."""
+    """Identifies the message, so that its repeated failures count as one failure of the hop. If empty, each counts."""
     reason: str = ""
     """Reply text or error, for people."""
     mail: MailFacts | None = None
     """Set if the result may show which mail a hop refuses."""
     unclear: bool = False
-    """The refusal leaves open whether it is about the message, its sender or us."""
+    """The reply does not say whether the message, its sender or this node is the reason for the refusal."""
     for_now: bool = False
-    """It was refused with 4yz."""
+    """The message was deferred with a 4yz reply."""
     session_refused: bool = False
-    """It was refused with 421 before the message was named: there may be too many sessions."""
+    """The host answered 421 before the transaction began, so this node may have too many sessions there."""
     recipients_max: int = 0
-    """The host took so many recipients of the message, and no more; 0 = all."""
+    """The host accepted only this many recipients of the message; 0 if it set no limit."""
 
 
 class CandidateVerdict(enum.StrEnum):
@@ -158,19 +159,19 @@ class CandidateVerdict(enum.StrEnum):
     OUTRANKED = "outranked"
     """Allowed, but another candidate came first in the order."""
     NO_GAIN = "no-gain"
-    """Its backlog is as deep as ours, or it is no nearer to an exit."""
+    """The peer's backlog is as large as this node's, or the peer is no nearer to an exit."""
     NO_SLOT = "no-slot"
     """All transactions that the link's window allows are in flight."""
     EDGE_DOWN = "edge-down"
     IN_TRACE = "in-trace"
-    """The message was there already."""
+    """The message has already visited this relay."""
     BACKING_OFF = "backing-off"
     """This message failed there a moment ago."""
     REFUSING = "refusing"
-    """It refuses the mail of this class, or of this sender."""
+    """The hop refuses the mail of this class or of this sender."""
     POLICY = "policy"
     NO_PATH = "no-path"
-    """No exit of the class can be reached through it."""
+    """No exit of the class can be reached through this hop."""
     NO_TRANSIT = "no-transit"
     DRAINING = "draining"
     PINNED_ELSEWHERE = "pinned-elsewhere"
@@ -209,24 +210,24 @@ class Candidate:
     reason: str
     """One clause for people: why it won or lost."""
     serves: bool = True
-    """It is an exit of the class, or a relay that reaches one without us and takes mail."""
+    """The hop is an exit of the class, or a relay that accepts mail and reaches an exit without this node."""
     usable: bool = True
-    """Its state permits mail at all."""
+    """The link's state permits mail."""
     awaits_probe: bool = False
-    """Nothing has succeeded since it was down: a probe goes first."""
+    """Nothing has succeeded since the link was down, so a probe is sent before any message."""
     free_slots: int = 0
     free_slots_in_panic: int = 0
-    """The same when most exits of the class are in trouble and caution is off."""
+    """The free slots if most exits of the class are in trouble, so that suspicion and penalties are ignored."""
     stride: float = 0.0
-    """Among free exits the smallest wins: sent lately for its weight, plus cost in seconds."""
+    """Recently sent messages divided by the link's weight, plus its cost. The free exit with the smallest wins."""
     sideways: float = 0.0
     """Messages by which a relay that is no nearer must be emptier."""
     plan_share: float | None = None
     """What the joint plan sends to this relay, or to the exits together, 0..1; None = nothing is planned here."""
     plan_stride: float = math.inf
-    """Sent lately for that share: the smallest is furthest behind. The same for all exits."""
+    """Recently sent messages divided by `plan_share`. The smallest is furthest behind. All exits have one value."""
     tags: tuple[str, ...] = ()
-    """Of the smart host or peer, as its operator set them."""
+    """The operator's tags of the smart host or peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,7 +236,7 @@ class Pin:
 
     hop: Hop
     until: float
-    """Monotonic seconds; the end of the order."""
+    """When the pin expires, in monotonic seconds."""
 
 
 @value
@@ -251,11 +252,11 @@ class RouteQuery:
     """The hop of an in-doubt transfer: it is tried first."""
     size_bytes: int = 0
     peers_only: bool = False
-    """Its next attempt is not due: while this relay drains another one may take it over, but no exit."""
+    """The message's retry is not due. While this relay drains, another relay may take the message, but no exit."""
     mail: MailFacts | None = None
-    """Given while some hop refuses mail."""
+    """The properties of the message. They are needed only while some hop refuses mail."""
     refused_by: tuple[Hop, ...] = ()
-    """Exits that refused it for a reason which may not be its own; they are in `avoid`, too."""
+    """The exits that refused the message for a reason that may be their own. They are also in `avoid`."""
 
 
 NO_QUERY = RouteQuery("")
@@ -263,7 +264,7 @@ NO_QUERY = RouteQuery("")
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The answer for one message. `chosen is None` means hold: waiting is correct in store-and-forward."""
+    """The routing decision for one message. If `chosen` is None, the message waits."""
 
     class_id: str
     chosen: Hop | None
@@ -283,7 +284,7 @@ class Decision:
     draining: bool = False
     """This relay hands its mail to any other that reaches an exit, regardless of the backlog there."""
     pin: Pin | None = None
-    """In force at `now`."""
+    """The pin that is in force at `now`, if any."""
 
 
 # -- changes that the engine reports to its caller ---------------------------------------------------------------------
@@ -298,12 +299,12 @@ class Transition:
     after: HopState
     reason: str
     quiet: bool = False
-    """A trial of a closed link began, or failed as the one before: no news."""
+    """The change is not worth reporting: a trial of a closed link began, or failed like the previous one."""
 
 
 @dataclass(frozen=True, slots=True)
 class RefusalChange:
-    """A hop that answers began to refuse a class of mail, or takes it again: one log line, one advertisement."""
+    """A reachable hop began to refuse a class of mail, or accepts it again. This is logged and advertised."""
 
     hop: Hop
     class_id: str
@@ -311,20 +312,20 @@ class RefusalChange:
     """The last refusal."""
     refusing: bool
     lasted_s: float = 0.0
-    """How long it refused the class, when it takes it again."""
+    """For how long the hop refused the class, if it accepts it again."""
 
 
 @value
 class RoutingChanges:
-    """What a call changed, for the shell to act on: log, advertise, ask again for held mail, wake deferred mail."""
+    """What a call to the engine has changed. The caller logs it, advertises it, and retries the affected mail."""
 
     transitions: tuple[Transition, ...] = ()
     opened: tuple[Hop, ...] = ()
-    """Hops that take mail again: deliveries deferred for the classes they lead to are due now."""
+    """Hops that accept mail again. Deferred deliveries of the classes that use them are due now."""
     woken: tuple[str, ...] = ()
-    """Classes whose deferred deliveries are due now: what held them is over."""
+    """Classes whose deferred deliveries are due now, because the reason for deferring them has gone."""
     routes_changed: bool = False
-    """Ranks or candidates changed: held deliveries are asked again."""
+    """Ranks or candidates have changed, so waiting deliveries must be routed again."""
     links_changed: bool = False
     """`RoutingEngine.links` differs enough to be advertised."""
     refusals: tuple[RefusalChange, ...] = ()
@@ -333,7 +334,7 @@ class RoutingChanges:
 
     @property
     def is_news(self) -> bool:
-        """More than trials of closed links that went as those before."""
+        """Whether anything has changed other than quiet trials of closed links."""
         loud = any(not change.quiet for change in self.transitions)
         return bool(loud or self.refusals or self.opened or self.woken or self.routes_changed or self.links_changed)
 
@@ -358,9 +359,9 @@ class ExitHop:
     window_max: int = 20
     terms: Terms = NO_TERMS
     reserve: float = 0.0
-    """Share of its capacity that planning leaves alone."""
+    """The share of the exit's capacity that planning leaves unused."""
     messages_per_minute: int = 0
-    """That it takes from the whole cluster; 0 = any number."""
+    """Most messages a minute that the exit accepts from the whole cluster; 0 for no limit."""
     shared_window: bool = False
     """`window_max` is for the whole cluster."""
 

@@ -1,21 +1,18 @@
-"""The routing engine: measurements and gossip in, decisions with reasons out. Pure: `now` and `rng` are arguments.
+"""The routing engine, which turns measurements and gossip into decisions with reasons. Pure.
 
-    router.adjacency     this node's links: breakers, estimators, probes, advertisements
-    router.backlog       undelivered mail here and at the neighbours
-    router.topology      this node's links and the link-state database as a graph
-    router.ranks         distances to the exits
-    router.flow          bound, bottleneck, paths (networkx)
-    router.plan_input    links and demands of the database, as input of the plan
-    router.plan          the plan: a flow with the least delay
-    router.plan_refresh  keeps the plan current, off the message path
-    router.forwarding    the rule, per message
-    router.class_views   what the rule reads of a class: built when ranks change
-    router.refusals      mail that hops refuse although they answer
-    router.host_replies  what follows from refusals and limits of hosts
-    router.explanations  answers for people; `candidates` judges each link, `whatif` forecasts
+    links.adjacency        this node's links: breakers, estimators, probes and advertisements
+    links.refusals         mail that hops refuse although they are up
+    planning.topology      the cluster as a networkx graph, and the ranks: distances from the exits
+    planning.flow          maximum flow, bottleneck and best paths
+    planning.plan          the joint plan, a flow with the least delay; `plan_refresh` keeps it current
+    choice.backlog         undelivered mail here and at the neighbours
+    choice.class_views     the links and ranks of each class, rebuilt when ranks change
+    choice.forwarding      the rule that is applied to each message
+    choice.host_replies    the effects of refusals and limits on that choice
+    explain                explanations, forecasts and the graph for users
 
 Callers ask only when a slot may be free, so that mail is not assigned early. Ranks are computed again only when
-membership, policy, a state or a weight changed: never because of load or latency.
+membership, policy, a link's state or a weight has changed, never because of load or latency.
 """
 
 from __future__ import annotations
@@ -72,7 +69,7 @@ class RoutingEngine:
         now: float,
         tags: Sequence[str] = (),
     ) -> None:
-        """`tags`: of this node."""
+        """Create an engine without measurements. `tags` are this node's own."""
         self._node_id = NodeId(node_id)
         self.planning = Planning(node_id)
         self._adjacency = Adjacency(table, exits, settings, rng, now, tags=tags)
@@ -82,7 +79,7 @@ class RoutingEngine:
         """How much more this node can take, for its advertisement."""
         self._forwarding = ForwardingRule(node_id, settings, self._backlogs)
         self.refusals = Refusals()
-        """While this is true, queries must identify their mail."""
+        """The known refusals. While there are any, queries must set `RouteQuery.mail`."""
         self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals)
         self._replies = HostReplies(self._views, self._adjacency, self.refusals, self.limits)
         self._graphs = UserGraphs(node_id, node_name, self._views, self._adjacency)
@@ -106,10 +103,10 @@ class RoutingEngine:
         tags: Sequence[str] = (),
         anew: Collection[Hop] = (),
     ) -> RoutingChanges:
-        """Replace routes, exits and tags. `anew`: exits that now stand for another server.
+        """Replace the routes, exits and tags. `anew` are exits whose names now stand for a different server.
 
-        Stored mail of a removed class has no exit here: its store must give it another class. The caller also removes
-        pins and drains of removed classes and hops. Classes with a new exit are woken.
+        Stored mail of a removed class has no exit here, so the store must give it another class. The caller must also
+        remove the pins and drains of removed classes and hops. Classes that have a new exit are woken.
         """
         table = RouteTable(rules)
         added = self._adjacency.reconfigure(table, exits, now, tags=tags, anew=anew)
@@ -123,7 +120,10 @@ class RoutingEngine:
 
     @property
     def draining(self) -> bool:
-        """This node is leaving: its mail goes to peers as readily as to exits, and it advertises no headroom."""
+        """Whether this node is leaving.
+
+        Its mail then goes to peers as readily as to exits, and it advertises no headroom.
+        """
         return self._forwarding.draining
 
     @draining.setter
@@ -133,7 +133,7 @@ class RoutingEngine:
 
     @property
     def pins(self) -> Mapping[str, Pin]:
-        """Class id -> pin; one may be over and not yet forgotten."""
+        """The pins by class id. A pin may have expired without being removed yet."""
         return self._views.pins
 
     # -- news ----------------------------------------------------------------------------------------------------------
@@ -162,7 +162,10 @@ class RoutingEngine:
         return RoutingChanges(transitions, woken=woken, routes_changed=True, links_changed=news, limits_changed=limited)
 
     def peer_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
-        """The gossip session with a peer began or was lost: the fast path of failure detection."""
+        """Record that the gossip session with a peer began or was lost.
+
+        This is the quickest way to detect a failure.
+        """
         return self._after(self._adjacency.note_session(node_id, up, now), now)
 
     def set_backlog(self, class_id: str, count: int, oldest_s: float = 0) -> None:
@@ -170,7 +173,7 @@ class RoutingEngine:
         self._backlogs.set_own(class_id, count, oldest_s)
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
-        """Messages that clients submitted since the last call, by class: the demand that is planned for."""
+        """Record how many messages of each class clients have submitted since the last call, as demand for the plan."""
         self._backlogs.note_arrivals(
             {name: count for name, count in counts.items() if not name.startswith(DIRECT_PREFIX)}, now
         )
@@ -180,25 +183,25 @@ class RoutingEngine:
         self._backlogs.hear_acknowledgement(node_id, backlogs, now)
 
     def ensure_class(self, class_id: str) -> None:
-        """Add a class by its id. One of direct delivery gets its link with its first decision."""
+        """Add a class by its id if a route has it. A direct class gets its link at its first decision."""
         self._views.ensure_class(class_id)
 
     def is_too_large(self, class_id: str) -> bool:
-        """No exit of its route takes mail of the class: it can never leave."""
+        """Return True if the mail of a class is too large for every exit of its route."""
         return self._views.find_class(class_id).too_large
 
     # -- orders --------------------------------------------------------------------------------------------------------
 
     def drain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """Start nothing new on a hop, by order of the operator."""
+        """Start no new transactions on a hop, because an operator is draining it."""
         return self._after(self._adjacency.drain(hop, reason, now), now)
 
     def undrain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """It may be used again, after a trial."""
+        """End the drain of a hop. It is used again after a trial."""
         return self._after(self._adjacency.undrain(hop, reason, now), now)
 
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
-        """Why a class cannot be pinned to a hop; empty if it can."""
+        """Return why a class cannot be pinned to a hop, or an empty string if it can."""
         self._views.ensure_class(class_id)
         if class_id not in self._views.classes:
             return f"there is no class {class_id!r} here; there are: {', '.join(sorted(self._views.classes)) or 'none'}"
@@ -211,7 +214,7 @@ class RoutingEngine:
         return "" if self._adjacency.get(hop) is not None else f"there is no {hop.id} here"
 
     def pin(self, class_id: str, hop: Hop, until: float, now: float) -> RoutingChanges:
-        """Send all mail of the class to this hop until `until`; it waits while the hop is down."""
+        """Send all mail of a class to one hop until the time `until`. The mail waits while that hop is down."""
         self._views.ensure_class(class_id)
         self._views.pins[class_id] = Pin(hop, until)
         self._views.forget_class(class_id)
@@ -227,7 +230,7 @@ class RoutingEngine:
     # -- deciding ------------------------------------------------------------------------------------------------------
 
     def pick(self, query: RouteQuery, now: float) -> tuple[Hop | None, str]:
-        """Where a message goes now, or None to hold, and the rule that decided."""
+        """Return the next hop of a message, or None if it must wait, and the rule that decided."""
         view = self._views.of(query.class_id, now)
         if query.mail is not None:
             trial = self._replies.find_trial(query, view, now)
@@ -243,19 +246,19 @@ class RoutingEngine:
         return (edge.hop if edge is not None else None), rule
 
     def free_slots(self, hop: Hop, now: float) -> int:
-        """Further transactions that may begin with a hop now."""
+        """Return how many more transactions may begin with a hop now."""
         edge = self._adjacency.get(hop)
         return edge.free_slots(now) if edge is not None else 0
 
     def has_alternative(self, class_id: str, tried: Collection[Hop], now: float, *, trace: Sequence[str] = ()) -> bool:
-        """True if another exit could take a message of the class: one here, or that of a relay not in its `trace`."""
+        """Return True if an exit that was not `tried` could take a message, here or at a relay outside its `trace`."""
         view = self.view(class_id, now)
         if any(edge.usable and edge.hop not in tried for edge in view.exits):
             return True
         return any(self._forwarding.find_other_exits(view, tried, trace))
 
     def standing(self, hop: Hop, class_id: str, mail: MailFacts, since: float, now: float) -> Standing:
-        """What a hop that refused a message at `since` did with the mail of others after it."""
+        """Report how a hop has treated other mail since it refused this message at the time `since`."""
         return self._replies.standing(hop, class_id, mail, since, now)
 
     def _choose(self, query: RouteQuery, view: ClassView, now: float) -> tuple[MeasuredLink | None, str]:
@@ -263,29 +266,29 @@ class RoutingEngine:
         return self._forwarding.choose(query, view, preferred, now, self.planning.of_class(query.class_id))
 
     def view(self, class_id: str, now: float) -> ClassView:
-        """What the rule reads for every message of a class: for other rules to compare with."""
+        """Return the links and ranks of a class. Simulations use this to compare other routing rules."""
         return self._views.of(class_id, now)
 
     @property
     def backlogs(self) -> Backlogs:
-        """Undelivered mail here and at the neighbours; for reading only."""
+        """The undelivered mail here and at the neighbours. Callers must not change it."""
         return self._backlogs
 
     def decide(self, query: RouteQuery, now: float) -> Decision:
-        """The same choice, with every link of this node as a candidate and its verdict. Not for every message."""
+        """Choose a next hop, and give the verdict on every link of this node. This is too slow for every message."""
         view = self.view(query.class_id, now)
         chosen, rule = self._choose(query, view, now)
         return self._explanations.describe(query, chosen, rule, now)
 
     def burst(self, hop: Hop, rule: str, now: float) -> int:
-        """For how many messages with the same query an answer of `pick` holds, if they are there at the same time."""
+        """Return for how many simultaneous messages with the same query one answer of `pick` is valid."""
         edge = self._adjacency.get(hop)
         return edge.burst(now) if edge is not None and rule in (PLANNED, PLANNED_PEER) else 1
 
     def begin(
         self, hop: Hop, class_id: str, now: float, size_bytes: int = 0, message: str = "", count: int = 1
     ) -> None:
-        """A transaction starts on a hop, or a `burst` of them: each takes a slot."""
+        """Record that `count` transactions start on a hop. Each takes a slot."""
         if self.refusals:
             self.refusals.begin_trial(hop, class_id, message, now)
         edge = self._adjacency.get(hop)
@@ -299,14 +302,17 @@ class RoutingEngine:
             plan.note(None if edge.exit else hop.name, now, count)
 
     def record(self, outcome: AttemptOutcome, class_id: str, now: float) -> RoutingChanges:
-        """An attempt or a probe ended."""
+        """Record the outcome of an attempt or a probe."""
         changes = self._after(self._adjacency.record(outcome, now), now)
         return changes if outcome.mail is None else self._replies.learn(outcome, class_id, changes, now)
 
     def record_accepted(
         self, hop: Hop, latencies_s: Sequence[float], size_bytes: int, began: float, now: float
     ) -> bool:
-        """A hop accepted messages, of which the first `began` then. False: one may be news, so `record` each."""
+        """Record that a hop accepted several messages, the first of which was begun at `began`.
+
+        Return False, recording nothing, if they might change the link's state; the caller must then `record` each one.
+        """
         edge = self._adjacency.get(hop)
         if edge is None or began < edge.began_at or not edge.steady or self.refusals:
             return False
@@ -316,7 +322,7 @@ class RoutingEngine:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def next_timer(self, now: float) -> float | None:
-        """When `on_timer` has something to do at the latest; None = nothing foreseen."""
+        """Return the latest time at which `on_timer` must be called, or None if nothing is scheduled."""
         ends = [pin.until for pin in self._views.pins.values()]
         return min((at for at in (self._adjacency.next_timer(), *ends) if at is not None), default=None)
 
@@ -334,23 +340,26 @@ class RoutingEngine:
         return self._replies.on_timer(changes, now)
 
     def probes_due(self, now: float) -> tuple[Hop, ...]:
-        """Hops to probe now; each is marked as being probed until its outcome is recorded."""
+        """Return the hops to probe now. Each is marked as being probed until its outcome is recorded."""
         return self._adjacency.take_probes(now)
 
     # -- the plan ------------------------------------------------------------------------------------------------------
 
     def begin_plan(self, now: float) -> bool:
-        """True if a new plan is due or under way: call `plan_step` until it returns False."""
+        """Return True if a new plan is due or in progress. The caller then calls `plan_step` until it returns False."""
         return self.planning.begin(self._views.topology, self._views.classes, now)
 
     def plan_step(self, now: float) -> bool:
-        """A millisecond or so of work on the plan; True if there is more."""
+        """Work on the plan for about a millisecond. Return True if there is more to do."""
         return self.planning.step(now)
 
     # -- showing -------------------------------------------------------------------------------------------------------
 
     def links(self, now: float) -> tuple[LinkState, ...]:
-        """This node's links for an advertisement, sorted by hop id. Classes that an exit refuses are left out."""
+        """Return this node's links for an advertisement, sorted by hop id.
+
+        Classes that an exit refuses are left out.
+        """
         links = self._adjacency.links(now)
         if not self.refusals:
             return links
@@ -361,40 +370,46 @@ class RoutingEngine:
         )
 
     def edges(self) -> list[MeasuredLink]:
-        """This node's links, read-only, for metrics. There can be ten thousand: do not compute all scores at once."""
+        """Return this node's links for metrics, to be read only.
+
+        There can be ten thousand, so process them in parts.
+        """
         return list(self._adjacency.all())
 
     def describe(self, hop: Hop) -> str:
-        """Its id, for people: a peer's with the name of the node."""
+        """Return a hop's id for display, with a peer's name in place of its node id."""
         edge = self._adjacency.get(hop)
         return f"{hop.kind}:{edge.label}" if edge is not None and not edge.exit else hop.id
 
     def load(self, now: float) -> Load:
-        """This node's backlogs for an advertisement."""
+        """Return this node's backlogs and headroom for an advertisement."""
         headroom = 0 if self.draining else self.headroom_permille
         return Load(headroom_permille=headroom, classes=self._backlogs.load())
 
     def state_of(self, hop: Hop) -> HopState | None:
-        """State of the link to a hop; None without a link."""
+        """Return the state of the link to a hop, or None if there is no link."""
         edge = self._adjacency.get(hop)
         return edge.breaker.state if edge is not None else None
 
     @property
     def class_ids(self) -> list[str]:
-        """Of the routing table, sorted."""
+        """The ids of all classes in the routing table, sorted."""
         return sorted(self._views.classes)
 
     def row(self, class_id: str, now: float) -> RouteRow:
-        """The decision that a fresh message of the class would get."""
+        """Return the routing table's row for a class: the decision that a new message would get."""
         exits = self._views.find_class(class_id).exits
         return RouteRow(class_id, exits, self.decide(RouteQuery(class_id), now), self._backlogs.here(class_id))
 
     def rows(self, now: float) -> tuple[RouteRow, ...]:
-        """The routing table."""
+        """Return the whole routing table."""
         return tuple(self.row(class_id, now) for class_id in self.class_ids)
 
     def explain(self, query: RouteQuery, now: float) -> Explanation:
-        """The decision with bound, bottleneck and alternatives. Walks the graph: not for every message."""
+        """Return the decision with the maximum flow, the bottleneck and the best paths.
+
+        This is too slow for every message.
+        """
         return self._explanations.explain(self.decide(query, now), now)
 
     def graph(self, class_id: str, now: float) -> MeshGraph:
@@ -410,24 +425,24 @@ class RoutingEngine:
         at: Sequence[str] = (),
         offered_mps: Mapping[str, Mapping[str, float]] | None = None,
     ) -> tuple[WhatIfAnswer, ...]:
-        """Where the mail of each class would go, now and after the changes. Walks the graph: not for every message.
+        """Forecast where the mail of each class goes, now and under a hypothesis. This is too slow for every message.
 
-        `load_mps`: of each class, spread evenly over the relays `at` (node ids; none = all that do not drain); None =
-        as much as they can deliver now. `offered_mps`: instead of both, class id -> node id -> messages a second.
-        Classes of single domains are left out.
+        `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
+        node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both: it gives the
+        messages a second by class id and node id. Classes of single domains are left out.
         """
         return self._explanations.what_if(hypothesis, now, load_mps=load_mps, at=at, offered_mps=offered_mps)
 
     # -- private -------------------------------------------------------------------------------------------------------
 
     def _after(self, changes: RoutingChanges, now: float) -> RoutingChanges:
-        """Ways may have opened or closed."""
+        """Update the ranks for the links that `changes` has opened or closed, and return `changes`."""
         if changes.transitions or changes.opened:
             self._views.reweigh(now, {*(change.hop for change in changes.transitions), *changes.opened})
         return changes
 
     def _forget_pins(self, now: float) -> tuple[str, ...]:
-        """Remove expired pins; returns their classes."""
+        """Remove the expired pins, and return their classes."""
         over = tuple(class_id for class_id, pin in self._views.pins.items() if now >= pin.until)
         for class_id in over:
             del self._views.pins[class_id]

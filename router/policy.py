@@ -1,13 +1,13 @@
-"""Maps recipient domains to classes, and classes to the exits that may serve them.
+"""Maps recipient domains to classes, and classes to the exits and relays that may carry them. Pure.
 
-A class is the unit that is queued, ranked and balanced: all mail that may leave through the same exits. Its id is
-`NAME` of the route for mail that every exit takes, `NAME>LIMIT` for mail that is larger than LIMIT bytes, which some of
-them do not, and `mx:DOMAIN` under direct delivery.
+A class is the unit that is queued, ranked and balanced: all mail that may leave through the same exits. Its id is the
+route's `NAME` for mail that every exit accepts, `NAME>LIMIT` for mail larger than LIMIT bytes, which some exits refuse,
+and `mx:DOMAIN` for direct delivery.
 
-Rules may be for some senders and users only. Of the rules for a recipient's domain, the most specific domain comes
-first, then the order of the file; the first one that also matches sender and user decides.
+A rule may apply only to some senders and users. The rules for a recipient's domain are tried from the most specific
+domain to the least, then in the order of the file. The first one that also matches the sender and user decides.
 
-Policies of routes: the properties of exits and relays, and what a class of mail requires of them. Pure.
+A route's policy is applied to the topology before ranks are computed, not to single messages:
 
     rule           an exit is excluded if                   a relay is excluded if
     require_tags   it lacks one of them                     it lacks one of them
@@ -16,10 +16,9 @@ Policies of routes: the properties of exits and relays, and what a class of mail
     transit        never                                    the route has transit = false
     size           it takes no message of that size         never
 
-The exchangers of a domain have the tags of the relay that delivers to them, because there the mail leaves the cluster.
-They promise no encryption, but the delivering relay enforces the `tls_min` of its route. For another relay this is
-known only if its routes are the same (`routes_digest`).
-Policies are applied to the topology before ranks are computed, not to single messages.
+MX hosts have the tags of the relay that delivers to them, because the mail leaves the cluster there. They promise no
+encryption, but the delivering relay enforces the `tls_min` of its route. Another relay is known to do so only if it has
+the same routes (`routes_digest`).
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ class Terms:
     """The properties of an exit."""
 
     tags: tuple[str, ...] = ()
-    """Sorted."""
+    """The operator's labels, sorted."""
     tls: TlsLevel = TlsLevel.NONE
     size_bytes_max: int = 0
-    """0 = any size."""
+    """The largest message that the exit accepts; 0 for no limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +47,9 @@ class PolicyRefusal:
     """Why a policy excludes an exit or relay."""
 
     rule: str
-    """As the operator set it: `require_tags eu`."""
+    """The rule as the operator set it, such as `require_tags eu`."""
     found: str
-    """`it lacks eu`"""
+    """How the exit or relay breaks the rule, such as `it lacks eu`."""
 
     def __str__(self) -> str:
         return f"{self.rule}: {self.found}"
@@ -64,12 +63,12 @@ class RoutePolicy:
     forbid_tags: tuple[str, ...] = ()
     tls_min: TlsLevel = TlsLevel.NONE
     transit: bool = True
-    """False: only by exits of this node, never through other relays."""
+    """If False, the mail must leave by an exit of this node, and never passes through other relays."""
     above_bytes: int = 0
     """Messages of the class are larger than this; 0 = of any size that all exits take."""
 
     def refuse_exit(self, terms: Terms) -> PolicyRefusal | None:
-        """Why mail of the class may not leave by an exit; None if it may."""
+        """Return why the policy excludes an exit with these properties, or None if it is allowed."""
         refusal = self._refuse_tags(terms.tags)
         if refusal is not None:
             return refusal
@@ -80,7 +79,7 @@ class RoutePolicy:
         return None
 
     def refuse_relay(self, tags: Collection[str]) -> PolicyRefusal | None:
-        """Why mail of the class may not be handed to another relay; None if it may."""
+        """Return why the policy excludes another relay with these tags, or None if it is allowed."""
         if not self.transit:
             return PolicyRefusal("transit no", "it is another relay")
         return self._refuse_tags(tags)
@@ -101,21 +100,21 @@ class RoutePolicy:
 
 
 KEEPS_ANY_FLOOR = TlsLevel.VERIFIED
-"""The TLS level of deliveries to a domain's exchangers by a relay with the same routes: no `tls_min` is higher."""
+"""The TLS level of deliveries to MX hosts by a relay with the same routes. It satisfies every `tls_min`."""
 ANY_WAY = RoutePolicy()
-"""No requirements."""
+"""The policy without any requirements."""
 NO_TERMS = Terms()
-"""No tags, no promised encryption, no size limit."""
+"""The properties of an exit without tags, promised encryption or size limit."""
 
 
 MX_VIA = "mx"
-"""The `via` word of a route that delivers to the destination's own mail exchangers."""
+"""The `via` word of a route that delivers to the destination's own MX hosts."""
 DIRECT_PREFIX = f"{MX_VIA}:"
 ABOVE = ">"
-"""Between a route's name and the size that the mail of a class exceeds."""
+"""Separates a route's name from the size that the mail of a class exceeds."""
 LIMIT_DIGITS_MAX = 16
 CLASS_CACHE_MAX = 10_000
-"""Domains remembered; beyond it the cache starts again, so that clients cannot make it grow."""
+"""Most domains whose classes are cached. The cache is cleared when full, so that clients cannot make it grow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +128,7 @@ class RouteRule:
     """Smart-host names, or the one word `mx`."""
     policy: RoutePolicy = ANY_WAY
     terms: tuple[Terms, ...] = ()
-    """Of each smart host of `via`, in its order; empty = nothing is known of them."""
+    """The properties of each smart host in `via`, in the same order; empty if they are not known."""
     senders: tuple[str, ...] = ()
     """Lower-case patterns of reverse-paths, `<>` for the null one; empty = any."""
     users: tuple[str, ...] = ()
@@ -141,23 +140,26 @@ class RouteRule:
         return bool(self.senders or self.users)
 
     def matches(self, sender: str, user: str) -> bool:
-        """True if the rule applies to mail of this sender and user (empty = not authenticated)."""
+        """Return True if the rule applies to this sender and user.
+
+        An empty user is a client that has not authenticated.
+        """
         return _matches(self.senders, sender.lower() or "<>") and (
             not self.users or (bool(user) and _matches(self.users, user.lower()))
         )
 
     @property
     def direct(self) -> bool:
-        """True for delivery to the destination's own mail exchangers."""
+        """Whether the route delivers directly to the MX hosts of the recipient's domain."""
         return self.via == (MX_VIA,)
 
     def allowed(self, policy: RoutePolicy | None = None) -> list[Terms]:
-        """Terms of the smart hosts that its policy (or another) allows."""
+        """Return the properties of the smart hosts that `policy` allows; by default the rule's own policy."""
         asked = self.policy if policy is None else policy
         return [terms for terms in self.terms or (NO_TERMS,) * len(self.via) if asked.refuse_exit(terms) is None]
 
     def limits(self) -> list[int]:
-        """Sizes above which fewer of its smart hosts take a message, ascending."""
+        """Return the size limits of the allowed smart hosts, ascending."""
         return sorted({terms.size_bytes_max for terms in self.allowed() if terms.size_bytes_max})
 
 
@@ -168,7 +170,7 @@ class DestinationClass:
     class_id: str
     """`NAME`, `NAME>LIMIT` or `mx:DOMAIN`, as in the docstring of this module."""
     exits: tuple[str, ...]
-    """Hop ids, sorted: all that the route names, also those that the policy leaves out."""
+    """The sorted hop ids of all exits that the route names, including those that its policy excludes."""
     policy: RoutePolicy = ANY_WAY
     larger: tuple[DestinationClass, ...] = ()
     """The classes of the same route for larger mail, ascending."""
@@ -177,11 +179,11 @@ class DestinationClass:
 
     @property
     def served_as(self) -> str:
-        """The name under which relays advertise that an exit serves it."""
+        """The name under which relays advertise that an exit serves this class."""
         return split_class_id(self.class_id)[0]
 
     def for_size(self, size_bytes: int) -> DestinationClass:
-        """The class of a message of this size with the same destination."""
+        """Return the class of the same route for a message of this size."""
         found = self
         for larger in self.larger:
             if size_bytes <= larger.policy.above_bytes:
@@ -211,25 +213,28 @@ class RouteTable:
                     self._exact.setdefault(domain, []).append(rule)
 
     def classify(self, domain: str, size_bytes: int = 0, sender: str = "", user: str = "") -> DestinationClass | None:
-        """Class of mail to a lower-case domain; None when no rule matches (the recipient is unroutable)."""
+        """Return the class of mail to a lower-case domain, or None if no rule matches."""
         for rule, found in self._cache.get(domain) or self._find_candidates(domain):
             if not (rule.senders or rule.users) or rule.matches(sender, user):
                 return found.for_size(size_bytes) if found.larger else found
         return None
 
     def find_rule(self, domain: str, sender: str = "", user: str = "") -> RouteRule | None:
-        """The rule that takes mail to a lower-case domain, for people; None when no rule matches."""
+        """Return the rule for mail to a lower-case domain, or None if no rule matches."""
         return next((rule for rule, _ in self._find_candidates(domain) if rule.matches(sender, user)), None)
 
     def classes(self) -> list[DestinationClass]:
-        """All that have a name of their own and take mail; those of single domains are found when they are needed."""
+        """Return the classes of all named routes that can deliver mail.
+
+        Classes of single domains are made on demand.
+        """
         named = sorted(self._named.values(), key=lambda item: item.class_id)
         return [item for base in named for item in (base, *base.larger) if not item.too_large]
 
     def find_class(self, class_id: str) -> DestinationClass | None:
-        """A class by its id; None for one that no rule has.
+        """Return the class with this id, or None if no rule has it.
 
-        Mail may have been stored under a limit that is another one now: what `NAME>LIMIT` means is in its name.
+        Mail may have been stored under a size limit that has changed since, so the limit is taken from the id.
         """
         if class_id.startswith(DIRECT_PREFIX):
             domain = class_id.removeprefix(DIRECT_PREFIX)
@@ -240,11 +245,11 @@ class RouteTable:
         return _build_larger(rule, self._named[name], above_bytes) if rule is not None else None
 
     def digest(self) -> str:
-        """Hash of the rules, 16 hexadecimal digits: nodes that route differently are shown to the operator."""
+        """Return a hash of the rules in 16 hexadecimal digits, which shows whether two nodes have the same routes."""
         return hashlib.sha256("\n".join(map(_describe, self.rules)).encode()).hexdigest()[:16]
 
     def size_bytes_max(self) -> int:
-        """The largest message that any destination takes; 0 = there is no limit."""
+        """Return the size of the largest message that any route accepts; 0 if there is no limit."""
         found = 0
         for rule in self.rules:
             largest = self._named[rule.name].larger[-1:] if not rule.direct else ()
@@ -287,7 +292,7 @@ def _matches(patterns: tuple[str, ...], text: str) -> bool:
 
 
 def split_class_id(class_id: str) -> tuple[str, int]:
-    """The route's name (or `mx:DOMAIN`), and the size that the mail exceeds: 0 = mail that every exit takes."""
+    """Split a class id into the route's name, or `mx:DOMAIN`, and the size that its mail exceeds, or 0."""
     name, _, limit = class_id.partition(ABOVE)
     return (name, int(limit)) if limit.isdecimal() and len(limit) <= LIMIT_DIGITS_MAX else (class_id, 0)
 
@@ -311,7 +316,10 @@ def _build_larger(rule: RouteRule, base: DestinationClass, above_bytes: int) -> 
 
 
 def _describe(rule: RouteRule) -> str:
-    """A rule as text. Terms that are not set are left out, so that nodes without these terms have the same digest."""
+    """Return a rule as text for the digest.
+
+    Unset terms are left out, so that older releases compute the same digest.
+    """
     words = [rule.name, ",".join(rule.domains), ",".join(rule.via)]
     asked = rule.policy
     words += [f"require={','.join(asked.require_tags)}"] if asked.require_tags else []

@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True)
 def value(kind: type[T]) -> type[T]:
-    """Like `dataclass(frozen=True, slots=True)`, but made, compared and hashed natively, as a `msgspec.Struct`.
+    """Turn a class into a frozen `msgspec.Struct`, which is quicker to create, compare and hash than a dataclass.
 
-    `dataclasses.replace` and `asdict` take its instances. The class has no bases, and its defaults are plain values.
+    `dataclasses.replace` and `asdict` accept its instances. The class must have no bases, and only plain defaults.
     """
     body = {name: item for name, item in vars(kind).items() if name not in ("__dict__", "__weakref__")}
     options = {"frozen": True, "weakref": True}

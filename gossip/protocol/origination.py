@@ -240,8 +240,7 @@ class Origination:
         return max(min([*times, self._refresh_at]), self._reissues.pause_until)
 
     def reissue(self, heard: Version, now: float, wall: int) -> tuple[bool, bool]:
-        """Schedule all records with a higher version, because a peer has a newer one than was issued here (RFC 2328
-        13.4).
+        """Schedule all records again, because a peer has a newer version than was issued here (RFC 2328 13.4).
 
         Return whether a new epoch began, and whether another machine seems to use this node's key.
         """

@@ -1,9 +1,9 @@
-"""Undelivered mail by class: here, and at the neighbours as they advertised it. Pure.
+"""Counts undelivered mail by class, on this node and on its neighbours. Pure.
 
-A neighbour's figure on an acknowledgement is newer than its advertised load, so it counts for `fresh_s`, or until a
-load arrives that must have been measured later. After that the advertised load counts again, even if it is older: it is
-still valid, because a changed load would have been advertised. A class that the neighbour does not name has no mail
-there.
+A neighbour reports its backlog in two ways: in its acknowledgement of a transfer, and by gossip. The acknowledgement is
+newer, so it is used for `fresh_s`, or until gossip brings a figure that must have been measured later. After that the
+gossiped figure is used again even if it is older, because a change would have been advertised. A class that a neighbour
+does not list has no mail there.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ from router.value import value
 
 ACKNOWLEDGEMENT, GOSSIP, UNKNOWN = "acknowledgement", "gossip", "unknown"
 FAST_TAU_S, SLOW_TAU_S = 5.0, 20.0
-"""Time constants of the arrivals: the slow mean is advertised, unless the fast one differs much from it."""
+"""Time constants of two averages of the arrival rate. The slow one is advertised, unless the fast one differs greatly.
+"""
 JUMP_RATIO, JUMP_MESSAGES = 1.5, 10.0
-"""Much is this factor and this many messages: less is chance (3 sigma at 4 messages a second)."""
+"""The averages differ greatly if by this factor and this many messages. Less is chance (3 sigma at 4 a second)."""
 TOLD_RATIO = 1.2
-"""The advertised rate follows the measured one when they differ by this factor: a constant load keeps the plan."""
+"""The advertised rate is updated when the measured one differs by this factor, so that a steady load keeps its plan."""
 INGRESS_MIN_MPS = 0.4
 """Lower rates are advertised as 0: no plan needs them, and each message would cause an advertisement."""
 INGRESS_KEPT_MPS = 0.05
 UNDER_WAY_S = 0.3
 """In a healthy cluster, a load arrives at most this long after it was measured."""
 HEARD_CLASSES_MAX = 10_000
-"""Classes remembered of one neighbour; beyond it the oldest are forgotten."""
+"""Most classes that are remembered of one neighbour. The oldest are forgotten first."""
 
 
 @value
@@ -57,7 +58,7 @@ NOTHING_WAITING = WaitingCount(0, 0.0)
 
 @dataclass(slots=True)
 class Arrivals:
-    """Messages of one class from clients, per second."""
+    """The rate at which clients submit messages of one class, per second."""
 
     told: float = 0.0
     """The advertised rate: 0 below `INGRESS_MIN_MPS`."""
@@ -65,9 +66,10 @@ class Arrivals:
     fast: float = 0.0
 
     def note(self, count: int, passed_s: float, watched_s: float) -> None:
-        """Record `count` messages in `passed_s`. `watched_s`: time since this relay began to count, with `passed_s`.
+        """Record that `count` messages arrived in the last `passed_s` seconds.
 
-        At first the mean is a plain one, so that it does not have to rise from 0.
+        `watched_s` is the total time since this relay began to count. At first the average is a plain mean, so that it
+        does not have to rise from 0.
         """
         rate, youth = count / passed_s, passed_s / watched_s
         self.fast += (rate - self.fast) * max(youth, 1 - math.exp(-passed_s / FAST_TAU_S))
@@ -95,14 +97,14 @@ class Backlogs:
         self._advertised_at: dict[str, float] = {}
 
     def set_own(self, class_id: str, count: int, oldest_s: float) -> None:
-        """Own stored messages of a class."""
+        """Set how many messages of a class this node stores, and the age of the oldest."""
         if count:
             self._own[class_id] = WaitingCount(count, oldest_s)
         else:
             self._own.pop(class_id, None)
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
-        """What clients submitted since the last call."""
+        """Record how many messages of each class clients have submitted since the last call."""
         passed_s = now - self._ingress_at if self._ingress_at is not None else 0.0
         self._ingress_at = now
         if passed_s <= 0:
@@ -115,12 +117,12 @@ class Backlogs:
                 del self._ingress[class_id]
 
     def here(self, class_id: str) -> int:
-        """Own stored messages of a class."""
+        """Return how many messages of a class this node stores."""
         waiting = self._own.get(class_id)
         return waiting.count if waiting is not None else 0
 
     def there(self, node_id: str, class_id: str, now: float) -> Heard:
-        """The latest backlog of a neighbour; an unknown one counts as empty."""
+        """Return a neighbour's latest backlog of a class. An unknown backlog counts as empty."""
         told = self._acknowledged.get(node_id, {}).get(class_id)
         advertised_at = self._advertised_at.get(node_id, -math.inf)
         if told is not None and told.at is not None and advertised_at - UNDER_WAY_S < told.at > now - self._fresh_s:
@@ -128,7 +130,7 @@ class Backlogs:
         return self._advertised.get(node_id, {}).get(class_id, NOTHING_HEARD)
 
     def hear_acknowledgement(self, node_id: str, backlogs: Mapping[str, int], now: float) -> None:
-        """A peer named some of its backlogs on an acknowledgement."""
+        """Record the backlogs that a peer reported in its acknowledgement of a transfer."""
         known = self._acknowledged.setdefault(node_id, {})
         for class_id, count in backlogs.items():
             known.pop(class_id, None)
@@ -137,20 +139,20 @@ class Backlogs:
             known.pop(next(iter(known)))
 
     def hear_gossip(self, node_id: str, load: Load, heard_at: float) -> None:
-        """A peer's whole load, as advertised."""
+        """Replace a peer's advertised backlogs."""
         self._advertised_at[node_id] = heard_at
         self._advertised[node_id] = {
             entry.class_id: Heard(entry.backlog_count, heard_at, GOSSIP) for entry in load.classes
         }
 
     def forget(self, node_id: str) -> None:
-        """The neighbour left."""
+        """Forget the backlogs of a neighbour that has left."""
         self._acknowledged.pop(node_id, None)
         self._advertised.pop(node_id, None)
         self._advertised_at.pop(node_id, None)
 
     def load(self) -> tuple[ClassLoad, ...]:
-        """Own backlogs and arrivals for an advertisement, sorted."""
+        """Return this node's backlogs and arrival rates for an advertisement, sorted by class."""
         told = {class_id: arrivals.told for class_id, arrivals in self._ingress.items() if arrivals.told}
         found = []
         for class_id in sorted({*self._own, *told}):

@@ -1,8 +1,8 @@
-"""Which links can take the mail of each class, and how far it is from there to an exit. Pure.
+"""Finds the links that can take the mail of each class, and their distances from an exit. Pure.
 
-A `ClassView` is built when the first message of a class needs it, and again only after membership, policy, a state or
-a weight changed: never because of load or latency. An exit of this node that opens or closes concerns only the classes
-that leave by it: there can be thousands of each.
+A `ClassView` is built when the first message of a class needs it. It is built again only after a change of membership,
+policy, a link's state or a weight, never because of load or latency. When an exit of this node opens or closes, only
+the classes that use it are affected, because there can be thousands of exits and classes.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from router.planning.topology import Arc, Topology, by_ends, compute_own_rank, m
 from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable
 
 CLOSED_WEIGHT = math.inf
-"""What is known of a closed link fades, and changes no rank."""
+"""The weight recorded for a closed link. Its measurements keep changing as they age, but must not change any rank."""
 CLASSES_MAX = 10_000
-"""Classes remembered; past it direct ones without mail are forgotten."""
+"""Most classes that are remembered. Beyond this, direct classes without mail are forgotten."""
 WEIGHTS_SPARE = 100
-"""Weights of links that are gone are removed when there are more."""
+"""How many weights of removed links may pile up before they are deleted."""
 
 
 class ClassViews:
-    """The classes of one node, and what the forwarding rule reads of each."""
+    """The classes of one node, its topology, and the `ClassView` of each class."""
 
     def __init__(
         self,
@@ -42,17 +42,17 @@ class ClassViews:
         self._node_id, self._adjacency, self._backlogs = node_id, adjacency, backlogs
         self.refusals, self.topology = refusals, Topology()
         self.pins: dict[str, Pin] = {}
-        """One may be over and not yet forgotten."""
+        """The pins by class id. A pin may have expired without being removed yet."""
         self._weights: dict[Hop, float] = {}
-        """Of this node's links; a closed one is in no path, and has `CLOSED_WEIGHT`."""
+        """The last known weight of each of this node's links; `CLOSED_WEIGHT` for a closed link."""
         self._reweigh_at = -math.inf
         self._peers: tuple[list[MeasuredLink], list[Arc]] | None = None
         """This node's links to other relays, and the open ones as arcs; None if they must be read again."""
         self._views: dict[str, ClassView] = {}
         self._leaving_by: dict[Hop, set[str]] = {}
-        """Exit -> classes with a view that depends on it."""
+        """For each exit, the classes whose views depend on it."""
         self._stranded: set[str] = set()
-        """Classes whose mail was put aside for want of a way."""
+        """The classes whose mail was deferred because no path existed."""
         self.take_routes(table)
 
     def __len__(self) -> int:
@@ -79,19 +79,19 @@ class ClassViews:
         return bool(self.topology.update(snapshot) - {self._node_id})
 
     def forget(self) -> None:
-        """All ranks may be others now."""
+        """Discard all views, because any rank may have changed."""
         self._peers = None
         self._views.clear()
         self._leaving_by.clear()
 
     def forget_class(self, class_id: str) -> None:
-        """Other links may take its mail now."""
+        """Discard the view of one class, because its links may have changed."""
         self._views.pop(class_id, None)
 
     # -- classes -------------------------------------------------------------------------------------------------------
 
     def ensure_class(self, class_id: str) -> None:
-        """Add a class by its id. One of direct delivery gets its link with its first decision."""
+        """Add a class by its id if a route has it. A direct class gets its link at its first decision."""
         if class_id in self.classes or (found := self._table.find_class(class_id)) is None:
             return
         if len(self.classes) >= CLASSES_MAX:
@@ -99,7 +99,7 @@ class ClassViews:
         self.classes[class_id] = found
 
     def find_class(self, class_id: str) -> DestinationClass:
-        """The class; one without exits if no route knows it."""
+        """Return the class with this id, or a class without exits if no route has it."""
         self.ensure_class(class_id)
         return self.classes.get(class_id) or DestinationClass(class_id, ())
 
@@ -115,12 +115,12 @@ class ClassViews:
     # -- ways ----------------------------------------------------------------------------------------------------------
 
     def note_stranded(self, class_id: str) -> None:
-        """There is no way for the class: its mail may wait on disk until there is one."""
+        """Remember that a class has no path, so that its mail is retried when one appears."""
         if len(self._stranded) < CLASSES_MAX:
             self._stranded.add(class_id)
 
     def take_reached(self, now: float) -> tuple[str, ...]:
-        """Stranded classes that another relay can take by now."""
+        """Return the stranded classes that another relay can take now, and stop treating them as stranded."""
         if not self._stranded or not self._read_peers(now)[1]:
             return ()
         reached = [name for name in self._stranded if self._is_reached(name, now)]
@@ -128,16 +128,18 @@ class ClassViews:
         return tuple(sorted(reached))
 
     def _is_reached(self, class_id: str, now: float) -> bool:
-        """The first question is cheap, and answers for nearly all of thousands."""
+        """Return True if a usable peer leads to an exit of this class. The cheap test for exits comes first."""
         elsewhere = self._exits_elsewhere(self.find_class(class_id))
         return bool(elsewhere) and any(edge.usable for edge, _ in self.of(class_id, now).peers)
 
     # -- weights -------------------------------------------------------------------------------------------------------
 
     def reweigh(self, now: float, hops: Collection[Hop] | None = None) -> bool:
-        """Ranks are old if a link opened, closed, or weighs something else; True if one did. `hops`: None = all.
+        """Discard the views that depend on links that have opened, closed or changed weight. Return True if any link
+        has.
 
-        A dead hop that fails its trial changed its state twice, but not the ranks.
+        Only the links to `hops` are checked, or all links if it is None. A dead hop that fails its trial changes its
+        state twice, but does not change any rank.
         """
         changed, weights = False, self._weights
         for edge in self._adjacency.all() if hops is None else filter(None, map(self._adjacency.get, hops)):
@@ -156,7 +158,10 @@ class ClassViews:
         return changed
 
     def on_timer(self, now: float) -> bool:
-        """Weights drift without news: compare all of them, the more rarely the more there are."""
+        """Check all links for weights that have drifted, less often the more links there are.
+
+        Return True if any has.
+        """
         if now < self._reweigh_at:
             return False
         changed = self.reweigh(now)
@@ -196,7 +201,7 @@ class ClassViews:
         return [arc for arc in self._pinned(own, wanted.class_id, now) if arc.hop not in refused]
 
     def _pinned(self, arcs: Sequence[Arc], class_id: str, now: float) -> Sequence[Arc]:
-        """Only the arc to which the class is pinned, if there is a pin; else all."""
+        """Return only the arc to which a class is pinned, or all arcs if it has no pin."""
         pin = self.pins.get(class_id)
         if pin is None or now >= pin.until:
             return arcs
@@ -205,7 +210,7 @@ class ClassViews:
     # -- views ---------------------------------------------------------------------------------------------------------
 
     def of(self, class_id: str, now: float) -> ClassView:
-        """What the rule reads for every message of a class."""
+        """Return the view of a class, building it if necessary."""
         return self._views.get(class_id) or self._build(class_id, now)
 
     def _build(self, class_id: str, now: float) -> ClassView:
@@ -244,7 +249,10 @@ class ClassViews:
         return view
 
     def _refusing(self, exits: Sequence[MeasuredLink], peers: Sequence[MeasuredLink], class_id: str) -> dict[Hop, str]:
-        """Exits that refuse the class, with their reply. Empty without an alternative: then each message tries them."""
+        """Return the exits that refuse a class, with their replies.
+
+        Return none if there is no alternative, so that each message still tries them.
+        """
         if not self.refusals:
             return {}
         found = {edge.hop: text for edge in exits if (text := self.refusals.describe(edge.hop, class_id))}
@@ -252,7 +260,10 @@ class ClassViews:
         return found if others else {}
 
     def _blocked(self, refused: Mapping[Hop, PolicyRefusal], lifted: Mapping[str, float]) -> str:
-        """Names the policy rules that exclude hops which could take mail; `lifted`: ranks without the policy."""
+        """Name the policy rules that exclude hops which could otherwise take mail.
+
+        `lifted` are the ranks without the policy.
+        """
         rules = set[str]()
         for hop, refusal in refused.items():
             edge = self._adjacency.get(hop)
@@ -261,9 +272,9 @@ class ClassViews:
         return f"policy: {', '.join(sorted(rules))}" if rules else ""
 
     def _exits(self, wanted: DestinationClass, now: float) -> tuple[list[MeasuredLink], dict[Hop, PolicyRefusal]]:
-        """Links to the exits of a class, and those that its policy excludes.
+        """Return the links to the allowed exits of a class, and the exits that its policy excludes.
 
-        A class of direct delivery gets its link here, if this node delivers to exchangers.
+        If this node delivers to MX hosts, the link of a direct class is created here.
         """
         found, refused = list[MeasuredLink](), dict[Hop, PolicyRefusal]()
         for hop in map(Hop.parse, wanted.exits):

@@ -41,7 +41,7 @@ PLANNED, PLANNED_PEER = "planned share", "planned share of a relay"
 LARGEST_GAIN, TRIAL, DETOUR, STEP_BACK = "largest gain", "trial", "detour", "step back"
 SECOND_OPINION = "second opinion"
 OPINIONS_MAX = 3
-"""Relays whose exits may refuse a message, one after another: what so many refuse is refused for its own sake."""
+"""Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
 NO_SLOT, BACKING_OFF, NO_PATH = "hold: no slot", "hold: backing off", "hold: no path"
 OVER_RATE = "hold: the messages a minute that its hosts take are used up"
 EVERY_WAY_BACK, NO_GAIN, TOO_MANY_HOPS = "hold: every way leads back", "hold: no gain", "hold: too many transfers"
@@ -49,18 +49,18 @@ PINNED, PIN_NO_SLOT, PIN_BACKING_OFF = "pinned", "hold: pinned, no slot", "hold:
 PIN_DOWN, PIN_NOT_DUE = "hold: pinned, its hop takes nothing", "hold: pinned to an exit, not due"
 TRUSTED = frozenset({HopState.UP, HopState.UNKNOWN})
 PANIC_SHARE = 0.5
-"""If more than this share of a class' exits is suspect, suspicion and penalties are ignored (Envoy's panic mode)."""
+"""If more than this share of a class's exits is suspect, suspicion and penalties are ignored (Envoy's panic mode)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClassView:
-    """A class under one topology: built when ranks change, read for every message."""
+    """The links and ranks of one class. It is built when ranks change, and read for every message."""
 
     wanted: DestinationClass
     exits: tuple[MeasuredLink, ...]
     """This node's exits of the class, by hop id."""
     peers: tuple[tuple[MeasuredLink, float], ...]
-    """Neighbours that take mail and reach an exit without us, with their rank; by hop id."""
+    """The neighbours that accept mail and reach an exit without this node, each with its rank; sorted by hop id."""
     here: float | None
     """This node's rank; None = no exit can be reached."""
     there: dict[str, float]
@@ -70,14 +70,14 @@ class ClassView:
     blocked: str = ""
     """Why mail is held, if the policy excludes all paths."""
     pin: Pin | None = None
-    """It may have expired by the time of a decision."""
+    """The operator's pin of the class, which may have expired by the time of a decision."""
     beyond: Mapping[str, frozenset[Hop]] = field(default_factory=dict)
     """The open exits that other relays have of their own, by node id."""
     refusing: Mapping[Hop, str] = field(default_factory=dict)
     """This node's exits that are excluded because they refuse the class, with their reply."""
 
     def carrying(self, avoid: Sequence[Hop] = ()) -> tuple[MeasuredLink, ...]:
-        """The exits that mail of the class uses: backups only while there is no other, here or at another relay."""
+        """Return the exits that the class uses. Backups are included only while no relay has another open exit."""
         if _needs_backup(avoid, self):
             return self.exits
         return tuple(edge for edge in self.exits if edge.cost < BACKUP_COST)
@@ -92,7 +92,7 @@ class ClassView:
 
 
 class ForwardingRule:
-    """The rule of one node."""
+    """Chooses the next hop of a message at one node."""
 
     def __init__(self, node_id: str, settings: RouterSettings, backlogs: Backlogs) -> None:
         self._node_id, self._settings, self._backlogs = node_id, settings, backlogs
@@ -100,7 +100,7 @@ class ForwardingRule:
         self.draining = False
 
     def count_nodes(self, node_count: int) -> None:
-        """The nodes of the database bound the transfers of a message: a walk with all steps back needs 2 (N - 1)."""
+        """Limit a message's transfers by the cluster's size: visiting N nodes and stepping back takes 2 (N - 1)."""
         self.hops_max = min(self._settings.hops_max, 2 * max(2, node_count))
 
     def choose(
@@ -111,7 +111,7 @@ class ForwardingRule:
         now: float,
         plan: ClassPlan | None = None,
     ) -> tuple[MeasuredLink | None, str]:
-        """The next hop and the rule that decided, or None and why the message waits."""
+        """Return the link to use and the rule that chose it, or None and the reason why the message must wait."""
         if preferred is not None and preferred.free_slots(now, repeat=True) > 0:
             return preferred, IN_DOUBT
         if view.pin is not None and now < view.pin.until:
@@ -141,23 +141,23 @@ class ForwardingRule:
         return None, self._explain_hold(query, view, now)
 
     def gain(self, edge: MeasuredLink, there: float, class_id: str, view: ClassView, now: float) -> float:
-        """Gain of a peer with rank `there`."""
+        """Compute the gain of sending a message to a peer whose rank is `there`. Only a positive gain is worth it."""
         here = view.here if view.here is not None else there + 1
         sideways = self._sideways(self._backlogs.here(class_id), there >= here)
         return edge.reliability.value * (self._pull(edge, there, class_id, view, now) - sideways)
 
     def _pull(self, edge: MeasuredLink, there: float, class_id: str, view: ClassView, now: float) -> float:
-        """Gradient of the backlogs and bias towards the exit, in messages."""
+        """Compute the difference of the backlogs plus the bias towards the exit, in messages."""
         here = view.here if view.here is not None else there + 1
         gradient = self._backlogs.here(class_id) - self._backlogs.there(edge.hop.name, class_id, now).count
         return gradient + self._settings.beta_messages * (here - there)
 
     def sideways(self, class_id: str, there: float, view: ClassView) -> float:
-        """What a peer of rank `there` must be emptier by, in messages."""
+        """Return by how many messages the backlog of a peer with rank `there` must be smaller than this node's."""
         return self._sideways(self._backlogs.here(class_id), view.here is not None and there >= view.here)
 
     def exit_gain(self, edge: MeasuredLink, class_id: str, view: ClassView) -> float:
-        """Gain of an exit, where backlog and rank are 0."""
+        """Compute the gain of an exit, whose backlog and rank are 0."""
         return edge.reliability.value * (
             self._backlogs.here(class_id) + self._settings.beta_messages * (view.here or 0.0)
         )
@@ -168,7 +168,7 @@ class ForwardingRule:
         return self._settings.beta_messages
 
     def in_panic(self, view: ClassView) -> bool:
-        """Most exits of the class are suspect or down: use the others without caution. Draining exits do not count."""
+        """Return True if most exits of a class are suspect or down. Draining exits do not count."""
         states = [edge.breaker.state for edge in view.exits if edge.breaker.state is not HopState.DRAINING]
         return sum(state in TRUSTED for state in states) < len(states) * (1 - PANIC_SHARE)
 
@@ -204,7 +204,7 @@ class ForwardingRule:
         return None
 
     def _choose_pinned(self, query: RouteQuery, view: ClassView, now: float) -> tuple[MeasuredLink | None, str]:
-        """A pin, too, never sends a message back to a relay that it has visited."""
+        """Choose the pinned hop if it can take the message, but never a relay that the message has visited."""
         edge = view.pinned
         if edge is None or not edge.open:
             return None, PIN_DOWN
@@ -221,7 +221,7 @@ class ForwardingRule:
     def _choose_planned(
         self, query: RouteQuery, view: ClassView, plan: ClassPlan, now: float, exit_free: bool
     ) -> MeasuredLink | None:
-        """The peer that is furthest behind its planned share, unless the exits are further behind theirs."""
+        """Choose the peer that is furthest behind its planned share, unless the exits are further behind theirs."""
         if len(query.trace) >= self.hops_max:
             return None
         best: MeasuredLink | None = None
@@ -262,7 +262,7 @@ class ForwardingRule:
     def find_other_exits(
         self, view: ClassView, refused_by: Collection[Hop], trace: Sequence[str]
     ) -> Iterator[tuple[MeasuredLink, float]]:
-        """Relays that the message has not seen, with an exit that has not refused it."""
+        """Yield the links and ranks of unvisited relays that have an exit which has not refused the message."""
         if len(trace) + 1 >= min(OPINIONS_MAX, self.hops_max):
             return
         for edge, there in view.peers:
@@ -286,7 +286,7 @@ class ForwardingRule:
     # -- detours, steps back and holds ---------------------------------------------------------------------------------
 
     def _needs_detour(self, query: RouteQuery, view: ClassView) -> bool:
-        """No exit will take it, and no relay nearer than this one that the message has not seen."""
+        """Return True if a transferred message has no usable exit here, and no unvisited relay is nearer to one."""
         if not query.trace or (not query.peers_only and any(edge.usable for edge in view.exits)):
             return False
         nearer = (edge for edge, there in view.peers if view.here is None or there < view.here)
@@ -305,7 +305,10 @@ class ForwardingRule:
         return best
 
     def _step_back(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
-        """Only if no exit and no unvisited peer can take it, now or later; only to a relay that has another path."""
+        """Choose the relay that first sent the message here, if no exit or unvisited peer can take it now or later.
+
+        That relay must have another path to an exit.
+        """
         if not query.trace or len(query.trace) >= self.hops_max:
             return None
         if not query.peers_only and any(edge.usable for edge in view.exits):
@@ -346,7 +349,7 @@ class ForwardingRule:
 
 
 def _needs_backup(avoid: Sequence[Hop], view: ClassView) -> bool:
-    """No cheaper exit is open, here or at another relay, or a message avoids those that are."""
+    """Return True if no regular exit is open at any relay, or if the message must avoid the open ones here."""
     regular = [edge for edge in view.exits if edge.cost < BACKUP_COST and edge.open]
     if regular:
         return all(edge.hop in avoid for edge in regular)
@@ -366,7 +369,7 @@ def build_view(
     refusing: Mapping[Hop, str] | None = None,
     beyond: Mapping[str, frozenset[Hop]] | None = None,
 ) -> ClassView:
-    """Sort and pair what belongs to a class; `there` has only relays that take mail."""
+    """Build the view of a class with its links sorted. `there` must hold only relays that accept mail."""
     reaching = [(edge, there[edge.hop.name]) for edge in sorted(peers, key=_by_id) if edge.hop.name in there]
     return ClassView(
         wanted,

@@ -1,6 +1,7 @@
-"""What follows from the replies of hosts: which mail stays away from them, which may test them, and their limits. Pure.
+"""Applies what was learned from the replies of hosts to the choice of a hop. Pure.
 
-`links.refusals` and `links.cluster_limits` keep the evidence; here it meets the choice of a hop and the ranks.
+`links.refusals` and `links.cluster_limits` keep the evidence. This module keeps mail away from hosts that refuse it,
+picks the messages that test such hosts, and updates ranks and limits.
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ from router.links.measured_link import MeasuredLink
 from router.links.refusals import Refusals
 
 WAKE_AFTER_S = 30.0
-"""A refusal of a class that lasted so long has deferred mail, which is due when it is over."""
+"""If a host has refused a class for this long, the deferred mail of that class is retried as soon as it accepts again.
+"""
 
 
 class HostReplies:
-    """For one node."""
+    """Connects one node's knowledge of refusals and limits with its routing."""
 
     def __init__(self, views: ClassViews, adjacency: Adjacency, refusals: Refusals, limits: ClusterLimits) -> None:
         self._views, self._adjacency, self._refusals, self._limits = views, adjacency, refusals, limits
@@ -56,23 +58,23 @@ class HostReplies:
         return self._with_refusals(changes, found)
 
     def on_timer(self, changes: RoutingChanges, now: float) -> RoutingChanges:
-        """Try hosts again that refuse mail, or that have shown a limit."""
+        """Retry the hosts that refuse mail or have a learned limit, and add the results to `changes`."""
         if self._limits.on_timer(now):
             changes = self._with_limits(changes)
         return self._with_refusals(changes, self._refusals.on_timer(now)) if self._refusals else changes
 
     def share_limits(self) -> None:
-        """Divide the limits of hosts anew: they changed, or the relays that use them did."""
+        """Divide the hosts' limits among the relays again, after a change of the limits or of the relays."""
         self._limits.share(self._adjacency.all(), self._views.snapshot)
         self._refusals.doubtful = self._limits.doubtful
 
     def _with_limits(self, changes: RoutingChanges) -> RoutingChanges:
-        """A host's limit is another one now."""
+        """Divide the limits again, and mark in `changes` that a limit has changed."""
         self.share_limits()
         return replace(changes, limits_changed=True, links_changed=True, routes_changed=True)
 
     def _with_refusals(self, changes: RoutingChanges, found: Sequence[RefusalChange]) -> RoutingChanges:
-        """Refusals change ranks; mail that a long refusal deferred is due when the refusal ends."""
+        """Discard the views of classes whose refusals began or ended, and add these refusals to `changes`."""
         if not found:
             return changes
         for change in found:
@@ -89,7 +91,7 @@ class HostReplies:
     # -- choosing ------------------------------------------------------------------------------------------------------
 
     def find_trial(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
-        """An exit that refuses the class, on which this message may find out whether it still does."""
+        """Return an exit that refuses the class and may be tested with this message, or None."""
         if not view.refusing or query.peers_only or query.mail is None:
             return None
         for hop in self._refusals.find_trial(view.refusing, query.class_id, query.mail, now):
@@ -99,7 +101,9 @@ class HostReplies:
         return None
 
     def without_refusing(self, query: RouteQuery, view: ClassView, now: float) -> RouteQuery:
-        """Keep a sender away from exits that refuse it, if there are others."""
+        """Return the query with the exits that refuse its sender added to `avoid`, provided that another exit is
+        usable.
+        """
         assert query.mail is not None
         avoided = self._refusals.avoided((edge.hop for edge in view.exits), query.mail.sender, now)
         if avoided and any(edge.usable and edge.hop not in (*avoided, *query.avoid) for edge in view.exits):
@@ -107,7 +111,7 @@ class HostReplies:
         return query
 
     def standing(self, hop: Hop, class_id: str, mail: MailFacts, since: float, now: float) -> Standing:
-        """What a hop that refused a message at `since` did with the mail of others after it."""
+        """Report how a hop has treated other mail since it refused this message at the time `since`."""
         found = self._refusals.standing(hop, class_id, mail, since, now)
         if found is Standing.UNKNOWN and hop in self._views.of(class_id, now).refusing:
             return Standing.REFUSES_OTHERS  # the whole class, and another exit takes it

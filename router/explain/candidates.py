@@ -1,6 +1,6 @@
-"""Explains a decision: every link as a candidate for one message, with all terms of the rule and the reason. Pure.
+"""Explains a decision by giving the scores and the verdict of every link for one message. Pure.
 
-Links to the exchangers of other domains are left out: there can be thousands, and none of them is a candidate.
+Links to the MX hosts of other domains are left out: there can be thousands, and none of them is a candidate.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ class Case:
     now: float
     plan: ClassPlan | None = None
     draining: bool = False
-    """This relay."""
+    """Whether this relay is draining."""
     pin: Pin | None = None
-    """In force."""
+    """The pin that is in force, if any."""
     peer_tags: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """By node id."""
+    """The tags of the relays, by node id."""
 
 
 def explain_candidates(
     case: Case, edges: Iterable[MeasuredLink], forwarding: ForwardingRule, backlogs: Backlogs
 ) -> tuple[Candidate, ...]:
-    """All candidates: the chosen one first, then what was allowed, then the rest."""
+    """Describe every link as a candidate: the chosen one first, then the allowed ones, then the excluded ones."""
     serving = {edge.hop for edge in case.view.exits}
     carrying = {edge.hop: edge.plan_weight(case.now) for edge in case.view.carrying() if edge.open}
     total = sum(carrying.values())
@@ -111,7 +111,7 @@ def _plan_stride(plan: ClassPlan | None, edge: MeasuredLink) -> float:
 def _terms(
     case: Case, edge: MeasuredLink, forwarding: ForwardingRule, backlogs: Backlogs
 ) -> tuple[Heard, float | None, float | None]:
-    """Backlog, rank and gain of the hop; None = it reaches no exit."""
+    """Return the backlog, rank and gain of a hop. Rank and gain are None if it reaches no exit."""
     class_id = case.query.class_id
     if edge.exit:
         return NOTHING_AT_AN_EXIT, 0.0, forwarding.exit_gain(edge, class_id, case.view)
@@ -121,7 +121,7 @@ def _terms(
 
 
 def _judge(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[CandidateVerdict, str]:
-    """The first rule that excludes it, in the order in which the forwarding rule asks."""
+    """Return the verdict on a link and its reason. Reasons are checked in the order of the forwarding rule."""
     if edge is case.chosen:
         return CandidateVerdict.CHOSEN, case.rule
     if case.pin is not None and edge.hop != case.pin.hop:
@@ -131,7 +131,7 @@ def _judge(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[Candidat
 
 
 def _judge_edge(case: Case, edge: MeasuredLink) -> tuple[CandidateVerdict, str] | None:
-    """What holds for every message of the class."""
+    """Return the verdict that excludes a link for every message of the class, or None."""
     breaker = edge.breaker
     if (refusal := case.view.refused.get(edge.hop)) is not None:
         return CandidateVerdict.POLICY, str(refusal)
@@ -168,7 +168,7 @@ def _judge_peer(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[Can
 
 
 def _judge_moment(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[CandidateVerdict, str]:
-    """What may be different a moment later."""
+    """Return the verdict on an allowed link that was not chosen, for a reason that may soon pass."""
     if edge.exit and case.query.peers_only:
         return CandidateVerdict.NOT_DUE, "the next attempt is not due, and no other relay can take it now"
     if edge.hop in case.query.avoid:
@@ -189,7 +189,7 @@ def _judge_moment(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[C
 
 
 def _outranked_by(case: Case, edge: MeasuredLink) -> str:
-    """Something was chosen, or this edge would have been."""
+    """Explain why a link that could have taken the message lost against the chosen one."""
     if case.chosen is not None and case.chosen.hop == case.query.prefer:
         return "another hop may have the message already"
     if edge.exit and edge.cost >= BACKUP_COST:
@@ -204,7 +204,7 @@ def _outranked_by(case: Case, edge: MeasuredLink) -> str:
 
 
 def _order(candidate: Candidate) -> tuple[object, ...]:
-    """Chosen first, then what was allowed, then the rest; exits before peers, larger shares first."""
+    """Return the sort key: by verdict, then exits before peers, then larger shares first."""
     rank = {
         CandidateVerdict.CHOSEN: 0,
         CandidateVerdict.OUTRANKED: 1,

@@ -1,6 +1,6 @@
-"""Answers what people ask about the routes of one node: why this hop, what bounds the way, what would be if. Pure.
+"""Answers operators' questions about routing: why this hop, what limits the flow, and what a failure would do. Pure.
 
-It reads what the forwarding rule reads. Its answers take milliseconds: they are not for every message.
+The answers use the same data as the forwarding rule. They take milliseconds, which is too slow for every message.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from router.planning.topology import without_backups
 from router.policy import DIRECT_PREFIX
 
 EDGES_SHOWN_MAX = 100
-"""With more links than this, a decision names only those of its route: a table of all routes would grow with both."""
+"""With more links than this, a decision lists only those of its route. Otherwise the table would grow quadratically."""
 OPEN_STATES = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
 
 
 @dataclass(frozen=True, slots=True)
 class Explanations:
-    """The parts of the engine that are asked; none is changed."""
+    """Builds explanations from the parts of the engine, without changing their decisions."""
 
     node_id: NodeId
     node_name: str
@@ -42,7 +42,7 @@ class Explanations:
     limits: ClusterLimits
 
     def describe(self, query: RouteQuery, chosen: MeasuredLink | None, rule: str, now: float) -> Decision:
-        """A choice, with every link of this node as a candidate and its verdict."""
+        """Describe a choice, with the verdict on every link of this node."""
         view, forwarding = self.views.of(query.class_id, now), self.forwarding
         no_transit = self.views.closed_to()
         pin = view.pin if view.pin is not None and now < view.pin.until else None
@@ -80,7 +80,7 @@ class Explanations:
         )
 
     def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:
-        """All links, or if there are very many those of other routes are left out."""
+        """Return all links, or only the peers and the class's exits if there are more than `EDGES_SHOWN_MAX`."""
         if len(self.adjacency) <= EDGES_SHOWN_MAX:
             return self.adjacency.all()
         exits = (self.adjacency.get(Hop.parse(name)) for name in view.wanted.exits)
@@ -99,7 +99,7 @@ class Explanations:
         return replace(candidate, reason=f"{candidate.reason}; {limits}") if limits else candidate
 
     def explain(self, decision: Decision, now: float) -> Explanation:
-        """The decision with bound, bottleneck and alternatives."""
+        """Add the maximum flow, its bottleneck and the best paths to a decision."""
         wanted = self.views.find_class(decision.class_id)
         arcs, closed = self.views.arcs(wanted, now), self.views.closed_to(wanted.policy)
         bound = compute_bound(without_backups(arcs), self.node_id, no_transit=closed)
@@ -121,7 +121,7 @@ class Explanations:
         at: Sequence[str],
         offered_mps: Mapping[str, Mapping[str, float]] | None,
     ) -> tuple[WhatIfAnswer, ...]:
-        """`RoutingEngine.what_if`."""
+        """Forecast each class now and under a hypothesis. `RoutingEngine.what_if` describes the arguments."""
         draining = self.forwarding.draining
         relays = sorted(at) or sorted(self._names().keys() - self._leaving())
         found = []
@@ -143,6 +143,6 @@ class Explanations:
         return {**{node.node_id: node.info.name for node in self.views.snapshot.nodes}, self.node_id: self.node_name}
 
     def _leaving(self) -> set[str]:
-        """Draining relays: clients use others."""
+        """Return the relays that are draining, and so get no mail from clients."""
         told = {str(node.node_id) for node in self.views.snapshot.nodes if node.info.draining}
         return told - {self.node_id} | ({self.node_id} if self.forwarding.draining else set())

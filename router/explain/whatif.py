@@ -30,18 +30,18 @@ TRIFLE_MPS = 0.001
 
 @dataclass(frozen=True, slots=True)
 class Hypothesis:
-    """Changes to the view."""
+    """The failures and slowdowns that a forecast assumes."""
 
     relays_down: frozenset[str] = frozenset()
-    """Node ids."""
+    """The node ids of the relays that fail."""
     exits_down: frozenset[Hop] = frozenset()
     factors: Mapping[Hop, float] = field(default_factory=dict)
-    """Exit -> factor on its capacity."""
+    """For each slowed exit, the factor on its capacity."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExitForecast:
-    """One exit of the class."""
+    """The forecast for one exit of a class."""
 
     hop: Hop
     delivered_mps: float
@@ -68,14 +68,14 @@ class Forecast:
         return max(0.0, self.offered_mps - self.delivered_mps)
 
     def share(self, hop: Hop) -> float:
-        """A hop's share of the delivered mail, 0..1."""
+        """Return a hop's share of the delivered mail, from 0 to 1."""
         found = sum(item.delivered_mps for item in self.exits if item.hop == hop)
         return found / self.delivered_mps if self.delivered_mps else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class WhatIfAnswer:
-    """A class now, and after the changes."""
+    """The forecasts for a class as things are, and under the hypothesis."""
 
     class_id: str
     now: Forecast
@@ -89,7 +89,7 @@ def forecast(
     *,
     no_transit: frozenset[str] = frozenset(),
 ) -> Forecast:
-    """The forecast for one class. `arcs`: its current ones; `demand_mps`: mail that clients submit, by node id."""
+    """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id."""
     free = exit_capacities(arcs)
     for hop, factor in hypothesis.factors.items():
         if hop in free:
@@ -113,7 +113,7 @@ def forecast(
 
 
 def exit_capacities(arcs: Iterable[Arc]) -> dict[Hop, float]:
-    """Exit -> messages a second that it took from all relays together; an estimate for one that was not used yet."""
+    """Return the messages a second that each exit took from all relays together; an estimate if it was not used yet."""
     found: dict[Hop, float] = {}
     for arc in arcs:
         if arc.hop.kind is not HopKind.PEER:
@@ -130,7 +130,7 @@ def _stands(arc: Arc, hypothesis: Hypothesis) -> bool:
 def _bound(
     arcs: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float], no_transit: frozenset[str]
 ) -> float:
-    """The maximum flow, with each exit's limit applied to all relays together."""
+    """Compute the maximum flow in messages a second, with each exit's limit applied to all relays together."""
     open_arcs = [
         Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS, arc.classes)
         for arc in arcs
@@ -165,7 +165,7 @@ class _Fluid:
                 return
 
     def _pour(self) -> bool:
-        """Each relay divides its waiting mail among its exits with free capacity, in proportion to their capacities."""
+        """Divide each relay's waiting mail among its free exits by their capacities. Return True if any mail moved."""
         wanted: dict[tuple[str, Hop], float] = {}
         for relay, mps in self._waiting.items():
             exits = [arc for arc in self._exits.get(relay, ()) if self._free.get(arc.hop, 0.0) >= TRIFLE_MPS]
@@ -185,7 +185,7 @@ class _Fluid:
         return bool(wanted)
 
     def _spill(self) -> bool:
-        """Mail that the local exits do not take goes to peers, in proportion to the free capacity of their exits."""
+        """Move the remaining mail to peers in proportion to their free exit capacity. Return True if any mail moved."""
         moves: list[tuple[str, str, float]] = []
         for relay, mps in self._waiting.items():
             capacities = {peer: self._capacity_of(peer) for peer in self._peers.get(relay, ())}

@@ -1,7 +1,7 @@
-"""The links of this node: which exist, how they do, which need a probe, and what is advertised of them. Pure.
+"""The links of this node: which exist, their states, which need a probe, and what is advertised about them. Pure.
 
-Links to configured exits always exist. Links to peers follow the members of the link-state database, and links to the
-exchangers of a domain are added when a class needs them. Every change of a breaker's state passes `_note`.
+Links to configured exits always exist. Links to peers follow the members of the link-state database, and a link to a
+domain's MX hosts is added when a class needs it. Every change of a breaker's state passes through `_note`.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from router.settings import RouterSettings
 
 DIRECT_WINDOW_MAX = 20
 DIRECT_EDGES_MAX = 10_000
-"""Links to exchangers of domains; beyond it the idle ones are removed."""
+"""Most links in total. Beyond this, the idle links to MX hosts are removed."""
 DIRECT_ADVERTISED_MAX = 200
-"""Of those, the most recently used ones are advertised."""
+"""Most links to MX hosts that are advertised. The most recently used ones are chosen."""
 UNUSED_ADVERTISED_MAX = 200
-"""Smart hosts that are down or not tried yet. To other relays, a link that is left out is as good as down."""
+"""Most smart hosts that are advertised although they are down or untried. Other relays treat a missing link as down."""
 DRIFT_S = 0.5
 PER_LINK_S = 0.002
-"""A look at all links is taken so rarely that it costs little, however many they are."""
+"""A scan of all links waits this long for each link, so that its cost stays small however many there are."""
 TRIALS_PER_S = 10
-"""Trials of closed links, of all together: a hundred dead hosts are each tried every 10 s."""
+"""Most trials of closed links a second, in total. With a hundred dead hosts, each is tried every 10 s."""
 PROBES_AT_ONCE = 50
 REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
 UNUSED = frozenset({HopState.UNKNOWN, HopState.HALF_OPEN, *CLOSED})
@@ -55,7 +55,7 @@ class Reported:
     """What other relays report of an exit."""
 
     down: bool
-    """Most of them report it down."""
+    """Most of the reporting relays say that the exit is down."""
     up: frozenset[NodeId]
     """The relays that report it up. A report from before this node found it down may be out of date."""
     statuses: Mapping[NodeId, LinkStatus]
@@ -65,7 +65,7 @@ UNHEARD = Reported(down=False, up=frozenset(), statuses={})
 
 
 class Adjacency:
-    """The links of one node. `RoutingChanges` are what the caller has to act on."""
+    """The links of one node. Methods return the `RoutingChanges` that the caller must act on."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Adjacency:
         *,
         tags: Sequence[str] = (),
     ) -> None:
-        """`tags`: of this node."""
+        """Create the links to the configured exits. `tags` are this node's own."""
         self._settings, self._rng = settings, rng
         self._edges: dict[str, MeasuredLink] = {}
         """By hop id."""
@@ -88,17 +88,15 @@ class Adjacency:
         self._advertised: tuple[tuple[object, ...], ...] = ()
         self._drift_at = self._scan_at = -math.inf
         self._active: set[MeasuredLink] = set()
-        """Links with something in flight, or on trial: those whose timers change.
-
-        Never the exchangers of a domain, which are neither probed nor found silent.
-        """
+        """The links whose timers can change: those with transactions in flight, or on trial. Links to MX hosts are
+        never among them, because they are neither probed nor checked for stalls."""
         self._new: deque[MeasuredLink] = deque()
         """Links that wait for their first probe."""
         self._pauses: list[tuple[float, str, Hop]] = []
-        """Heap of the ends of pauses; one that is over or was changed is skipped."""
+        """A heap of the times at which closed links are retried. Outdated entries are skipped."""
         self._closed = 0
         self._classes: dict[Hop, tuple[str, ...]] = {}
-        """Of smart hosts, as long as the configuration stands."""
+        """A cache of the classes that each smart host serves, cleared when the configuration changes."""
         self._configured: set[Hop] = set()
         self.reconfigure(table, exits, now, tags=tags)
 
@@ -111,9 +109,10 @@ class Adjacency:
         tags: Sequence[str] = (),
         anew: Collection[Hop] = (),
     ) -> tuple[Hop, ...]:
-        """Apply a changed configuration and return the exits that are new in it. The others keep their measurements.
+        """Apply a changed configuration, and return the new exits. The other exits keep their measurements.
 
-        `anew`: exits that now stand for another server. Links to exchangers are removed if no route delivers directly.
+        `anew` are exits whose names now stand for a different server. Links to MX hosts are removed if no route
+        delivers directly.
         """
         self._classes = {}
         self._table, self._direct_terms = table, Terms(tuple(sorted(tags)), KEEPS_ANY_FLOOR)
@@ -132,11 +131,14 @@ class Adjacency:
         return tuple(exit_hop.hop for exit_hop in exits if self._configure(exit_hop, now, begins=exit_hop.hop in anew))
 
     def _is_on_demand(self, hop: Hop) -> bool:
-        """A domain that has a link only because it had mail. One with limits always has: its users divide them."""
+        """Return True if a hop is a domain whose link exists only because it had mail.
+
+        A domain with configured limits always has a link, so that the relays can divide the limits.
+        """
         return hop.kind is HopKind.MX and hop not in self._configured
 
     def _configure(self, exit_hop: ExitHop, now: float, *, begins: bool) -> bool:
-        """True if the exit is new."""
+        """Create or update the link to an exit. Return True if the exit is new."""
         edge = self._edges.get(exit_hop.hop.id)
         new = edge is None
         if edge is None:
@@ -159,15 +161,15 @@ class Adjacency:
         return len(self._edges)
 
     def all(self) -> Iterable[MeasuredLink]:
-        """All links, in no particular order."""
+        """Return all links, in no particular order."""
         return self._edges.values()
 
     def get(self, hop: Hop) -> MeasuredLink | None:
-        """The link to a hop, if there is one."""
+        """Return the link to a hop, or None."""
         return self._edges.get(hop.id)
 
     def peer(self, node_id: str) -> MeasuredLink | None:
-        """The link to a relay, if there is one."""
+        """Return the link to a relay, or None."""
         return self.get(Hop(HopKind.PEER, node_id))
 
     def add(
@@ -188,7 +190,7 @@ class Adjacency:
         return edge
 
     def add_direct(self, domain: str, now: float) -> tuple[MeasuredLink, tuple[Hop, ...]]:
-        """Add a link to the exchangers of a domain; also the links that were removed to stay within the limit."""
+        """Add a link to a domain's MX hosts. Return it, and the hops that were removed to stay within the limit."""
         forgotten: list[Hop] = []
         if len(self._edges) >= DIRECT_EDGES_MAX:
             forgotten = [edge.hop for edge in self.all() if self._is_on_demand(edge.hop) and not edge.open_count]
@@ -197,7 +199,7 @@ class Adjacency:
         return self.add(Hop(HopKind.MX, domain), domain, now, terms=self._direct_terms), tuple(forgotten)
 
     def meet(self, self_id: NodeId, snapshot: Snapshot, now: float) -> bool:
-        """Keep one link for each other relay of the database; True if some were added or removed."""
+        """Keep one link for each other relay of the database. Return True if any was added or removed."""
         members = {node.node_id for node in snapshot.nodes}
         peers = [edge for edge in self._edges.values() if edge.hop.kind is HopKind.PEER]
         gone = [edge.hop for edge in peers if edge.hop.name not in members and not edge.open_count]
@@ -216,7 +218,7 @@ class Adjacency:
     # -- what happens to them ------------------------------------------------------------------------------------------
 
     def record(self, outcome: AttemptOutcome, now: float) -> RoutingChanges:
-        """Take the result of an attempt or a probe; it is ignored if the link no longer exists."""
+        """Record the outcome of an attempt or a probe. It is ignored if the link no longer exists."""
         edge = self._edges.get(outcome.hop.id)
         if edge is None or outcome.began < edge.began_at:
             return RoutingChanges()
@@ -232,7 +234,7 @@ class Adjacency:
         return _changes(transitions, opened=(edge.hop,) if passed or recovered else ())
 
     def note_session(self, node_id: str, up: bool, now: float) -> RoutingChanges:
-        """The gossip session with a peer began or was lost."""
+        """Record that the gossip session with a peer began or was lost."""
         edge = self.peer(node_id)
         if edge is None:
             return RoutingChanges()
@@ -245,7 +247,7 @@ class Adjacency:
         return _changes(self._note(edge, before, reason, now))
 
     def drain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """Start nothing new on this link, by order of the operator; transactions in flight continue."""
+        """Start no new transactions on a link that an operator drains. Transactions in flight continue."""
         edge = self._edges.get(hop.id)
         if edge is None:
             return RoutingChanges()
@@ -253,7 +255,7 @@ class Adjacency:
         return _changes(self._note(edge, before, edge.breaker.drain(reason, now), now))
 
     def undrain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """Allow its use again, after a trial."""
+        """End the drain of a link. It is used again after a trial."""
         edge = self._edges.get(hop.id)
         if edge is None:
             return RoutingChanges()
@@ -261,9 +263,10 @@ class Adjacency:
         return _changes(self._note(edge, before, edge.breaker.undrain(reason, now), now))
 
     def hear_reports(self, others: Sequence[NodeRecord], now: float) -> tuple[Transition, ...]:
-        """Changed reports of other relays about this node's exits lead to a probe; they never change a state to down.
+        """Read what other relays report about this node's exits. A changed report causes a probe, but never closes a
+        link.
 
-        A change arrives while it is fresh. After that a report stands: its refreshments are no news.
+        A change counts only while its record is fresh. An unchanged report stays valid however old it is.
         """
         self.revealed = {}
         if not others:
@@ -291,7 +294,10 @@ class Adjacency:
         return tuple(transitions)
 
     def on_timer(self, now: float) -> tuple[tuple[Transition, ...], bool]:
-        """Try links that were down long enough. Also: did measurements drift from what is advertised?"""
+        """Start due trials and detect stalls.
+
+        Return the transitions, and whether the links should be advertised again.
+        """
         transitions: list[Transition] = []
         for edge in list(self._active):
             stall_at = edge.stall_at()
@@ -313,12 +319,15 @@ class Adjacency:
         return bool(edge.inflight) or edge.probing or state is HopState.UNKNOWN or state in ON_TRIAL
 
     def use(self, edge: MeasuredLink) -> None:
-        """Something is in flight there, or to be found out."""
+        """Start watching the timers of a link that has a transaction or a trial."""
         if edge.hop.kind is not MX:
             self._active.add(edge)
 
     def _drifted(self, now: float) -> bool:
-        """Levels drift slowly, and there can be a thousand links: this compares them every `DRIFT_S` only."""
+        """Return True if measurements have drifted from the advertised ones.
+
+        This is checked every `DRIFT_S` at most.
+        """
         if now - self._drift_at < max(DRIFT_S, PER_LINK_S * len(self._edges)):
             return False
         self._drift_at = now
@@ -329,7 +338,7 @@ class Adjacency:
     # -- when ----------------------------------------------------------------------------------------------------------
 
     def next_timer(self) -> float | None:
-        """The earliest end of a pause, of the wait for a reply, or of the time between two probes."""
+        """Return the time of the next trial, probe or stall check, or None if there is none."""
         while self._pauses and self._is_over(*self._pauses[0]):
             heapq.heappop(self._pauses)
         pauses = [self._pauses[0][0]] if self._pauses else []
@@ -347,7 +356,7 @@ class Adjacency:
         return edge is None or edge.breaker.retry_at != at
 
     def take_probes(self, now: float) -> tuple[Hop, ...]:
-        """Hops to probe now; each is marked as being probed until its outcome is recorded."""
+        """Return the hops to probe now. Each is marked as being probed until its outcome is recorded."""
         while self._new and not self._is_new(self._new[0]):
             self._new.popleft()
         known: Iterable[MeasuredLink] = self._active.union(filter(self._is_new, islice(self._new, PROBES_AT_ONCE)))
@@ -368,7 +377,7 @@ class Adjacency:
     # -- what is advertised --------------------------------------------------------------------------------------------
 
     def links(self, now: float) -> tuple[LinkState, ...]:
-        """The links for an advertisement, sorted by hop id."""
+        """Return the links for an advertisement, sorted by hop id."""
         edges, direct, unused = list[MeasuredLink](), list[MeasuredLink](), list[MeasuredLink]()
         for edge in self._edges.values():
             if edge.hop.kind is HopKind.SMART_HOST and edge.breaker.state in UNUSED:
@@ -390,7 +399,10 @@ class Adjacency:
     def _note(
         self, edge: MeasuredLink, before: HopState, reason: str | None, now: float, *, trial: bool = False
     ) -> list[Transition]:
-        """`trial`: its time had come, nothing else is known."""
+        """Process a change of a link's state, if there was one.
+
+        `trial` means that only the end of a pause caused it.
+        """
         after = edge.breaker.state
         if reason is None or after is before:
             return []
@@ -407,7 +419,10 @@ class Adjacency:
         return [Transition(edge.hop, before, after, reason, quiet)]
 
     def _probe_due(self, edge: MeasuredLink, now: float) -> bool:
-        """Exchangers of domains belong to others: only mail is a reason to connect."""
+        """Return True if a link should be probed now.
+
+        MX hosts belong to others, and are contacted only to deliver mail.
+        """
         if edge.probing or (edge.inflight and not edge.stalled) or not edge.usable or edge.hop.kind is HopKind.MX:
             return False
         idle_s = now - edge.used_at
@@ -416,7 +431,7 @@ class Adjacency:
         return edge.exit and idle_s >= self._settings.probe_interval_s
 
     def _classes_of(self, edge: MeasuredLink) -> tuple[str, ...]:
-        """Destinations that it serves, worked out once for a configuration."""
+        """Return the classes that a link serves. The result is cached until the configuration changes."""
         if edge.hop.kind is not HopKind.SMART_HOST:
             return (edge.hop.id,) if edge.exit else ()
         found = self._classes.get(edge.hop)
@@ -427,7 +442,7 @@ class Adjacency:
         return found
 
     def _find_classes(self, edge: MeasuredLink) -> tuple[str, ...]:
-        """Classes that it serves by their policies; its size limit is advertised separately."""
+        """Return the classes whose policies allow a smart host. Its size limit is advertised separately."""
         serving = self._serving.get(edge.hop.name, ())
         return tuple(sorted(rule.name for rule in serving if rule.policy.refuse_exit(edge.terms) is None))
 
@@ -441,7 +456,7 @@ def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:
 
 
 def _believe(edge: MeasuredLink, before: Reported, told: Reported, now: float) -> str | None:
-    """React to a change of the reports; the reason if the state changed."""
+    """React to changed reports of other relays about an exit. Return the reason if the link's state changed."""
     if told.down and not before.down:
         return edge.breaker.suspect("most other relays report it down", now)
     if told.up - before.up:

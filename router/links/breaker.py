@@ -5,7 +5,7 @@
     UP          used up to its window          as many failures in a row as are suspicious, or peers' reports: SUSPECT
     SUSPECT     one transaction at a time      success: UP; more failures in a row: DOWN
     DOWN        not used                       after a pause that doubles, or peers report it up: HALF_OPEN
-    REFUSING    the same: it refuses sessions  the same, with longer pauses, the longest after a refused login
+    REFUSING    not used: it refuses sessions  as DOWN, with longer pauses, the longest after a refused login
     HALF_OPEN   one transaction or probe       `trial_successes`: UP with a ramp; a failure: DOWN, twice as long
     DRAINING    takes nothing new              the operator
 
@@ -26,9 +26,9 @@ from router.settings import RouterSettings
 
 CLOSED = frozenset({HopState.DOWN, HopState.REFUSING})
 REFUSED = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.LOGIN_REFUSED})
-"""An exit answered and does not want the session."""
+"""The outcomes in which an exit answered but refused the session."""
 REFUSED_MIN = 3
-"""Refused sessions in a row, with no success for `TAKING_S`, that say more than 'too many at once'."""
+"""This many refused sessions in a row, with no success for `TAKING_S`, mean more than "too many connections"."""
 TAKING_S = 1.0
 USABLE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT, HopState.HALF_OPEN})
 ONE_MESSAGE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
@@ -38,7 +38,8 @@ ITS_OWN_FAULT = frozenset(
 """Failures that a single message can cause on a healthy hop."""
 
 SUSPECT_CHANCE, DOWN_CHANCE = 1e-3, 1e-5
-"""Chance of so many failures in a row. At a loss of 0.1, as assumed for a new hop, that is 3 and 5 failures."""
+"""A run of failures that is this unlikely makes a link suspect, or down. At the loss of 0.1 that is assumed for a new
+hop, that takes 3 and 5 failures."""
 PATIENCE_MAX = 3
 """Upper bound of the required failures in a row, as a multiple of the settings."""
 LOSS_MAX = 0.9
@@ -48,37 +49,38 @@ TRIFLE = 1.0
 
 @dataclass(slots=True)
 class Breaker:
-    """State of one link. Methods return the reason of a change, or None if the state stays."""
+    """The state of one link. Its methods return the reason for a change of state, or None if the state stays."""
 
     settings: RouterSettings
     rng: random.Random
     state: HopState = HopState.UNKNOWN
     since: float = 0.0
     reason: str = ""
-    """Why it is in this state, for people."""
+    """Why the link is in this state, for display."""
     failures: int = 0
     usual_loss: float = 0.0
     """Share of the attempts that failed before the failures in a row began."""
     successes: int = 0
     retry_at: float | None = None
-    """When DOWN ends; None in every other state."""
+    """When the next trial of a closed link begins; None while the link is not closed."""
     pause_s: float = 0.0
     closed_since: float = 0.0
-    """When it went out of use; trials that fail do not change it."""
+    """When the link went out of use. Failed trials do not change this."""
     closed_as: HopState = HopState.DOWN
     exit: bool = False
-    """An exit's refusal of a session is its decision; a peer's is a fault like others."""
+    """Whether the hop is an exit. An exit refuses sessions on purpose; a peer's refusal counts as an ordinary failure.
+    """
     refused_pauses_s: tuple[float, float] = (1.0, 3.0)
-    """The first and the longest after refused sessions."""
+    """The first and the longest pause after refused sessions."""
     succeeded_at: float = -math.inf
     trial_at: float = -math.inf
     """When the last trial began."""
     ramp: float = 1.0
     ramp_at: float = 0.0
     pause_max_s: float = math.inf
-    """Limit for this link, where it is shorter than that of the settings."""
+    """The longest pause for this link, if that is shorter than the one in the settings."""
     pause_min_s: float = 0.0
-    """While very many are closed, each is tried more rarely, but not one that worked a moment ago."""
+    """The shortest pause, which grows when many links are closed. It does not delay a link that worked a moment ago."""
     penalty: float = 0.0
     penalty_at: float = 0.0
     suppressed: bool = False
@@ -88,7 +90,7 @@ class Breaker:
     def record(
         self, kind: OutcomeKind, reason: str, now: float, *, began: float | None = None, message: str = ""
     ) -> str | None:
-        """Take the end of an attempt or probe that began at `began` (None = now).
+        """Record the outcome of an attempt or a probe that began at `began`, by default now.
 
         Repeated failures of the same message count once: the message may be the cause.
         """
@@ -108,18 +110,18 @@ class Breaker:
         return self._fail(kind, reason or kind.value, now)
 
     def suspect(self, reason: str, now: float) -> str | None:
-        """The hop may be down: allow one transaction at a time."""
+        """Allow only one transaction at a time, because the hop may be down."""
         if self.state not in (HopState.UP, HopState.UNKNOWN):
             return None
         self.failures = max(self.failures, self.settings.suspect_after)
         return self._enter(HopState.SUSPECT, reason, now)
 
     def lose(self, reason: str, now: float) -> str | None:
-        """The gossip session with the peer was lost: down at once."""
+        """Mark the link as down at once, because the gossip session with the peer was lost."""
         return None if self.state in (*CLOSED, HopState.DRAINING) else self._go_down(reason, now)
 
     def regain(self, reason: str, now: float) -> str | None:
-        """The hop may be up again: try it without waiting for the end of the pause."""
+        """Start a trial without waiting for the end of the pause, because the hop may be up again."""
         return self._try(reason, now) if self.state in CLOSED else None
 
     def drain(self, reason: str, now: float) -> str | None:
@@ -127,7 +129,7 @@ class Breaker:
         return None if self.state is HopState.DRAINING else self._enter(HopState.DRAINING, reason, now)
 
     def undrain(self, reason: str, now: float) -> str | None:
-        """It may be used again, after a trial."""
+        """End a drain by starting a trial."""
         return self._try(reason, now) if self.state is HopState.DRAINING else None
 
     def on_timer(self, now: float) -> str | None:
@@ -137,7 +139,7 @@ class Breaker:
         return None
 
     def slots(self, window: int, now: float, *, panic: bool = False) -> int:
-        """Transactions that may be in flight. In a panic (most hops of a class are not UP) caution is off."""
+        """Return how many transactions may be in flight. With `panic`, suspicion and flap penalties are ignored."""
         match self.state:
             case HopState.UP | HopState.UNKNOWN:
                 return 1 if self.penalty and not panic and self._is_suppressed(now) else window
@@ -150,7 +152,7 @@ class Breaker:
 
     @property
     def on_first_trial(self) -> bool:
-        """Nothing has succeeded since it was down: a probe risks less than a message."""
+        """Whether the link is on trial and nothing has succeeded yet, so that a probe should go before a message."""
         return self.state is HopState.HALF_OPEN and not self.successes
 
     # -- changes -------------------------------------------------------------------------------------------------------
@@ -181,7 +183,7 @@ class Breaker:
         return self._enter(HopState.UP, f"{self.successes} successes on trial", now)
 
     def _climb(self, now: float) -> None:
-        """Trust doubles for each second with a delivery."""
+        """Double the trusted share of a recovered link's capacity, at most once a second."""
         if now - self.ramp_at >= 1.0:
             self.ramp, self.ramp_at = min(1.0, self.ramp * 2), now
 
@@ -197,7 +199,10 @@ class Breaker:
         return None
 
     def _refuse(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
-        """While others get their sessions, a refusal says that these are too many at once: the window shrinks."""
+        """Handle a refused session.
+
+        While other sessions succeed, it only means too many connections, and the link stays open.
+        """
         self.failures += 1
         login = kind is OutcomeKind.LOGIN_REFUSED
         taking = self.state in (HopState.UP, HopState.SUSPECT) and (
@@ -210,7 +215,7 @@ class Breaker:
         return self._close(HopState.REFUSING, reason, now, *pauses)
 
     def _unlikely(self, least: int, chance: float) -> int:
-        """The number of failures in a row whose probability at the usual loss is at most `chance`."""
+        """Return the number of failures in a row whose probability at the usual loss is at most `chance`."""
         if self.usual_loss <= 0.0:
             return least
         most = PATIENCE_MAX * least
@@ -223,7 +228,10 @@ class Breaker:
         )
 
     def _close(self, state: HopState, reason: str, now: float, first_s: float, longest_s: float) -> str:
-        """The pause before the next trial counts from the start of the last one, which may have taken long."""
+        """Close the link and schedule a trial.
+
+        The pause counts from the start of the last trial, which may have been slow.
+        """
         settings, since = self.settings, self.trial_at if self.on_first_trial else now
         if self.state is not HopState.HALF_OPEN:
             self.closed_since = now

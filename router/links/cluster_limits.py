@@ -1,7 +1,7 @@
-"""Keeps to the limits of hosts: those that the operator set for the whole cluster, and those that they have revealed.
+"""Enforces the limits of hosts: those that the operator set for the whole cluster, and those learned from replies.
 
-`learn` takes the results of attempts, `hear` what other relays found, `on_timer` tries whether a host takes more now.
-All return True if a limit changed. Pure.
+`learn` takes the results of attempts, `hear` takes what other relays have learned, and `on_timer` tests whether a host
+accepts more now. Each returns True if a limit has changed. Pure.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from router.links.measured_link import MeasuredLink
 
 
 class ClusterLimits:
-    """The limits of all hosts that one relay uses. `get`: the link to a hop."""
+    """The limits of all hosts that one relay uses. `get` returns the link to a hop."""
 
     def __init__(self, node_id: NodeId, get: Callable[[Hop], MeasuredLink | None]) -> None:
         self._node_id, self._get = node_id, get
@@ -23,11 +23,11 @@ class ClusterLimits:
         """Hosts that have revealed a limit."""
 
     def known(self) -> dict[str, RevealedLimits]:
-        """What to keep over a restart, by hop id."""
+        """Return the learned limits by hop id, to be saved for a restart."""
         return {edge.hop.id: edge.revealed.advertise() for edge in self._edges() if edge.revealed is not None}
 
     def recall(self, known: Mapping[str, RevealedLimits], now: float) -> None:
-        """Take what was kept; hosts without a link are ignored."""
+        """Restore the limits that `known` returned before a restart. Hosts without a link are ignored."""
         for name, limits in known.items():
             edge = self._get(Hop.parse(name))
             if edge is not None:
@@ -35,13 +35,13 @@ class ClusterLimits:
                 self._apply(edge, now)
 
     def describe(self, hop: Hop) -> str:
-        """The limits that a host has revealed, for people; empty if there are none."""
+        """Describe a host's learned limits for an operator; an empty string if there are none."""
         edge = self._get(hop) if hop in self._revealing else None
         text = describe_limits(edge.revealed.advertise()) if edge is not None and edge.revealed is not None else ""
         return text and f"learned limits: {text}"
 
     def try_again(self, now: float) -> None:
-        """The operator may have agreed on other limits: see soon whether the hosts take more."""
+        """Test soon whether the hosts accept more, since the operator may have agreed on new limits."""
         for edge in self._edges():
             if edge.revealed is not None:
                 edge.revealed.try_again(now)
@@ -60,7 +60,7 @@ class ClusterLimits:
             edge.share_limits(self._node_id, sorted(users[name]))
 
     def hear(self, reports: Mapping[str, Sequence[RevealedLimits]], now: float) -> bool:
-        """Take what other relays advertise, by hop id."""
+        """Adopt the limits that other relays advertise, by hop id. Return True if a limit has changed."""
         changed = False
         for name, limits in reports.items():
             edge = self._get(Hop.parse(name))
@@ -78,7 +78,7 @@ class ClusterLimits:
         return changed
 
     def learn(self, edge: MeasuredLink, outcome: AttemptOutcome, now: float) -> bool:
-        """Take the result of an attempt that may show a limit."""
+        """Learn limits from the outcome of an attempt. Return True if a limit has changed."""
         mail = outcome.mail
         if mail is None or edge.hop.kind is HopKind.PEER:
             return False
@@ -100,7 +100,7 @@ class ClusterLimits:
         return changed
 
     def find_other_sender(self, edges: Iterable[MeasuredLink], mail: MailFacts) -> MeasuredLink | None:
-        """A host whose limit is used up, but may be that of another sender: this message can show it."""
+        """Return a host whose limit is used up but may apply only to another sender, which this message can test."""
         for edge in edges:
             limits = edge.revealed
             if limits is not None and edge.open and edge.inflight < edge.window.size and limits.rate.test(mail):
@@ -113,7 +113,7 @@ class ClusterLimits:
         return any(edge.revealed is not None and bool(edge.revealed.rate.only) for edge in self._edges())
 
     def on_timer(self, now: float) -> bool:
-        """Try whether hosts take more by now."""
+        """Test whether hosts accept more by now. Return True if a limit has changed."""
         changed = False
         for edge in self._edges():
             limits, rate = edge.revealed, edge.rate

@@ -1,17 +1,15 @@
-"""Estimators of one link from its measurements. Pure; `now` never runs backwards.
+"""Estimates the properties of one link from its measurements. Pure; `now` never runs backwards.
 
-availability   share of time that the link takes a session; time-weighted average, slow: for rank and reports
-reliability    share of attempts that end well, the hop's own faults only; Beta distribution with forgetting
-capacity       messages per second; proven by seconds in which the link, not the supply of mail, was the limit
-latency        MAIL to final reply; smallest of the last minutes, and a peak-sensitive average
-delay          what a message costs in time, failed attempts included: the share of mail follows it
+    availability   share of time in which the link accepts a session; a slow, time-weighted average
+    reliability    share of attempts that succeed, counting only the hop's own faults; a Beta distribution that forgets
+    capacity       messages a second; proven by seconds in which the link, not the supply of mail, was the limit
+    latency        from MAIL to the final reply; the minimum of the last minutes, and a peak-sensitive average
+    delay          the time that a message costs, including failed attempts; the link's share of mail follows it
+    window         transactions that may be in flight, as in TCP Vegas (Brakmo & Peterson 1995)
 
-How many transactions may be in flight on a link, as in TCP Vegas (Brakmo & Peterson 1995). Pure.
-
-What is in flight beyond what the unloaded latency explains is queued at the next hop: `q = W (1 - minimum / latency)`.
-A short queue keeps the next hop busy; in a longer one, mail only waits where it can no longer take another path.
-
-A window that this node's mail does not fill shows nothing about the next hop and does not grow (RFC 7661).
+The window estimates how many messages are queued at the next hop: `q = W (1 - minimum / latency)`. A short queue keeps
+the next hop busy. In a longer one, mail only waits where it can no longer take another path. A window that this node
+does not fill says nothing about the next hop, and does not grow (RFC 7661).
 """
 
 from __future__ import annotations
@@ -34,23 +32,23 @@ PROOF_QUANTILE = 0.9
 BEST_KEPT_S = 60.0
 PROOF_KEPT_S = 300.0
 PROOF_DOUBLES_S = 10.0
-"""A limit that was not reached for so long may be twice as high: a slow host can be well again."""
+"""A proven limit that was not reached for this long may have doubled, because a slow host can recover."""
 UNPROVEN_GROWTH = 2.0
 """Unproven capacity is this multiple of the best recent second: it doubles while demand fills it, like slow start."""
 CAPACITY_PRIOR_MPS = 10.0
 """Unproven capacity is never less: one message an hour says nothing about what a link could take."""
 DELAY_TAU_S = 6.0
-"""A mean over this time: it hides the noise of single messages, and forgets trouble within half a minute."""
+"""The time constant of the mean delay. It hides the noise of single messages, and forgets trouble in half a minute."""
 DELAY_SCALE_S, DELAY_EXPONENT = 0.1, 3
 """A share of mail falls with this power of the delay plus `DELAY_SCALE_S`. In simulation (one and three relays, two and
 three hosts, load 0.3 to 0.92) shares find what each host carries, and do not swing."""
 DELAY_KEPT_S = 0.1
-"""At most so much is never forgotten: mail that comes more rarely than every few seconds uses the quicker link."""
+"""Up to this much of a link's delay is never forgotten, so that infrequent mail uses the quicker link."""
 FAILURE_S = 2.0
-"""Delay of a failed attempt: the message is late, and some hosts then have it twice."""
+"""The delay that a failed attempt counts as. The message is late, and some hosts then get it twice."""
 LATENCY_PEAK_TAU_S = 10.0
 PEAK_WEIGHT_MIN = 0.05
-"""Of a new value: otherwise simultaneous ends would all go unnoticed."""
+"""The least weight of a new measurement. Without it, replies that arrive together would be ignored."""
 LATENCY_MIN_KEPT_S = 60.0
 LATENCY_MIN_RISE = 1.5
 """The smallest latency rises by at most this factor a minute: a queue that lasts for minutes is still a queue."""
@@ -65,12 +63,12 @@ class Availability:
     since: float = 0.0
 
     def observe(self, up: bool, now: float) -> None:
-        """The link is up or down from now on."""
+        """Record that the link is up or down from now on."""
         self.value = self.at(now)
         self.up, self.since = up, now
 
     def at(self, now: float) -> float:
-        """0..1 at an instant."""
+        """Return the availability at a given time, from 0 to 1."""
         weight = math.exp(-max(0.0, now - self.since) / AVAILABILITY_TAU_S)
         return self.value * weight + (1.0 if self.up else 0.0) * (1 - weight)
 
@@ -84,7 +82,7 @@ class Reliability:
     since: float = 0.0
 
     def observe(self, success: bool, now: float, count: int = 1) -> None:
-        """Attempts that got a session."""
+        """Record the success or failure of `count` attempts that got a session."""
         self._fade(now)
         if success:
             self.successes += count
@@ -97,12 +95,12 @@ class Reliability:
 
     @property
     def value(self) -> float:
-        """Mean, 0..1, as of the last attempt."""
+        """The estimated share of successful attempts, from 0 to 1, as of the last attempt."""
         return self.successes / (self.successes + self.failures)
 
     @property
     def samples(self) -> int:
-        """Attempts behind the value, faded; 0 = nothing but the prior."""
+        """The number of recent attempts on which the value is based; 0 if it is only the prior."""
         return max(0, round(self.successes + self.failures - PRIOR_SUCCESSES - PRIOR_FAILURES))
 
     def _fade(self, now: float) -> None:
@@ -114,7 +112,7 @@ class Reliability:
 
 @dataclass(slots=True)
 class Capacity:
-    """Accepted messages in bins of a second, and for how much of the bin every slot was taken."""
+    """Estimates a link's capacity from the messages accepted in each second, and from how long all slots were taken."""
 
     bin_began: float = 0.0
     accepted: int = 0
@@ -129,10 +127,10 @@ class Capacity:
     known_mps: float = CAPACITY_PRIOR_MPS
     known: bool = False
     known_until: float = -math.inf
-    """Instant up to which `known_mps` and `known` hold: they change only when a bin ends or evidence grows old."""
+    """`known_mps` and `known` are valid until this time. They change only when a bin ends or evidence grows old."""
 
     def observe_accepted(self, now: float, count: int = 1) -> None:
-        """Messages were accepted."""
+        """Record that the hop accepted `count` messages."""
         if now - self.bin_began >= BIN_S:
             self._roll(now)
         self.accepted += count
@@ -146,27 +144,27 @@ class Capacity:
         self.full, self.full_since = full, now
 
     def proven(self, now: float) -> bool:
-        """True if the link was at its limit in the last minutes."""
+        """Return True if the link was at its limit within the last `PROOF_KEPT_S`."""
         self._learn(now)
         return self.known
 
     def at(self, now: float) -> float:
-        """Messages per second."""
+        """Return the estimated capacity in messages a second."""
         self._learn(now)
         return self.known_mps
 
     def sustained(self, now: float) -> float:
-        """What was seen, messages per second: the mean of the bins in which it was full, else the best bin; or 0."""
+        """Return the measured messages a second: the mean while the link was full, otherwise the best second, or 0."""
         if self.proven(now):
             return sum(rate for _, rate in self.proofs) / len(self.proofs)
         return self._best(now)
 
     def count_lately(self, now: float) -> int:
-        """Messages that were accepted in the last `BEST_KEPT_S`."""
+        """Count the messages that were accepted in the last `BEST_KEPT_S`."""
         return self.accepted + sum(count for when, _, count in self.best if now - when < BEST_KEPT_S)
 
     def accepted_lately(self, now: float) -> list[float]:
-        """When each message of the last `BEST_KEPT_S` was accepted, at the latest."""
+        """Return for each message of the last `BEST_KEPT_S` the latest time at which it can have been accepted."""
         found = [when for when, _, count in self.best if now - when < BEST_KEPT_S for _ in range(count)]
         return found + [now] * self.accepted
 
@@ -211,12 +209,12 @@ class Latency:
     minimum: float | None = None
     minimum_at: float = 0.0
     lately: float = math.inf
-    """Smallest since `minimum_at`: the value to which the minimum rises."""
+    """The smallest latency since `minimum_at`. The minimum rises towards it."""
     peak: float | None = None
     seen_at: float = 0.0
 
     def observe(self, latency_s: float, now: float) -> None:
-        """One measurement."""
+        """Record the latency of one transaction."""
         self._note_minimum(latency_s, now)
         if self.peak is None or latency_s >= self.peak:
             self.peak = latency_s
@@ -244,15 +242,16 @@ class Delay:
     seen_at: float = -math.inf
 
     def observe(self, delay_s: float, now: float) -> None:
-        """An attempt ended."""
+        """Record the delay of an attempt that has ended."""
         if now > self.seen_at:
             self.mean += (delay_s - self.mean) * (1 - math.exp((self.seen_at - now) / DELAY_TAU_S))
         self.seen_at = now
 
     def ease(self, unused_s: float) -> float:
-        """1 = no delay, less for slower links. What is known of a link fades while it is not used, but for a trace.
+        """Return a factor for the link's share of mail: 1 without delay, and less for a slower link.
 
-        So a slow one gets a single message now and then, which shows whether it still is.
+        The known delay fades almost completely while the link is unused. A slow link therefore gets a single message
+        now and then, which shows whether it is still slow.
         """
         faded_s = self.mean * math.exp(-unused_s / DELAY_TAU_S)
         delay_s = max(faded_s, DELAY_KEPT_S * self.mean / (1 + self.mean))
@@ -261,7 +260,10 @@ class Delay:
 
 @dataclass(slots=True)
 class CongestionWindow:
-    """Grows fast until the next hop queues for the first time, then by one for each window of answers."""
+    """The transactions that may be in flight.
+
+    The size doubles until the next hop queues, then changes by one a round.
+    """
 
     size: int
     size_max: int
@@ -280,11 +282,11 @@ class CongestionWindow:
         return not self.starting or self.size >= self.size_max
 
     def note_filled(self) -> None:
-        """Every slot is taken."""
+        """Record that every slot is taken."""
         self.filled = True
 
     def observe(self, latency_s: float, minimum_s: float | None) -> None:
-        """A transaction ended well; adjusts once for each window of answers."""
+        """Record a successful transaction. The size is adjusted once for each window of replies."""
         self.answered += 1
         self.latency_sum_s += latency_s
         if self.answered < self.size:
@@ -301,13 +303,13 @@ class CongestionWindow:
             self.size = min(self.size_max, self.size * 2 if self.starting else self.size + 1)
 
     def shrink(self) -> None:
-        """The hop gave a 421, a timeout or a lost connection."""
+        """Reduce the window by one, after a 421 reply, a timeout or a lost connection."""
         self.starting = False
         self.size = max(1, self.size - 1)
         self._begin_round()
 
     def reopen(self, size: int) -> None:
-        """The link was down, so its measurements are outdated: start again from a small window."""
+        """Start again from a small window, because the link was down and its measurements are outdated."""
         self.size, self.starting = min(size, self.size_max), True
         self._begin_round()
 

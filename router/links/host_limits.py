@@ -18,14 +18,14 @@ from gossip.linkstate import NO_LIMITS, RevealedLimits
 from router.links.learned_rate import RateFinder
 
 GROW_FIRST_S, GROW_AGAIN_S, GROW_MAX_S = 600.0, 60.0, 86400.0
-"""Until one more connection is tried: after a refusal, after a success, and at most."""
+"""The time until one more connection is tried: after a refusal, after a success, and at most."""
 TOGETHER_S = 10.0
 RECIPIENTS_KEPT_S = 86400.0
 
 
 @dataclass(slots=True)
 class HostLimits:
-    """What one relay knows of one host; 0 = no limit."""
+    """The limits that one relay has learned about one host. 0 means no limit."""
 
     rate: RateFinder = field(default_factory=RateFinder)
     connections_max: int = 0
@@ -37,7 +37,7 @@ class HostLimits:
 
     @classmethod
     def recall(cls, known: RevealedLimits, now: float) -> HostLimits:
-        """What was known before a restart."""
+        """Restore the limits that were known before a restart."""
         limits = cls(connections_max=known.connections_max)
         limits._grow_at = now + GROW_FIRST_S
         limits.learn_recipients(known.recipients_max, now)
@@ -45,14 +45,17 @@ class HostLimits:
         return limits
 
     def refuse_connection(self, others: int, now: float) -> None:
-        """The host refused a session while it kept `others`; of several refused together the last one counts."""
+        """Lower the connection limit, because the host refused a session while `others` were open."""
         self.connections_max = max(1, min(others, self.connections_max or others))
         if now - self._refused_at > TOGETHER_S:
             self._grow_s = min(GROW_MAX_S, 2 * self._grow_s)
         self._refused_at, self._grow_at = now, now + self._grow_s
 
     def grow_connections(self, now: float, limit: int) -> bool:
-        """All connections are in use: allow one more if that is due. `limit`: that of the operator."""
+        """Allow one more connection if a test is due, and return True if so.
+
+        Call this when all connections are in use. `limit` is the operator's own limit.
+        """
         if not self.connections_max or now < self._grow_at:
             return False
         self.connections_max = self.connections_max + 1 if self.connections_max < limit else 0
@@ -60,28 +63,28 @@ class HostLimits:
         return True
 
     def learn_recipients(self, count: int, now: float) -> None:
-        """The host took so many recipients of a message, and no more."""
+        """Record that the host accepted only `count` recipients of a message."""
         self.recipients_max, self._recipients_until = count, now + RECIPIENTS_KEPT_S
 
     def forget_old(self, now: float) -> bool:
-        """Forget the limit of recipients after a day; True if it was forgotten."""
+        """Forget the recipient limit after a day. Return True if it was forgotten now."""
         if not self.recipients_max or now < self._recipients_until:
             return False
         self.recipients_max = 0
         return True
 
     def try_again(self, now: float) -> None:
-        """See soon whether the host takes more."""
+        """Test soon whether the host accepts more."""
         self.recipients_max, self._grow_at, self.rate.explore_at = 0, now, now
 
     def advertise(self) -> RevealedLimits:
-        """For the other relays."""
+        """Return the limits as they are advertised to the other relays."""
         found = RevealedLimits(self.rate.found, self.connections_max, self.recipients_max)
         return found if found != NO_LIMITS else NO_LIMITS
 
 
 def describe_limits(limits: RevealedLimits) -> str:
-    """For people; empty if there is no limit."""
+    """Describe limits for an operator; an empty string if there are none."""
     found = (
         (limits.rate.per_minute, "messages a minute"),
         (limits.connections_max, "connections"),

@@ -1,18 +1,19 @@
-"""How many messages a host takes in a minute, learned from its replies by all relays together. Pure.
+"""Learns how many messages a minute a host accepts, from its replies to all relays together. Pure.
 
-    a host that took mail in the last minute    the limit is what all relays placed there in this minute: each
-    defers different messages in a row          advertises its part, and they add up
-    a limit is used up, and mail waits          now and then a relay tries one more message a minute. If the host takes
-                                                it, twice as many follow; if not, the next try is later each time
-    mail of another sender passes meanwhile     the limit is the sender's: the host has none
-    the deferred messages are all alike         it is about their mailbox, domain or sender
-    it defers mail although little was sent     there is no such limit
+If a host accepted mail in the last minute and then defers several different messages in a row, its limit is the number
+of messages that it accepted in that minute. Each relay advertises its part, and the parts are added up. There is no
+such limit if the deferred messages all have the same mailbox, domain or sender, if another sender's mail passes
+meanwhile, or if the host defers mail although little was sent.
 
-A limit that the host has not named is a guess: a passing fault looks the same. More is tried every few seconds, and if
-the host takes it, the guess is dropped. It is confirmed if the host works, and stops at that number again.
+While a limit is used up and mail waits, a relay now and then tries one more message a minute. If the host accepts it,
+twice as many extra messages follow. If not, the next test comes later each time.
 
-Findings are numbered, and the one with the highest number counts on all relays. Two that relays make at the same time
-have the same number, and agree.
+A limit that the host's reply does not mention is a guess, because a transient fault looks the same. A guess is tested
+every few seconds, and dropped if the host accepts more. It is confirmed if the host works and then stops at that number
+again.
+
+Findings are numbered, and all relays use the one with the highest number. Findings that two relays make at the same
+time have the same number, and agree.
 """
 
 from __future__ import annotations
@@ -28,45 +29,47 @@ from router.decision import MailFacts
 from router.links.sending_rate import MINUTE_S
 
 SAYS_SO = re.compile(r"\brate\b|\blimit|quota|throttl|exceed|too (?:many|much) (?:e-?mail|mail|message)", re.IGNORECASE)
-"""Words of a reply that is about the number of messages: fewer of them are proof."""
+"""Matches a reply that speaks of throttling. Fewer such replies are needed to prove a limit."""
 REFUSED_MIN, SAID_MIN = 3, 2
-"""Different messages deferred in a row."""
+"""Different messages that must be deferred in a row to show a limit: without, and with, a reply that matches `SAYS_SO`.
+"""
 CHANCE = 1e-6
-"""That so many in a row are deferred for reasons of their own, as a host with greylisting does."""
+"""A run of deferrals shows a limit if it is less likely than this to have other causes, such as greylisting."""
 PLACED_MIN = 5
-"""Of a host that does not say why: with fewer accepted messages there is nothing to compare with."""
+"""If a host does not say why it defers, it must have accepted this many messages before a limit is assumed."""
 REMEMBERED_MAX, DEFERRALS_MAX = 64, 1000
 SETTLED_S = 10.0
-"""After a finding, the replies to what was under way then say nothing new."""
+"""For this long after a finding, deferrals are ignored, because they concern messages that were already under way."""
 FULL_SHARE = 0.9
-"""A host that defers a message when a relay has used so much of its part takes less than was known."""
+"""If a host defers a message when a relay has used this share of its part, the known limit is too high."""
 TRIES_S = (10.0, 600.0, 3600.0)
-"""Until the first, second and third try of more; each further one is twice as late as the one before."""
+"""The time until the first, second and third test for a higher limit. After that it doubles each time."""
 TRIES_MAX_S = 86400.0
 SAID = 2
-"""A limit that the host has named needs no early tries."""
+"""A limit that the host's reply mentions counts as confirmed this often, and so needs no early tests."""
 TURN_S = 5.0
-"""Between the tries of two relays: the first one's result is known by then."""
+"""The time between the tests of two relays, so that the first one's result is known before the second begins."""
 GUESS_KEPT_S = 2.0
-"""A guess is dropped if the host takes more, and no relay tells of a refusal within this time."""
+"""A guess is dropped if the host accepts more and no relay reports a deferral within this time."""
 KEPT_S = 65.0
-"""What was tried for longer than a minute, and led to no refusal anywhere, is within the limit."""
+"""A higher rate that has caused no deferral anywhere for this long, over a minute, is within the limit."""
 
 
 @dataclass(slots=True)
 class RateFinder:
-    """What one relay knows of one host."""
+    """What one relay knows about the rate limit of one host."""
 
     found: LearnedRate = NO_LIMITS.rate
     reply: str = ""
     """The refusal that showed the limit here."""
     extra: int = 0
-    """Messages beyond this relay's part that it may try now."""
+    """Messages a minute that this relay may send beyond its part, as a test."""
     explore_at: float = math.inf
     turn: int = 0
     """This relay's place among those that use the host."""
     only: str = ""
-    """The sender, if no other's mail was deferred: the limit may be this sender's."""
+    """The sender of the deferred messages if they all had the same one. The limit may then apply only to that sender.
+    """
     of_sender: str = ""
     """A sender that the host limits while it takes the mail of others."""
     _found_at: float = -math.inf
@@ -77,25 +80,26 @@ class RateFinder:
     _dropped: tuple[int, float] = (0, -math.inf)
     """This relay's messages in the minute before the last guess was dropped, and when that was."""
     _others_try: bool = False
-    """Another relay tries more than the limit: a refusal here is the answer to that."""
+    """Another relay is testing a higher rate, so a deferral here is the result of that test."""
     _test: str = ""
     """The message of another sender that was tried although the limit was used up."""
     _refused: dict[str, MailFacts] = field(default_factory=dict)
     """Messages deferred since the host last took one."""
     _deferrals: deque[float] = field(default_factory=lambda: deque(maxlen=DEFERRALS_MAX))
-    """When it deferred messages."""
+    """The times at which the host deferred messages."""
 
     @property
     def is_guess(self) -> bool:
-        """There is a limit that the host has neither named nor confirmed."""
+        """Whether there is a limit that the host has neither mentioned nor confirmed."""
         return self.found.per_minute > 0 and not self.found.confirmed
 
     # -- replies -------------------------------------------------------------------------------------------------------
 
     def note_refused(self, mail: MailFacts, reply: str, placed: int, now: float, *, part: int) -> bool:
-        """The host deferred a message; True if that changed what is known.
+        """Record that the host deferred a message. Return True if the known limit has changed.
 
-        `placed`: messages that it took from this relay in the last minute. `part`: those that this relay may place.
+        `placed` is how many messages the host accepted from this relay in the last minute, and `part` is how many this
+        relay may send.
         """
         if mail.message == self._test:
             self.only = self._test = ""  # other senders are limited, too
@@ -115,7 +119,7 @@ class RateFinder:
         return useless and self._find(now, 0)
 
     def note_accepted(self, mail: MailFacts, now: float) -> bool:
-        """The host took a message; True if that changed what is known."""
+        """Record that the host accepted a message. Return True if the known limit has changed."""
         self._refused, self._has_taken = {}, True
         if mail.message != self._test:
             return False
@@ -123,7 +127,9 @@ class RateFinder:
         return self._find(now, 0)
 
     def test(self, mail: MailFacts) -> bool:
-        """True if this message can show whose limit it is, although it is used up; the caller sends it then."""
+        """Return True if this message should be sent despite the limit, to test whether that applies only to another
+        sender.
+        """
         if not self.only or mail.sender == self.only or self._test:
             return False
         self._test = mail.message
@@ -132,7 +138,7 @@ class RateFinder:
     # -- other relays --------------------------------------------------------------------------------------------------
 
     def hear(self, reports: Iterable[LearnedRate], placed: int, now: float) -> bool:
-        """Take what the other relays advertise; True if that changed what is known."""
+        """Adopt what the other relays advertise. Return True if the known limit has changed."""
         reports, before = list(reports), self.found
         newest = max(reports, key=lambda report: report.finding, default=before)
         if newest.finding > before.finding:
@@ -151,10 +157,11 @@ class RateFinder:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def explore(self, now: float, part: int, used: int, placed: int) -> bool:
-        """Try more than the limit when that is due; True if the host took it.
+        """Start or evaluate a test for a higher limit when that is due. Return True if the advertised finding has
+        changed.
 
-        `part`: messages that this relay may place in a minute. `used`: those that it has placed, or is placing.
-        `placed`: those that the host has accepted.
+        `part` is how many messages this relay may send in a minute, `used` how many it has sent or is sending, and
+        `placed` how many the host has accepted.
         """
         if self.is_guess and self.extra and placed > part and now - self._extra_at >= GUESS_KEPT_S:
             self._dropped = placed, now
@@ -194,7 +201,7 @@ class RateFinder:
         return True
 
     def _shows_limit(self, placed: int, now: float, *, said: bool) -> bool:
-        """So many refusals in a row are no accident, after the host has taken others."""
+        """Return True if the current run of deferrals is too long to be chance, given what the host accepted before."""
         if said:
             return len(self._refused) >= SAID_MIN and placed > 0
         before = sum(now - at < MINUTE_S for at in self._deferrals) - len(self._refused)
@@ -203,7 +210,9 @@ class RateFinder:
         return len(self._refused) >= wanted and placed >= PLACED_MIN
 
     def _has_own_reason(self, reply: str, *, said: bool) -> bool:
-        """The deferred messages have something in common that explains it: then other mail must not wait."""
+        """Return True if the deferred messages have something in common that explains it, so that other mail need not
+        wait.
+        """
         refused, knows_recipients = self._refused.values(), not reply.startswith("MAIL")
         if said:
             return knows_recipients and len({item.recipient or item.message for item in refused}) == 1
@@ -221,7 +230,10 @@ class RateFinder:
         return self._find(now, placed, placed=placed, confirmed=SAID if said else int(again))
 
     def _confirm(self, more: int, now: float) -> bool:
-        """The host refused to take more than it had taken: `more` than this relay's part."""
+        """Confirm the limit after a test was deferred.
+
+        The host had accepted `more` messages beyond this relay's part.
+        """
         if self.is_guess and not self._has_taken:
             return self._find(now, self.found.per_minute)
         known = self.found.per_minute + max(0, min(self.extra, more))

@@ -40,24 +40,25 @@ STATUS = {
 """Breaker states as advertised. A trial is not advertised until it is over: otherwise the trials of a dead hop would
 use up the rate limit (`gossip.protocol.origination`), and the news of its recovery would be late."""
 NO_EVIDENCE = frozenset({OutcomeKind.CANCELLED, OutcomeKind.CONNECT_FAILED, OutcomeKind.MESSAGE_REFUSED})
-"""For the reliability. A refused message only shows that the session works: `router.links.refusals` judges the rest."""
+"""Outcomes that do not count for the reliability. `router.links.refusals` judges refused messages."""
 SENT_DECAY_S = 4.5
 """Stride counts fade with this time constant: 0.8 per second."""
 WEIGHT_STEP = 0.25
-"""Levels of the rank's weight, in expected attempts."""
+"""The step, in expected attempts, to which a link's weight is rounded."""
 WEIGHT_HYSTERESIS = 0.1
-"""The weight leaves its level this far beyond the middle to the next one."""
+"""A weight changes to the next step only when it is this far beyond the midpoint."""
 WEIGHT_KEPT_S = 0.25
 WEIGHT_MPS, WEIGHT_MIN = 10.0, 1e-6
-"""Of an exit without any delay; and the least, which is never used up by rounding."""
+"""The plan weight of an exit without any delay, and the smallest plan weight, which keeps it above 0."""
 HEADROOM_FULL = 1000
 ADVERTISE_RATIO = 1.3
 """Change of the capacity that is worth an advertisement."""
 PATIENCE_MAX = 64.0
 BURST_DELAY_S = 0.05
-"""A slower link is chosen for each message: it may be getting a single one, to show whether it is still slow."""
+"""A link with more delay than this gets no bursts. It may be getting a single message to test whether it is still slow.
+"""
 ATTEMPTS_MAX = 20.0
-"""Expected attempts beyond which it makes no difference."""
+"""The upper bound of the expected attempts in a link's weight."""
 
 
 @dataclass(slots=True, eq=False)
@@ -77,20 +78,19 @@ class MeasuredLink:
     delay: Delay = field(default_factory=Delay)
     inflight: int = 0
     stranded: int = 0
-    """Transactions that were in flight when it went down, at `stranded_at`, and count apart since.
-
-    After a final dot they wait for minutes, for a reply that may never come: they must not take the window."""
+    """Transactions that were in flight when the link went down at `stranded_at`. They are counted separately: after a
+    final dot they wait minutes for a reply that may never come, and must not use up the window."""
     stranded_at: float = -math.inf
     sent: float = 0.0
     sent_at: float = 0.0
     used_at: float = 0.0
-    """When it was last tried or probed."""
+    """When the link was last used or probed."""
     inflight_bytes: int = 0
     """Mail data of the transactions in flight."""
     progress_at: float = 0.0
     """When the last reply arrived, or the first transaction in flight began."""
     headroom_permille: int = HEADROOM_FULL
-    """As a peer advertises it: the part of the window that may be used."""
+    """The headroom that a peer advertises, which is the share of the window that may be used."""
     stalled: bool = False
     """The transactions in flight get no replies."""
     patience: float = 1.0
@@ -98,9 +98,9 @@ class MeasuredLink:
     probing: bool = False
     terms: Terms = NO_TERMS
     reserve: float = 0.0
-    """Share of the capacity that planning leaves alone."""
+    """The share of the capacity that planning leaves unused."""
     rate: SendingRate | None = None
-    """Of a host that takes a limited number of messages in a minute."""
+    """The throttle of a host that accepts a limited number of messages a minute."""
     rate_set: int = 0
     """Messages a minute as the operator set them; 0 = any number."""
     revealed: HostLimits | None = None
@@ -110,7 +110,7 @@ class MeasuredLink:
     shared_window: int = 0
     """Transactions in flight that all relays together may have there; 0 = each has its own limit."""
     planned: float = 0.0
-    """`plan_weight`, which holds until `planned_until`."""
+    """The cached result of `plan_weight`, valid until `planned_until`."""
     planned_until: float = -math.inf
     weight_level: float = 1.0
     advertised_mps: float = 0.0
@@ -119,48 +119,48 @@ class MeasuredLink:
 
     @property
     def usable(self) -> bool:
-        """Its state permits mail at all."""
+        """Whether the link's state permits mail."""
         return self.breaker.state in USABLE
 
     @property
     def exit(self) -> bool:
-        """Mail leaves the mesh through it."""
+        """Whether mail leaves the cluster through this link."""
         return self.hop.kind is not PEER
 
     @property
     def open_count(self) -> int:
-        """All transactions that have not ended."""
+        """The number of transactions that have not ended, including stranded ones."""
         return self.inflight + self.stranded
 
     @property
     def awaits_probe(self) -> bool:
-        """Nothing has succeeded since it was down, and a probe will find out at no message's risk.
+        """Whether the link waits for a probe, because nothing has succeeded since it was down.
 
-        A domain's exchangers are not probed, so there the message itself is the trial.
+        MX hosts are not probed, so there a message is the trial.
         """
         breaker = self.breaker
         return breaker.state is HALF_OPEN and breaker.on_first_trial and self.hop.kind is not HopKind.MX
 
     @property
     def open(self) -> bool:
-        """Paths may use it."""
+        """Whether paths may use the link: it is usable and does not wait for a probe."""
         return self.usable and not self.awaits_probe
 
     @property
     def steady(self) -> bool:
-        """It is up, in no trouble, and its messages are not counted against a rate: they can be handled together."""
+        """Whether the link is up, has no trouble and no rate limit, so that its messages can be handled in batches."""
         breaker = self.breaker
         in_trouble = breaker.failures or self.stranded or self.stalled or self.patience > 1
         return breaker.state is UP and breaker.ramp >= 1 and self.rate is None and not in_trouble
 
     def burst(self, now: float) -> int:
-        """Messages that one choice of this link may hold for. Its stride makes up for them afterwards."""
+        """Return how many messages one choice of this link may cover. The link's stride compensates afterwards."""
         return max(1, self.free_slots(now)) if self.steady and self.delay.mean < BURST_DELAY_S else 1
 
     def free_slots(self, now: float, *, panic: bool = False, repeat: bool = False) -> int:
-        """Transactions that may begin now. A probe may take the only slot of a trial.
+        """Return how many more transactions may begin now. A probe may take the only slot of a trial.
 
-        `repeat`: for a message that the hop may already have, so its headroom does not matter.
+        `repeat` is for a message that the hop may already have, so that its headroom does not matter.
         """
         breaker = self.breaker
         if self.rate is not None and self.rate.free(now) <= 0:
@@ -174,18 +174,18 @@ class MeasuredLink:
         return min(size, breaker.slots(size, now, panic=panic)) - self.inflight - trial
 
     def _shrunk(self) -> int:
-        """The window of a peer with little headroom; 0 at headroom 0."""
+        """Return the window reduced to a peer's advertised headroom; 0 if it has none."""
         return math.ceil(self.window.size * self.headroom_permille / HEADROOM_FULL)
 
     def effective_capacity(self, now: float) -> float:
-        """Messages per second worth planning with: capacity x reliability x ramp, without what is reserved."""
+        """Return the messages a second to plan with: capacity x reliability x ramp, less the reserve."""
         return self.capacity.at(now) * self.reliability.value * self.breaker.ramp * (1 - self.reserve)
 
     def plan_weight(self, now: float) -> float:
-        """What its share of a class is proportional to: the sooner messages are delivered there, the larger.
+        """Return the value to which the link's share of a class is proportional. It is larger the quicker the link is.
 
-        A host that is near its limit answers late, so no capacity need be known. Each message needs the value: it is
-        kept for `WEIGHT_KEPT_S`, or until a transaction ends, or begins on an idle link.
+        A host that is near its limit answers late, so its capacity need not be known. Every message needs this value,
+        so it is cached for `WEIGHT_KEPT_S`, or until a transaction ends or the idle link is used.
         """
         if now >= self.planned_until:
             unused_s = 0.0 if self.inflight else max(0.0, now - self.used_at)
@@ -196,12 +196,18 @@ class MeasuredLink:
         return self.planned
 
     def stride(self, now: float) -> float:
-        """The exit with the smallest takes the next message: sent lately for its weight, plus cost in seconds."""
+        """Return the recently sent messages divided by the plan weight, plus the cost.
+
+        The exit with the smallest stride is chosen next.
+        """
         weight = self.planned if now < self.planned_until else self.plan_weight(now)
         return (self.sent * math.exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
 
     def offer(self, now: float) -> float:
-        """Its stride if it may take a message now, else infinite. Asked for every exit of every message."""
+        """Return the link's stride if it may take a message now, otherwise infinity.
+
+        This runs for every exit and message.
+        """
         breaker = self.breaker
         if self.rate is not None and self.rate.free(now) <= 0:
             return math.inf
@@ -214,7 +220,7 @@ class MeasuredLink:
         return (self.sent * exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
 
     def weight(self, now: float) -> float:
-        """Expected attempts for one delivery over it, in steps with hysteresis, plus the operator's cost: for ranks."""
+        """Return the link's weight for ranks: the expected attempts, rounded with hysteresis, plus the cost."""
         chance = self.availability.at(now) * self.reliability.value
         attempts = min(ATTEMPTS_MAX, 1 / max(1 / ATTEMPTS_MAX, chance))
         if abs(attempts - self.weight_level) > WEIGHT_STEP / 2 + WEIGHT_HYSTERESIS:
@@ -222,9 +228,9 @@ class MeasuredLink:
         return self.weight_level + self.cost
 
     def stall_at(self) -> float | None:
-        """When the link counts as stalled, unless a reply arrives before.
+        """Return when the link counts as stalled unless a reply arrives first.
 
-        None without transactions, and for the exchangers of domains: these belong to others and are not probed.
+        Return None if nothing is in flight, and for MX hosts, which belong to others and are not probed.
         """
         if not self.inflight or self.stalled or self.hop.kind is HopKind.MX or not self.usable:
             return None
@@ -233,14 +239,14 @@ class MeasuredLink:
         return self.progress_at + self.patience * usual_s + self.inflight_bytes / settings.stall_bytes_per_s
 
     def note_stall(self, now: float) -> str | None:
-        """No reply arrived in time: the reason of a state change, if any."""
+        """Mark the link as stalled because no reply came in time. Return the reason if its state changed."""
         self.stalled = True
         self.window.reopen(self.settings.window_first)
         text = f"nothing came back for {now - self.progress_at:.1f} s from {self.inflight} in flight"
         return self.breaker.suspect(text, now)
 
     def begin(self, now: float, size_bytes: int = 0, count: int = 1) -> None:
-        """A transaction starts, or a `burst` of them with so much mail data together."""
+        """Record the start of `count` transactions that have `size_bytes` of mail data together."""
         if not self.inflight:
             self.progress_at, self.planned_until = now, -math.inf
         self.inflight += count
@@ -252,7 +258,7 @@ class MeasuredLink:
         self._note_full(now)
 
     def faded_sent(self, now: float) -> float:
-        """Recently sent messages; older ones count less."""
+        """Return the number of recently sent messages, in which older ones count less."""
         return self.sent * exp((self.sent_at - now) / SENT_DECAY_S) if now > self.sent_at else self.sent
 
     def configure(
@@ -274,7 +280,7 @@ class MeasuredLink:
         self.planned_until = -math.inf
 
     def share_limits(self, node_id: str, users: Sequence[str]) -> None:
-        """Keep to this relay's part of the host's limits. `users`: all relays that use it."""
+        """Restrict this relay to its part of the host's limits. `users` are all relays that use the host."""
         if self.rate is not None:
             self.rate.share_with(node_id, users)
             if self.revealed is not None:
@@ -283,7 +289,7 @@ class MeasuredLink:
             self._limit_window(divide(self.shared_window, node_id, users))
 
     def apply_limits(self, now: float) -> None:
-        """Keep to the operator's limits, or to those that the host has revealed if they are lower."""
+        """Apply the operator's limits, or the learned ones where they are lower."""
         learned = self.revealed.rate.found.per_minute if self.revealed is not None else 0
         per_minute = min(filter(None, (self.rate_set, learned)), default=0)
         if not per_minute:
@@ -301,7 +307,7 @@ class MeasuredLink:
         self.window.size = min(self.window.size, size_max)
 
     def record(self, outcome: AttemptOutcome, now: float) -> str | None:
-        """Take an outcome into all estimators; the reason of a state change, if any."""
+        """Record an outcome in the breaker and all estimators. Return the reason if the state changed."""
         if outcome.probe:
             self.probing = False
         else:
@@ -321,7 +327,7 @@ class MeasuredLink:
         return reason
 
     def record_accepted(self, latencies_s: Sequence[float], size_bytes: int, now: float) -> None:
-        """The same for messages that a `steady` link has accepted, with so much mail data together."""
+        """Record several messages that a `steady` link has accepted, with `size_bytes` of mail data together."""
         self._free(len(latencies_s), size_bytes)
         self.progress_at = self.used_at = now
         self.planned_until = -math.inf
@@ -343,11 +349,14 @@ class MeasuredLink:
             self.inflight = self.inflight_bytes = 0
 
     def _guesses_rate(self) -> bool:
-        """Deferred messages do not use up such a limit: the host may have a fault, and be well in a moment."""
+        """Return True if the rate limit is only a guess.
+
+        Deferred messages do not use up such a limit, because the host may just have a transient fault.
+        """
         return not self.rate_set and self.revealed is not None and self.revealed.rate.is_guess
 
     def note_state(self, now: float) -> None:
-        """The breaker changed its state."""
+        """Update the estimators and counters after the breaker has changed its state."""
         state, self.planned_until = self.breaker.state, -math.inf
         if state is not HopState.DRAINING:  # the operator's order says nothing about the hop
             self.availability.observe(state in (HopState.UNKNOWN, HopState.UP, HopState.SUSPECT), now)
@@ -361,7 +370,7 @@ class MeasuredLink:
         self._note_full(now)
 
     def _note_progress(self, outcome: AttemptOutcome, now: float) -> None:
-        """A successful probe gives the transactions in flight more time; a reply to mail resets that."""
+        """Record a reply. A successful probe gives stalled transactions more time, and a reply to mail resets that."""
         if outcome.probe and self.stalled and outcome.kind is OutcomeKind.ACCEPTED:
             self.patience = min(PATIENCE_MAX, 2 * self.patience)
         elif self.patience > 1 and not outcome.probe and outcome.kind is not OutcomeKind.CANCELLED:
@@ -369,7 +378,10 @@ class MeasuredLink:
         self.progress_at, self.stalled = now, False
 
     def _note_full(self, now: float) -> None:
-        """All slots taken is proof of the capacity only where the window, not the breaker, is the limit."""
+        """Record whether all slots are taken.
+
+        That proves the capacity only if the window, not the breaker, is the limit.
+        """
         full = self.inflight >= self.window.size
         if full:
             self.window.note_filled()
@@ -397,7 +409,7 @@ class MeasuredLink:
             self.window.observe(latency_s, latency.minimum)
 
     def link_state(self, classes: tuple[str, ...], now: float) -> LinkState:
-        """The link as advertised. The exchangers of a domain have this node's tags, which are advertised already."""
+        """Return the link as it is advertised. A link to MX hosts has no tags, because they are those of the node."""
         terms = NO_TERMS if self.hop.kind is HopKind.MX else self.terms
         status = STATUS[self.breaker.state]
         useless = status is LinkStatus.DOWN or not self.usable
@@ -419,7 +431,7 @@ class MeasuredLink:
         )
 
     def advert_key(self, now: float) -> tuple[object, ...]:
-        """Differs when an advertisement is due. Values are rounded to levels, so that small changes cause none."""
+        """Return a key that changes when an advertisement is due. Values are rounded, so small changes cause none."""
         if STATUS[self.breaker.state] is LinkStatus.DOWN:
             return self.hop.id, LinkStatus.DOWN  # what is known of it fades, and nobody needs it
         level = self.settings.advertise_level
@@ -446,7 +458,7 @@ def build_edge(
     now: float,
     terms: Terms = NO_TERMS,
 ) -> MeasuredLink:
-    """A new link without measurements."""
+    """Create a link without measurements."""
     window = CongestionWindow(
         size=min(settings.window_first, window_max),
         size_max=window_max,

@@ -24,38 +24,39 @@ from dataclasses import dataclass, field
 from router.decision import Hop, MailFacts, RefusalChange, Standing
 
 CONTRASTS_MIN = 2
-"""Messages that another exit took although this one refused them."""
+"""How many messages another exit must accept after a hop refused them, before the hop counts as refusing the class."""
 ALIKE_MIN = 5
-"""Different messages refused in a row, if no other exit was tried."""
+"""How many different messages a hop must refuse in a row for the same conclusion, if no other exit was tried."""
 TRIAL_FIRST_S, TRIAL_MAX_S = 1.0, 40.0
 """Pauses between two trials of a refused class. The longest is below a minute, so that a hop is used again within a
 minute after it accepts mail."""
 UNTRIED_S = 20.0
 """If no mail came for a trial within this time after it was due, the hop is used again."""
 TRIAL_LOST_S = 60.0
-"""A trial that has not ended after so long is forgotten."""
+"""A trial that has not ended after this time is forgotten."""
 FORGOTTEN_S = 600.0
 """Evidence older than this is discarded; the next refusal begins new evidence."""
 REMEMBERED_MAX = 64
 """Messages, senders and domains kept for one class; more would not change the verdict."""
 SENDERS_MAX = 1000
-"""Senders kept away from hops, for all hops; the oldest are forgotten first."""
+"""Most senders that are kept away from hops, in total. The oldest are forgotten first."""
 DISCERNING_S, DISCERNING_MAX = 10.0, 3
-"""A hop that accepted mail this recently, and refused fewer messages than this since, judges single messages."""
+"""A hop judges messages individually if it accepted mail this recently, and has refused fewer messages than this since.
+"""
 REPEATED_MIN = 2
-"""Refused messages of one sender that keep it away from a hop which takes the mail of others."""
+"""If a hop accepts other mail but has refused this many messages of one sender, that sender is kept away from it."""
 
 
 @dataclass(slots=True)
 class Evidence:
-    """Refusals of a hop for one class since it last took such mail."""
+    """The refusals of one class by one hop since the hop last accepted mail of that class."""
 
     since: float
     reply: str = ""
     seen_at: float = 0.0
     messages: dict[str, MailFacts] = field(default_factory=dict)
     for_good: set[str] = field(default_factory=set)
-    """Messages that it refused permanently."""
+    """The messages that the hop refused permanently."""
     elsewhere: set[str] = field(default_factory=set)
     """Messages that another exit took."""
     closed_at: float | None = None
@@ -67,18 +68,18 @@ class Evidence:
     trial_at: float = 0.0
 
     def is_unlike(self, mail: MailFacts) -> bool:
-        """True if no refused message has the same sender or recipient domain, and these may be the reason."""
+        """Return True if a message differs from all refused ones in sender and domains, and these may be the reason."""
         refused = self.messages.values()
         if min(len({item.sender for item in refused}), len({item.domains for item in refused})) >= ALIKE_MIN:
             return False
         return all(_differ(mail, other) for other in refused)
 
     def refused_unlike(self, mail: MailFacts) -> bool:
-        """True if a permanently refused message has neither the same sender nor a common recipient domain."""
+        """Return True if the hop permanently refused a message with another sender and other recipient domains."""
         return any(_differ(mail, self.messages[name]) for name in self.for_good)
 
     def rest(self, now: float) -> None:
-        """The class was refused again: double the pause before the next trial."""
+        """Double the pause before the next trial, because the class was refused again."""
         self.pause_s = min(TRIAL_MAX_S, max(TRIAL_FIRST_S, 2 * self.pause_s))
         self.retry_at, self.trial = now + self.pause_s, ""
 
@@ -94,15 +95,15 @@ class KeptAway:
 
 
 class Refusals:
-    """The refusals of all hops of one relay. False while there are none."""
+    """The refusals of all hops of one relay. An instance is false while there are none."""
 
     def __init__(self) -> None:
         self._evidence: dict[tuple[Hop, str], Evidence] = {}
         self._senders: dict[tuple[Hop, str], KeptAway] = {}
         self._taken_at: dict[tuple[Hop, str], float] = {}
-        """When a hop took mail of a class of which it had refused some."""
+        """When each hop last accepted mail of a class of which it had refused some."""
         self.doubtful = False
-        """A host has a limit that may be for one sender only: other mail can show it."""
+        """Some host has a limit that may apply to one sender only. Other senders' mail can test that."""
 
     def __bool__(self) -> bool:
         return bool(self._evidence or self._senders or self.doubtful)
@@ -112,7 +113,7 @@ class Refusals:
     def note_refused(
         self, hop: Hop, class_id: str, mail: MailFacts, reply: str, now: float, *, for_now: bool = False
     ) -> list[RefusalChange]:
-        """A hop refused a message, and the reply leaves open what it is about."""
+        """Record that a hop refused a message with a reply that does not show the reason."""
         kept_away = self._senders.get((hop, mail.sender))
         if kept_away is not None:
             kept_away.pause_s = min(FORGOTTEN_S, 2 * kept_away.pause_s)
@@ -133,7 +134,7 @@ class Refusals:
         return self._judge(hop, class_id, found, now)
 
     def note_accepted(self, hop: Hop, class_id: str, mail: MailFacts, now: float) -> list[RefusalChange]:
-        """A hop took a message; `mail.refused_by` are those that had refused it."""
+        """Record that a hop accepted a message. That is also evidence against the hops in `mail.refused_by`."""
         changes: list[RefusalChange] = []
         for other in mail.refused_by:
             found = self._evidence.get((other, class_id))
@@ -166,7 +167,7 @@ class Refusals:
             del self._senders[key]
 
     def on_timer(self, now: float) -> list[RefusalChange]:
-        """If no mail came for a trial, use the hop again: new refusals would show that it still refuses."""
+        """Reopen the refusing hops for which no trial message came. If they still refuse, new evidence will show it."""
         changes = []
         for (hop, class_id), found in list(self._evidence.items()):
             if found.closed_at is not None and now >= found.retry_at + UNTRIED_S and not found.trial:
@@ -184,7 +185,7 @@ class Refusals:
         return [RefusalChange(hop, class_id, found.reply, refusing=True)]
 
     def _keep_away(self, hop: Hop, found: Evidence, taken: str, now: float) -> None:
-        """The hop takes mail of other senders: keep senders away from it that it has refused several times."""
+        """Keep repeatedly refused senders away from a hop, now that it accepts mail of the sender `taken`."""
         senders = [mail.sender for mail in found.messages.values()]
         for sender in set(senders):
             if sender != taken and senders.count(sender) >= REPEATED_MIN:
@@ -195,12 +196,12 @@ class Refusals:
     # -- what follows --------------------------------------------------------------------------------------------------
 
     def refuses(self, hop: Hop, class_id: str) -> bool:
-        """True if mail of the class should go to other hops, if there are any."""
+        """Return True if a hop refuses a class, so that its mail should use other hops if there are any."""
         found = self._evidence.get((hop, class_id))
         return found is not None and found.closed_at is not None
 
     def avoided(self, hops: Iterable[Hop], sender: str, now: float) -> tuple[Hop, ...]:
-        """The hops that refuse the sender while they take the mail of others."""
+        """Return the hops that refuse this sender while they accept other mail."""
         if not self._senders:
             return ()
         return tuple(
@@ -208,7 +209,7 @@ class Refusals:
         )
 
     def find_trial(self, hops: Iterable[Hop], class_id: str, mail: MailFacts, now: float) -> Iterator[Hop]:
-        """The hops that refuse the class, and may be tried again with this message."""
+        """Yield the hops that refuse the class and may be tested with this message."""
         for hop in hops:
             found = self._evidence.get((hop, class_id))
             if found is None or found.closed_at is None or mail.repeated or mail.message in found.messages:
@@ -219,13 +220,13 @@ class Refusals:
                 yield hop
 
     def begin_trial(self, hop: Hop, class_id: str, message: str, now: float) -> None:
-        """A message is being sent to a hop that refuses its class."""
+        """Record that a message is being sent as a trial, if the hop refuses its class."""
         found = self._evidence.get((hop, class_id))
         if found is not None and found.closed_at is not None:
             found.trial, found.trial_at = message, now
 
     def standing(self, hop: Hop, class_id: str, mail: MailFacts, since: float, now: float) -> Standing:
-        """How the hop treated the mail of others after it refused this message at `since`.
+        """Report how a hop has treated other mail since it refused this message at the time `since`.
 
         Only messages without a common sender or recipient domain count: a sender may write twice to the same mailbox
         that does not exist.
@@ -237,17 +238,17 @@ class Refusals:
         return Standing.REFUSES_OTHERS if found is not None and found.refused_unlike(mail) else Standing.UNKNOWN
 
     def find_closed(self, hop: Hop, class_id: str) -> Evidence | None:
-        """The evidence that a hop refuses a class; None if it does not."""
+        """Return the evidence that a hop refuses a class, or None if it does not."""
         found = self._evidence.get((hop, class_id))
         return found if found is not None and found.closed_at is not None else None
 
     def describe(self, hop: Hop, class_id: str) -> str:
-        """The last reply to a class that a hop refuses; empty if it does not."""
+        """Return the last reply of a hop that refuses a class, or an empty string if it does not."""
         found = self.find_closed(hop, class_id)
         return found.reply if found is not None else ""
 
     def all(self) -> Iterator[tuple[Hop, str, Evidence]]:
-        """Hops that refuse a class, for people."""
+        """Yield each hop and class that is being refused, with the evidence, sorted."""
         for (hop, class_id), found in sorted(self._evidence.items(), key=lambda pair: (pair[0][0].id, pair[0][1])):
             if found.closed_at is not None:
                 yield hop, class_id, found

@@ -1,8 +1,8 @@
-"""Limits of a host that the cluster as a whole keeps: messages a minute, and connections at once. Pure.
+"""Throttles the cluster as a whole to a host's limits of messages a minute and of connections. Pure.
 
-Each relay that uses the host has an equal part, in whole numbers; the first in order have one more where it does not
-divide evenly. This needs no negotiation: the users of a host are advertised anyway. A relay with more mail than its
-part hands it to relays with less, as it does whenever its exits are busy.
+Each relay that uses the host gets an equal whole number. If the limit does not divide evenly, the relays with the
+lowest ids get one more. This needs no negotiation, because the users of a host are advertised anyway. A relay with more
+mail than its part hands it to other relays, as it does whenever its exits are busy.
 """
 
 from __future__ import annotations
@@ -15,55 +15,62 @@ MINUTE_S = 60.0
 
 
 def divide(total: int, node_id: str, users: Sequence[str]) -> int:
-    """The part of a relay, at least 1. `users`: ids of all relays that use the host, this one included."""
+    """Return a relay's part of a limit, at least 1.
+
+    `users` are the ids of all relays that use the host, with this one.
+    """
     order = sorted(users)
     whole, rest = divmod(total, len(order))
     return max(1, whole + (order.index(node_id) < rest))
 
 
 class SendingRate:
-    """At most `per_minute` messages in any 60 seconds.
+    """Throttles one relay to its part of `per_minute` messages in any 60 seconds.
 
-    A message counts from its begin until a minute after its end: nobody knows when in between the host counted it.
+    A message counts from its start until a minute after its end, because the host may have counted it at any time in
+    between.
     """
 
     def __init__(self, per_minute: int, placed: Iterable[float] = ()) -> None:
-        """`placed`: when earlier messages ended."""
+        """Create the throttle. `placed` are the times at which earlier messages ended."""
         self.per_minute = per_minute
         self.part = per_minute
-        """Of this relay."""
+        """The messages a minute that this relay may send."""
         self.extra = 0
-        """Messages beyond its part that it may try."""
+        """Further messages a minute that this relay may send to test for a higher limit."""
         self.turn = 0
-        """Its place among the relays that use the host."""
+        """This relay's position among the relays that use the host."""
         self._under_way = 0
         self._ended = deque(placed)
 
     def share_with(self, node_id: str, users: Sequence[str]) -> None:
-        """`users`: ids of all relays that use the host, this one included."""
+        """Compute this relay's part of the limit.
+
+        `users` are the ids of all relays that use the host, with this one.
+        """
         self.part, self.turn = divide(self.per_minute, node_id, users), sorted(users).index(node_id)
 
     def begin(self) -> None:
-        """A message was begun."""
+        """Count a message whose transaction begins."""
         self._under_way += 1
 
     def end(self, now: float, *, counts: bool = True) -> None:
-        """It has ended."""
+        """Record the end of a transaction. With `counts` false, it does not use up the limit."""
         if self._under_way:
             self._under_way -= 1
             if counts:
                 self._ended.append(now)
 
     def used(self, now: float) -> int:
-        """Messages of the last minute, and those under way."""
+        """Count the messages of the last minute and those in flight."""
         while self._ended and now - self._ended[0] >= MINUTE_S:
             self._ended.popleft()
         return self._under_way + len(self._ended)
 
     def free(self, now: float) -> int:
-        """Messages that may begin now."""
+        """Return how many messages may begin now."""
         return self.part + self.extra - self.used(now)
 
     def free_at(self) -> float:
-        """When the next message may begin, if none may now."""
+        """Return when the next message may begin, assuming that none may now."""
         return self._ended[0] + MINUTE_S if self._ended else math.inf

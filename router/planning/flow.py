@@ -18,9 +18,9 @@ from router.decision import HopKind
 from router.planning.topology import Arc
 
 SINK = "*"
-"""The one destination behind all exits of a class."""
+"""An artificial vertex to which all exits lead."""
 SOURCE = "+"
-"""The one source before all relays that have mail."""
+"""An artificial vertex that leads to all relays with mail."""
 PATHS_MAX = 4
 
 

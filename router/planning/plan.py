@@ -1,7 +1,7 @@
 """The joint plan: how much mail of each class goes over each link, so that all of it together waits least. Pure.
 
 A multi-commodity flow at minimum delay, found by gradient projection on paths (Bertsekas, Gallager: Data Networks,
-section 5.7): each class in turn moves mail from its dearer paths to the one that is cheapest now, by as much as first
+section 5.7): each class in turn moves mail from its costlier paths to the currently cheapest one, by as much as first
 and second derivative say. (Flow deviation, which moves a whole class at once, ends further from the optimum: peak
 utilisation 1.02 instead of 0.93 in the worst of 30 meshes, in the same time.) A link with flow f of its capacity c
 costs
@@ -26,18 +26,18 @@ import networkx as nx
 from router.planning.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink
 
 SWEEPS_MAX = 20
-"""Times that new paths are looked for, for every class."""
+"""Most sweeps. In each sweep, every class searches for new paths."""
 SETTLED = 0.003
 """A sweep that moves less than this share of the mail is the last one."""
 ROUNDS = 1
-"""Times that mail is moved between the known paths after each search: cheaper than another search."""
+"""How often mail is moved between the known paths after each search, which is cheaper than another search."""
 KNEE = 0.95
 """Share of the capacity from which the cost goes on as a parabola."""
 DUST_MPS = 0.0001
 """Paths with less flow are dropped while the plan is made. With a larger value paths would come and go forever."""
 
 Path = tuple[int, ...]
-"""Numbers of links."""
+"""A path, as the indexes of its links in `PlanInput.links`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,14 +48,17 @@ class JointPlan:
     flows: Mapping[str, Mapping[tuple[str, str], float]]
 
     def shares(self, class_id: str, node_id: str) -> dict[str, float]:
-        """What leaves a relay, by node id of a peer or hop id of an exit: parts of 1. Empty = not planned."""
+        """Return how a relay divides a class among peers (node ids) and exits (hop ids).
+
+        Empty if nothing is planned there.
+        """
         found = {head: mps for (tail, head), mps in self.flows.get(class_id, {}).items() if tail == node_id}
         total = sum(found.values())
         return {head: mps / total for head, mps in sorted(found.items())} if total >= TRIFLE_MPS else {}
 
 
 def solve(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> Generator[None, None, JointPlan]:
-    """The plan, as the generator's return value; it yields after each class."""
+    """Compute the plan, pausing after each class. The plan is the generator's return value."""
     backward: nx.DiGraph[str] = nx.DiGraph()
     backward.add_node(SINK)
     backward.add_edges_from((link.head, link.tail, {"number": number}) for number, link in enumerate(problem.links))
@@ -77,7 +80,7 @@ def solve(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> Generator[None, None,
 
 
 def complete(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> JointPlan:
-    """The plan, without pauses."""
+    """Compute the plan without pauses."""
     steps = solve(problem, sweeps)
     while True:
         try:
@@ -100,9 +103,9 @@ class _Flow:
         self._usable = {number for number in commodity.links if problem.links[number].capacity_mps > 0}
 
     def improve(self, load: list[float]) -> float:
-        """Find the paths that cost least at the margin now, and move mail there; how much, messages per second.
+        """Move mail to the paths with the lowest marginal cost, and return how many messages a second were moved.
 
-        What reaches no exit is left out.
+        Mail that cannot reach an exit is left out.
         """
         onward, moved = self._cheapest(load), 0.0
         for vertex, mps in self._demand:
@@ -149,7 +152,7 @@ class _Flow:
         return tuple(path)
 
     def _shift(self, paths: dict[Path, float], path: Path, best: Path, load: list[float]) -> float:
-        """One step of Newton's method between two paths, kept within what they carry."""
+        """Move flow from `path` to `best` by one step of Newton's method, and return how much was moved."""
         links = self._links
         left = [number for number in path if number not in best]
         taken = [number for number in best if number not in path]
@@ -170,7 +173,9 @@ class _Flow:
         return abs(change)
 
     def acyclic(self) -> dict[tuple[str, str], float]:
-        """The flow of all paths together without circles, which mixing them can make, and without trifles."""
+        """Return the total flow on each link, without negligible flows and without the cycles that mixing paths can
+        make.
+        """
         total: dict[int, float] = {}
         for paths in self._paths.values():
             for path, mps in paths.items():
@@ -200,7 +205,7 @@ def _cancel_cycle(flow: nx.DiGraph[str]) -> None:
 
 
 def _slope(link: PlanLink, flow: float) -> float:
-    """Seconds that one more message per second costs."""
+    """Return the marginal cost of a link: the seconds that one more message a second adds."""
     capacity = link.capacity_mps
     if capacity == UNLIMITED:
         return link.delay_s
@@ -212,7 +217,7 @@ def _slope(link: PlanLink, flow: float) -> float:
 
 
 def _curve(link: PlanLink, flow: float) -> float:
-    """How fast the slope grows."""
+    """Return the derivative of a link's marginal cost."""
     if link.capacity_mps == UNLIMITED:
         return 0.0
     gap = link.capacity_mps - min(flow, KNEE * link.capacity_mps)

@@ -18,7 +18,7 @@ from router.planning.topology import Arc
 HOP_S = 0.05
 """Delay of a link with rank weight 1 and no load: a transaction and a durable write."""
 CAPACITY_RATIO, DEMAND_RATIO = 1.1, 1.2
-"""Inputs are rounded to powers of these."""
+"""Capacities and demands are rounded to powers of these ratios."""
 HEADROOM = 1.05
 """The plan is made for a little more than what arrives."""
 DRAIN_S = 10.0
@@ -32,9 +32,9 @@ TRIFLE_MPS = 0.01
 """Smaller flows are left out."""
 UNLIMITED = math.inf
 SINK = "*"
-"""Behind all exits."""
+"""An artificial vertex to which all exits lead."""
 WORK_MAX = 100_000
-"""Classes x arcs; beyond it only the classes with the largest demand are planned."""
+"""The limit on the links of all planned classes together. Beyond it, only the classes with most demand are planned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Commodity:
 
     class_id: str
     links: tuple[int, ...]
-    """Numbers of the links that it may use, ascending."""
+    """The indexes of the links that the class may use, ascending."""
     demand: tuple[tuple[str, float], ...]
     """(node id, messages per second), ascending."""
 
@@ -67,15 +67,15 @@ class PlanInput:
 
     @property
     def digest(self) -> str:
-        """Equal for equal problems, so for equal plans; 16 hexadecimal digits."""
+        """A hash of the problem in 16 hexadecimal digits. Relays with equal digests have equal plans."""
         return hashlib.sha256(repr(self).encode()).hexdigest()[:16]
 
 
 def build_problem(classes: Mapping[str, Sequence[Arc]], nodes: Iterable[NodeRecord]) -> PlanInput:
-    """The problem of a database. `classes`: the arcs that each class may use, all as advertised by their origins.
+    """Build the planning problem. `classes` maps each class to the advertised links that it may use.
 
-    The capacity of an exit is the sum of the relays' measurements there, and not a limit for each relay: if one sends
-    less, the others can send more. Classes without demand are left out.
+    The capacity of an exit is the sum of all relays' measurements, not a limit for each relay: if one sends less, the
+    others can send more. Classes without demand are left out.
     """
     demands = _demands(nodes)
     wanted = [class_id for class_id in sorted(classes) if demands.get(class_id) and classes[class_id]]
@@ -99,12 +99,12 @@ def build_problem(classes: Mapping[str, Sequence[Arc]], nodes: Iterable[NodeReco
 
 
 def has_demand(nodes: Iterable[NodeRecord]) -> bool:
-    """True if the demand of any node is large enough for a plan."""
+    """Return True if any node has enough demand for a plan."""
     return any(_wanted(load) >= DEMAND_MIN_MPS for node in nodes for load in node.load.classes)
 
 
 def _demands(nodes: Iterable[NodeRecord]) -> dict[str, dict[str, float]]:
-    """Class -> node id -> messages per second."""
+    """Return the demand in messages a second, by class id and node id."""
     found: dict[str, dict[str, float]] = {}
     for node in nodes:
         for load in node.load.classes:
@@ -124,7 +124,7 @@ def _wanted(load: ClassLoad) -> float:
 def _affordable(
     names: list[str], classes: Mapping[str, Sequence[Arc]], demands: Mapping[str, Mapping[str, float]]
 ) -> list[str]:
-    """The classes with the largest demand, within `WORK_MAX`."""
+    """Return the classes with the largest demand that fit within `WORK_MAX`."""
     chosen: list[str] = []
     work = 0
     for name in sorted(names, key=lambda name: (-sum(demands[name].values()), name)):
@@ -148,5 +148,5 @@ def _commodity(
 
 
 def _round(value: float, ratio: float) -> float:
-    """The nearest power of the ratio; 0 for next to nothing."""
+    """Round a value to the nearest power of `ratio`, or to 0 if it is negligible."""
     return float(ratio ** round(math.log(value) / math.log(ratio))) if value >= TRIFLE_MPS else 0.0

@@ -17,14 +17,14 @@ from router.planning.topology import Arc, Topology
 from router.policy import DIRECT_PREFIX, DestinationClass
 
 PLAN_S = 1.0
-"""A new plan at most this often."""
+"""The shortest time between two plans."""
 RELAYS_MAX = 200
 FADE = 0.8
 """Factor on the counts of sent mail for each second that passes, so that older mail counts less."""
 FADES_MAX = 30
 SOLVED_MAX = 64
 CHURN_MIN = 0.1
-"""Change of a share between two plans that counts as one."""
+"""A share that changes by this much between two plans is counted in `Planning.churn`."""
 
 
 @dataclass(slots=True)
@@ -32,15 +32,15 @@ class ClassPlan:
     """The planned shares of one class at this relay: a part for its exits, the rest for peers."""
 
     exits: float
-    """Part of 1; among exits their speed and health decide (`MeasuredLink.stride`)."""
+    """The share of all exits together. Among them, speed and health decide (`MeasuredLink.stride`)."""
     peers: dict[str, float]
-    """Node id -> part of 1."""
+    """The share of each peer, by node id."""
     sent_exits: float = 0.0
     sent: dict[str, float] = field(default_factory=dict)
     faded_at: float = 0.0
 
     def note(self, peer: str | None, now: float, count: int = 1) -> None:
-        """Messages went to a peer, or (None) to an exit."""
+        """Count messages that were sent to a peer, or to an exit if `peer` is None."""
         turns = int(now - self.faded_at)
         if turns > 0:
             factor = FADE ** min(turns, FADES_MAX)
@@ -53,11 +53,14 @@ class ClassPlan:
             self.sent[peer] = self.sent.get(peer, 0.0) + count
 
     def stride_of_exits(self) -> float:
-        """The smaller, the further behind its share; infinite if the plan sends nothing that way."""
+        """Return the exits' sent messages divided by their share, or infinity without a share.
+
+        The smallest goes next.
+        """
         return (self.sent_exits + 1) / self.exits if self.exits else float("inf")
 
     def stride_of(self, peer: str) -> float:
-        """The same for a peer."""
+        """Return a peer's sent messages divided by its share, or infinity without a share. The smallest goes next."""
         share = self.peers.get(peer)
         return (self.sent.get(peer, 0.0) + 1) / share if share else float("inf")
 
@@ -68,11 +71,11 @@ class Planning:
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self.relays_max = RELAYS_MAX
-        """0 = no plan."""
+        """Larger clusters have no plan. 0 turns planning off."""
         self.plan: JointPlan | None = None
         self.made_at = float("-inf")
         self.made = 0
-        """Plans, since the start."""
+        """The number of plans since the start."""
         self.churn = 0
         """Shares of this node that changed by a tenth or more from one plan to the next."""
         self.solved: dict[PlanInput, JointPlan] | None = None
@@ -83,11 +86,11 @@ class Planning:
         self._seen: Snapshot | None = None
 
     def of_class(self, class_id: str) -> ClassPlan | None:
-        """What is planned for a class here; None = nothing."""
+        """Return this node's planned shares of a class, or None if there are none."""
         return self._classes.get(class_id)
 
     def begin(self, topology: Topology, classes: Mapping[str, DestinationClass], now: float) -> bool:
-        """Begin a new plan if one is due; True if there is something to do (`step`)."""
+        """Start a new plan if one is due. Return True if a plan is in progress, so that `step` must be called."""
         if self._steps is not None:
             return True
         snapshot = topology.snapshot
@@ -101,7 +104,7 @@ class Planning:
         return True
 
     def step(self, now: float) -> bool:
-        """A little work; True if there is more."""
+        """Do a small part of the work on the plan. Return True if there is more."""
         if self._steps is None:
             return False
         try:

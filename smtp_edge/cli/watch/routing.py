@@ -1,7 +1,4 @@
-"""The commands about where mail goes: `routes`, `links`, `explain`, `what-if`.
-
-Routes and links as tables. Pure: messages in, text out.
-"""
+"""The commands that show where mail goes, `routes`, `links`, `explain` and `what-if`, and their tables."""
 
 from __future__ import annotations
 
@@ -122,7 +119,7 @@ def what_if(
 
 
 def show_routes(answer: Any) -> str:
-    """One table for each class."""
+    """Format the routing table, with one table for each class."""
     parts = [f"routing table of {answer.node_name}, database {answer.database_root}{_plan(answer)}"]
     for route in answer.routes:
         parts.append(f"\nclass {route.class_id}: {route.backlog} waiting, {route.rule}{_pinned(route)}")
@@ -142,7 +139,7 @@ def _pinned(route: Any) -> str:
 
 
 def show_explanation(answer: Any) -> str:
-    """The chosen next hop for an address, and all candidates."""
+    """Format the chosen next hop for an address, and all candidates."""
     first = []
     if answer.expanded_by:
         who = " or ".join(answer.expanded_by)
@@ -169,7 +166,7 @@ def show_explanation(answer: Any) -> str:
 
 
 def show_links(answer: Any) -> str:
-    """The link-state database."""
+    """Format the links of all nodes as a table."""
     rows = [
         (
             link.origin_name,
@@ -195,7 +192,7 @@ def show_links(answer: Any) -> str:
 
 
 def _share(hop: Any) -> float:
-    """Part of the class' mail for this hop: the plan sets what relays get, and exits divide the rest."""
+    """Return a hop's share of the class. The plan sets the shares of relays, and the exits divide the rest."""
     if not hop.HasField("plan_share"):
         return float(hop.share)
     return float(hop.plan_share if hop.hop.startswith("peer:") else hop.plan_share * hop.share)
