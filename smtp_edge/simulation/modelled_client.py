@@ -13,7 +13,7 @@ from typing import Protocol
 from router.decision import Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.client.connection.reply_stream import WITHHELD
-from smtp_edge.client.transaction.fault import find_fault
+from smtp_edge.client.transaction.result import find_fault
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer, finish
 from smtp_edge.smtp.peer_extension import parse_backlogs

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from router.decision import Hop
 from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.client.transaction.result import closing, worst
+from smtp_edge.client.transaction.result import choose_worst, find_closing
 from smtp_edge.reply import Reply
 
 CONNECTIONS_MAX = 20
@@ -27,7 +27,7 @@ class EnvelopeReplies:
         if self.mail is not None:
             return "MAIL", self.mail
         refused = [reply for reply in self.rcpt if reply is not None]
-        last = worst(refused) if refused and len(refused) == len(self.rcpt) else closing(refused)
+        last = choose_worst(refused) if refused and len(refused) == len(self.rcpt) else find_closing(refused)
         return None if last is None else ("RCPT", last)
 
     def with_final(self, reply: Reply) -> tuple[Reply, ...]:

@@ -27,7 +27,7 @@ from smtp_edge.client.connection.connector import SmtpConnection
 from smtp_edge.client.connection.reply_stream import OUT_OF_TURN, ConnectionLost
 from smtp_edge.client.transaction.mail_data import CHUNK_BYTES, FINAL_DOT, build_chunk
 from smtp_edge.client.transaction.parameters import build_mail, build_rcpt
-from smtp_edge.client.transaction.result import TransactionProgress, choose_best, closing, worst
+from smtp_edge.client.transaction.result import TransactionProgress, choose_best, choose_worst, find_closing
 from smtp_edge.envelope import BINARY_MIME
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.dot_stuffing import unstuff
@@ -159,7 +159,7 @@ def _give_up(
     A pipelined DATA that gets 354 all the same is answered with a lone dot (RFC 2920 section 3.1). But a remote that
     refused MAIL and then accepted recipients would deliver that empty message, so its connection is closed instead.
     """
-    if (farewell := closing(progress.replies)) is not None:
+    if (farewell := find_closing(progress.replies)) is not None:
         return farewell
     any_accepted = any(reply.positive for reply in progress.replies)
     if any_accepted and progress.refusal is None:
@@ -170,7 +170,7 @@ def _give_up(
             progress.out_of_step = True
         else:
             yield FINAL_DOT
-    return progress.refusal or worst(progress.replies)
+    return progress.refusal or choose_worst(progress.replies)
 
 
 def _read_lmtp_replies(progress: TransactionProgress, reply: Reply) -> Dialogue:

@@ -1,17 +1,35 @@
-"""Builds the result of a transaction from its replies: one for each recipient, and whose fault a failure was. Pure."""
+"""Builds the result of a transaction from its replies, and decides what a refusal is about. No I/O.
+
+    negative reply               subject
+    421, to any command          SESSION: the host ends the session, which says nothing about the message
+    x.1.z, x.2.z                 MESSAGE: an address or a mailbox
+    x.3.4, x.5.3, x.6.z          MESSAGE: its size, its number of recipients, its content
+    everything else              UNCLEAR: the message, its sender, or this node
+
+RFC 3463 section 3 defines the subjects of status codes. Many hosts give no status, and a host that refuses a client's
+address uses the codes that others use for spam (x.7.1). `router.links.refusals` decides unclear cases from other mail.
+
+`blames_itself` recognises the transient replies by which a host reports a problem of its own. After one of them, the
+next MX host of the domain is tried, and a peer is considered full.
+
+    stage        replies
+    RCPT         421, x.3.z (mail system)
+    MAIL         421, no status, x.3.z, x.4.z, x.7.z
+    DATA, dot    421, no status, x.3.z, x.4.z
+"""
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import msgspec
 
-from router.decision import OutcomeKind
+from router.decision import HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.client.connection.connector import SmtpConnection
 from smtp_edge.client.connection.reply_stream import Withheld
-from smtp_edge.client.transaction.fault import find_fault
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import NOTHING, parse_backlogs
@@ -19,6 +37,27 @@ from smtp_edge.smtp.peer_extension import NOTHING, parse_backlogs
 TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
 """Replies to recipients that need another transaction. 552 is from RFC 821, and counts as temporary (RFC 5321 section
 4.5.3.1.10). Without a status it may mean a full mailbox, which refuses again in a transaction of its own."""
+ADDRESS, MAILBOX, SYSTEM, NETWORK, CONTENT, POLICY = "1", "2", "3", "4", "6", "7"
+UNNAMED = ""
+ABOUT_THE_MESSAGE = frozenset({"3.4", "5.3"})
+"""Message too big for system; too many recipients."""
+
+
+class Subject(enum.Enum):
+    """What a refusal is about, as far as the reply itself shows."""
+
+    SESSION = enum.auto()
+    MESSAGE = enum.auto()
+    UNCLEAR = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """The result of a refused transaction; the fields are those of `AttemptResult`."""
+
+    kind: OutcomeKind
+    unclear: bool
+    own_trouble: bool
 
 
 class TransactionProgress(msgspec.Struct):
@@ -152,22 +191,22 @@ def find_refusal(progress: TransactionProgress) -> Reply | None:
         return progress.refusal
     if len(progress.replies) < len(progress.recipients) or any(reply.positive for reply in progress.replies):
         return None
-    return worst(progress.replies)
+    return choose_worst(progress.replies)
 
 
-def closing(replies: Sequence[Reply]) -> Reply | None:
+def find_closing(replies: Sequence[Reply]) -> Reply | None:
     """The 421 among the replies, if any: the remote closes the session, even after positive replies."""
     return next((reply for reply in replies if reply.code == 421), None)
 
 
-def worst(replies: Sequence[Reply]) -> Reply:
+def choose_worst(replies: Sequence[Reply]) -> Reply:
     """The reply that represents a group without an accepted recipient: a transient one, if any."""
-    return closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
+    return find_closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
 
 
 def choose_best(replies: Sequence[Reply]) -> Reply:
     """The reply that represents a group in which a recipient may have been accepted."""
-    return next((reply for reply in replies if reply.positive), None) or worst(replies)
+    return next((reply for reply in replies if reply.positive), None) or choose_worst(replies)
 
 
 def _answers(progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
@@ -228,3 +267,40 @@ def find_recipients_max(replies: Sequence[Reply]) -> int:
 
 def _is_too_many(reply: Reply) -> bool:
     return (reply.code, reply.status) in TOO_MANY_RECIPIENTS
+
+
+def find_fault(hop: HopKind, reply: Reply, replies: Sequence[Reply | None], stage: str) -> Fault:
+    """`reply` ended the transaction, `replies` are those of its recipients."""
+    own_trouble = blames_itself(reply, stage)
+    if reply.code == 421 or (own_trouble and hop is HopKind.PEER):
+        return Fault(OutcomeKind.HOP_TEMPFAIL, False, own_trouble)
+    given = [answer for answer in replies if answer is not None]
+    unclear = not any(answer.positive for answer in given) and any(
+        read_subject(answer) is Subject.UNCLEAR for answer in given
+    )
+    return Fault(OutcomeKind.MESSAGE_REFUSED, unclear, own_trouble)
+
+
+def read_subject(reply: Reply) -> Subject:
+    """The subject of a negative reply to a command of a transaction."""
+    if reply.code == 421:
+        return Subject.SESSION
+    _, _, detail = reply.status.partition(".")
+    subject = detail.partition(".")[0]
+    certain = subject in (ADDRESS, MAILBOX, CONTENT) or detail in ABOUT_THE_MESSAGE
+    return Subject.MESSAGE if certain else Subject.UNCLEAR
+
+
+def blames_itself(reply: Reply, stage: str) -> bool:
+    """True if the host reports a problem of its own."""
+    if reply.code == 421:
+        return True
+    if not reply.transient:
+        return False
+    _, _, detail = reply.status.partition(".")
+    subject = detail.partition(".")[0]
+    if stage == "RCPT":
+        return subject == SYSTEM
+    if stage == "MAIL":
+        return subject in (UNNAMED, SYSTEM, NETWORK, POLICY)
+    return subject in (UNNAMED, SYSTEM, NETWORK)

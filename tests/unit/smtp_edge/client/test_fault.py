@@ -10,7 +10,7 @@ from router.decision import HopKind, OutcomeKind
 from smtp_edge.client.connection import connector
 from smtp_edge.client.connection.connector import ConnectTimeouts
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.client.transaction.fault import Subject, find_fault, read_subject
+from smtp_edge.client.transaction.result import Subject, find_fault, read_subject
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.client.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target
