@@ -102,7 +102,7 @@ class DeliveryClient:
         final_timeout_s: float = 0.0,
         idle_s: float = IDLE_S,
         settings: OutboundSettings | None = None,
-        ways: AddressFinder | None = None,
+        address_finder: AddressFinder | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """See [queue] for the timeouts; of the last two, the larger one of each and the one before it counts."""
@@ -120,7 +120,7 @@ class DeliveryClient:
             greeting_timeout_s=greeting_timeout_s,
             final_timeout_s=final_timeout_s,
             settings=settings,
-            ways=ways
+            address_finder=address_finder
             or AddressFinder(Resolver(), own_names=(hostname,), now=time.monotonic, rng=rng or random.Random()),
         )
 
@@ -133,7 +133,7 @@ class DeliveryClient:
         greeting_timeout_s: float = 0.0,
         final_timeout_s: float = 0.0,
         settings: OutboundSettings | None,
-        ways: AddressFinder,
+        address_finder: AddressFinder,
     ) -> None:
         """Use these settings from the next connection on. Open connections get no new messages, unless to peers."""
         self._connector = Connector(
@@ -145,7 +145,7 @@ class DeliveryClient:
             on_fallback=_log_fallback,
             tokens=self._tokens,
         )
-        self._ways, self._attempt_timeout_s = ways, attempt_timeout_s
+        self._address_finder, self._attempt_timeout_s = address_finder, attempt_timeout_s
         self._final_timeout_s = max(attempt_timeout_s, final_timeout_s)
         for hop in self._pool.hops():
             if hop.kind is not HopKind.PEER:
@@ -226,12 +226,12 @@ class DeliveryClient:
         began = time.monotonic()
         faults: list[Fault] = []
         try:
-            async with aclosing(self._ways.find(target, RequestedTls.NOTHING)) as places:
-                async for place in places:
-                    found = await self._reach(target, place)
+            async with aclosing(self._address_finder.find(target, RequestedTls.NOTHING)) as servers:
+                async for server in servers:
+                    found = await self._reach(target, server)
                     if isinstance(found, SmtpConnection):
                         return await self._ask_noop(found, began)
-                    faults.append((place, found))
+                    faults.append((server, found))
         except NoExchanger as error:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=str(error))
         return _sum_up(faults)
@@ -285,21 +285,21 @@ class DeliveryClient:
         faults: list[Fault] = []
         host = ""
         try:
-            async with aclosing(self._ways.find(target, wish)) as places:
-                async for place in places:
-                    if place.host == host:  # its session broke or it could not take the message: the next host
+            async with aclosing(self._address_finder.find(target, wish)) as servers:
+                async for server in servers:
+                    if server.host == host:  # its session broke or it could not take the message: the next host
                         continue
                     connector = self._connector
-                    found = await self._reach(target, place)
+                    found = await self._reach(target, server)
                     if isinstance(found, SmtpConnection):
                         found.pooled = wish is not RequestedTls.RELAX and connector is self._connector
                         outcome = await self._transact(found, job)
                         if isinstance(outcome, Exception):
                             raise outcome
-                        found, host = outcome, place.host
+                        found, host = outcome, server.host
                         if not _may_go_elsewhere(target, found):
                             return found
-                    faults.append((place, found))
+                    faults.append((server, found))
         except NoExchanger as error:
             return _no_exchanger(error, job)
         fault = _sum_up(faults)
@@ -307,23 +307,25 @@ class DeliveryClient:
             return _refused(NO_TLS if fault.remote else NO_REQUIRETLS, job, fault.reason)
         return fault
 
-    async def _reach(self, target: DeliveryTarget, place: ServerAddress | Unresolved) -> SmtpConnection | AttemptResult:
+    async def _reach(
+        self, target: DeliveryTarget, server: ServerAddress | Unresolved
+    ) -> SmtpConnection | AttemptResult:
         """A session with an address, or why there is none."""
-        if isinstance(place, Unresolved):
-            if place.by_policy:
-                reply = Reply(454, place.reason, "4.7.5")
-                reason = f"TLS: {place.reason}"
+        if isinstance(server, Unresolved):
+            if server.by_policy:
+                reply = Reply(454, server.reason, "4.7.5")
+                reason = f"TLS: {server.reason}"
                 return AttemptResult(OutcomeKind.TLS_FAILED, reply=reply, reason=reason, own_reply=True)
-            return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=place.reason)
-        now, shunned = time.monotonic(), self._ways.shunned
+            return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=server.reason)
+        now, failed_addresses = time.monotonic(), self._address_finder.failed_addresses
         try:
-            connection = await self._connector.open(target, place)
+            connection = await self._connector.open(target, server)
         except ConnectFailed as error:
             if error.kind in (OutcomeKind.CONNECT_FAILED, OutcomeKind.TIMEOUT):
-                shunned.note_failure(place.address, now)
-            remote = f"{place.host}[{place.address}]:{target.port}" if place.address else place.host
+                failed_addresses.note_failure(server.address, now)
+            remote = f"{server.host}[{server.address}]:{target.port}" if server.address else server.host
             return AttemptResult(error.kind, reply=error.reply, reason=error.reason, remote=remote, own_reply=error.own)
-        shunned.note_session(place.address)
+        failed_addresses.note_session(server.address)
         return connection
 
     async def _transact(self, connection: SmtpConnection, job: DeliveryJob) -> AttemptResult | Exception:
@@ -407,14 +409,14 @@ def _sum_up(faults: Sequence[Fault]) -> AttemptResult:
     chosen = next((fault for fault in reversed(passing) if fault.reply is not None), passing[-1])
     if len(faults) == 1:
         return chosen
-    reasons = dict.fromkeys(f"{_where(place)}: {fault.reason}" for place, fault in faults)
+    reasons = dict.fromkeys(f"{_where(server)}: {fault.reason}" for server, fault in faults)
     return replace(chosen, reason="; ".join(reasons)[:REASON_MAX])
 
 
-def _where(place: ServerAddress | Unresolved) -> str:
-    if isinstance(place, Unresolved) or not place.address:
-        return place.host
-    return f"{place.host}[{place.address}]"
+def _where(server: ServerAddress | Unresolved) -> str:
+    if isinstance(server, Unresolved) or not server.address:
+        return server.host
+    return f"{server.host}[{server.address}]"
 
 
 def _no_exchanger(error: NoExchanger, job: DeliveryJob) -> AttemptResult:
@@ -429,12 +431,12 @@ def _refused(reply: Reply, job: DeliveryJob, reason: str) -> AttemptResult:
     return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, reply, reason, own_reply=True)
 
 
-def _log_fallback(place: ServerAddress, demand: TlsDemand, reason: str) -> None:
+def _log_fallback(server: ServerAddress, demand: TlsDemand, reason: str) -> None:
     """Log that TLS failed and a lower level is used, which the operator or an MTA-STS policy in testing allows."""
     log.info(
         "tls.fallback",
-        host=place.host,
-        address=place.address,
+        host=server.host,
+        address=server.address,
         wanted=demand.level.name.lower(),
         source=demand.source,
         reason=reason,

@@ -36,11 +36,11 @@ class Outbound:
         rng: random.Random,
     ) -> None:
         self._identity, self._clock, self._rng = identity, clock, rng
-        self._keeper: MtaStsCache | None = None
+        self._mta_sts_cache: MtaStsCache | None = None
         self._running = False
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._closing_tasks: set[asyncio.Task[None]] = set()
         resolver = self._resolver(settings)
-        self._keeper = self._build_keeper(settings, resolver)
+        self._mta_sts_cache = self._build_cache(settings, resolver)
         self.client = DeliveryClient(
             hostname=hostname,
             identity=identity,
@@ -49,35 +49,33 @@ class Outbound:
             greeting_timeout_s=settings.queue.greeting_timeout_s,
             final_timeout_s=settings.queue.final_timeout_s,
             settings=settings.outbound,
-            ways=self._build_ways(settings, resolver, hostname),
+            address_finder=self._build_address_finder(settings, resolver, hostname),
         )
 
     async def prepare(self, settings: Settings) -> MtaStsCache | None:
         """Read stored MTA-STS policies before `configure` enables them."""
-        if self._keeper is not None or not _heeds_policies(settings):
-            return self._keeper
+        if self._mta_sts_cache is not None or not _heeds_policies(settings):
+            return self._mta_sts_cache
         await import_late("aiohttp")
         await import_late(DNS_CLIENT)
-        keeper = self._build_keeper(settings, self._resolver(settings))
-        if keeper is not None and self._running:
-            await keeper.start()
-        return keeper
+        cache = self._build_cache(settings, self._resolver(settings))
+        if cache is not None and self._running:
+            await cache.start()
+        return cache
 
-    def configure(self, settings: Settings, *, hostname: str, keeper: MtaStsCache | None) -> None:
+    def configure(self, settings: Settings, *, hostname: str, cache: MtaStsCache | None) -> None:
         """Use these settings from the next connection on; files of certificate authorities are read again.
 
-        `keeper`: the result of `prepare`. Connections that were opened before get no new mail.
+        `cache`: the result of `prepare`. Connections that were opened before get no new mail.
         """
         resolver = self._resolver(settings)
-        if self._keeper is not None and not _heeds_policies(settings):
-            self._let_go(self._keeper)
-            keeper = None
-        self._keeper = keeper
-        if keeper is not None:
+        if self._mta_sts_cache is not None and not _heeds_policies(settings):
+            self._close_in_background(self._mta_sts_cache)
+            cache = None
+        self._mta_sts_cache = cache
+        if cache is not None:
             sts = settings.mta_sts
-            keeper.configure(
-                resolver, _fetcher(settings, resolver), policies_max=sts.policies_max, wait_s=sts.timeout_s
-            )
+            cache.configure(resolver, _fetcher(settings, resolver), policies_max=sts.policies_max, wait_s=sts.timeout_s)
         self.client.configure(
             hostname=hostname,
             connect_timeout_s=settings.queue.connect_timeout_s,
@@ -85,19 +83,19 @@ class Outbound:
             greeting_timeout_s=settings.queue.greeting_timeout_s,
             final_timeout_s=settings.queue.final_timeout_s,
             settings=settings.outbound,
-            ways=self._build_ways(settings, resolver, hostname),
+            address_finder=self._build_address_finder(settings, resolver, hostname),
         )
 
-    def _let_go(self, keeper: MtaStsCache) -> None:
-        task = asyncio.get_running_loop().create_task(keeper.close())
-        self._leaving.add(task)
-        task.add_done_callback(self._leaving.discard)
+    def _close_in_background(self, cache: MtaStsCache) -> None:
+        task = asyncio.get_running_loop().create_task(cache.close())
+        self._closing_tasks.add(task)
+        task.add_done_callback(self._closing_tasks.discard)
 
     def _resolver(self, settings: Settings) -> Resolver:
         mx = settings.mx
         return Resolver(settings.dns, family=mx.family, refuse_networks=mx.refuse_networks, rng=self._rng)
 
-    def _build_keeper(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
+    def _build_cache(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
         if not _heeds_policies(settings):
             return None
         from smtp_edge.client.tls.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython
@@ -111,13 +109,13 @@ class Outbound:
             wait_s=settings.mta_sts.timeout_s,
         )
 
-    def _build_ways(self, settings: Settings, resolver: Resolver, hostname: str) -> AddressFinder:
+    def _build_address_finder(self, settings: Settings, resolver: Resolver, hostname: str) -> AddressFinder:
         table = build_table(settings)
         return AddressFinder(
             resolver,
             settings=settings.mx,
             tls=settings.tls,
-            policies=self._keeper,
+            policies=self._mta_sts_cache,
             own_names=(hostname, *settings.mx.own_names),
             route_floor=lambda domain: find_floor(table, domain),
             now=time.monotonic,
@@ -127,15 +125,15 @@ class Outbound:
     async def start(self) -> None:
         """Read the policies of the last run."""
         self._running = True
-        if self._keeper is not None:
-            await self._keeper.start()
+        if self._mta_sts_cache is not None:
+            await self._mta_sts_cache.start()
 
     async def close(self) -> None:
         """Close idle connections and write the policies down; attempts in flight end by themselves."""
         await self.client.close()
-        await asyncio.gather(*self._leaving, return_exceptions=True)
-        if self._keeper is not None:
-            await self._keeper.close()
+        await asyncio.gather(*self._closing_tasks, return_exceptions=True)
+        if self._mta_sts_cache is not None:
+            await self._mta_sts_cache.close()
 
 
 def _heeds_policies(settings: Settings) -> bool:

@@ -53,7 +53,7 @@ class Reconfiguration:
                     parts.gossip.renewed()
             except START_ERRORS as error:
                 raise ReloadError(describe(error)) from error
-            parts.outbound.configure(settings, hostname=hostname, keeper=policies)
+            parts.outbound.configure(settings, hostname=hostname, cache=policies)
             undo.pop_all()
         rerouted = self._switch(settings, hostname)
         parts.inbound.switch(change)

@@ -106,12 +106,12 @@ class AddressFinder:
     ) -> None:
         """`route_floor`: the lowest TLS level that the route of a domain allows for its exchangers."""
         self._resolver, self._settings = resolver, settings or MxSettings()
-        self._floors, self._route_floor = FloorTable(tls), route_floor
+        self._floor_table, self._route_floor = FloorTable(tls), route_floor
         self._policies = policies
         self._own_names = frozenset(name.lower().rstrip(".") for name in own_names if name)
         self._now, self._rng = now, rng
-        self._system = SystemResolver(now)
-        self.shunned = FailedAddresses()
+        self._system_resolver = SystemResolver(now)
+        self.failed_addresses = FailedAddresses()
 
     async def find(
         self, target: DeliveryTarget, wish: RequestedTls
@@ -143,7 +143,7 @@ class AddressFinder:
         if isinstance(demands, LeftOut):
             yield Unresolved(target.host, demands.reason, by_policy=True)
             return
-        for address in self.shunned.order(found.addresses, self._now()):
+        for address in self.failed_addresses.order(found.addresses, self._now()):
             yield ServerAddress(target.host, address, demands)
 
     async def _plan_configured(
@@ -156,7 +156,7 @@ class AddressFinder:
 
     async def _by_machine(self, host: str) -> ResolvedAddresses | Unresolved:
         try:
-            addresses = [host] if _is_address(host) else await self._system.addresses(host)
+            addresses = [host] if _is_address(host) else await self._system_resolver.addresses(host)
         except OSError as error:
             return Unresolved(host, f"it has no address: {error.strerror}")
         return ResolvedAddresses(host, host, tuple(addresses))
@@ -170,7 +170,7 @@ class AddressFinder:
         exchangers = await find_exchangers(
             domain, self._resolver, self._rng, own_names=self._own_names, hosts_max=settings.hosts_max
         )
-        floor = self._floors.find(domain).raised_to(self._route_floor(domain))
+        floor = self._floor_table.find(domain).raised_to(self._route_floor(domain))
         wants_policy = self._policies is not None and floor.level is not Level.NONE and not exchangers.literal
         policy = await self._policies.find(domain) if wants_policy and self._policies is not None else None
         left = settings.addresses_max
@@ -185,7 +185,7 @@ class AddressFinder:
             if isinstance(demands, LeftOut):
                 yield Unresolved(host, demands.reason, by_policy=True)
                 continue
-            for address in self.shunned.order(found.addresses, self._now())[:left]:
+            for address in self.failed_addresses.order(found.addresses, self._now())[:left]:
                 left -= 1
                 yield ServerAddress(host, address, demands)
         if hopeless:

@@ -160,72 +160,72 @@ class Connector:
     ) -> None:
         self._tokens = tokens or AccessTokens()
         self._hostname, self._on_fallback = hostname, on_fallback
-        self._patience = ConnectTimeouts(connect_timeout_s, greeting_timeout_s)
+        self._timeouts = ConnectTimeouts(connect_timeout_s, greeting_timeout_s)
         self._contexts = TlsContexts(identity, settings)
         self._sessions = TlsSessions()
 
-    async def open(self, target: DeliveryTarget, place: ServerAddress) -> SmtpConnection:
+    async def open(self, target: DeliveryTarget, server: ServerAddress) -> SmtpConnection:
         """Connect to an address. ConnectFailed if that fails for every demand that may be tried."""
-        for demand in place.demands[:-1]:
+        for demand in server.demands[:-1]:
             try:
-                return await self._open_resuming(target, place, demand)
+                return await self._open_resuming(target, server, demand)
             except ConnectFailed as error:
                 if error.kind is not OutcomeKind.TLS_FAILED:
                     raise
                 if self._on_fallback is not None:
-                    self._on_fallback(place, demand, error.reason)
-        return await self._open_resuming(target, place, place.demands[-1])
+                    self._on_fallback(server, demand, error.reason)
+        return await self._open_resuming(target, server, server.demands[-1])
 
-    async def _open_resuming(self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand) -> SmtpConnection:
+    async def _open_resuming(self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand) -> SmtpConnection:
         """A server that fails to resume a session gets a full handshake, before mail waits or goes in the clear."""
-        endpoint = TlsEndpoint(place.address or str(target.socket), target.port, demand)
+        endpoint = TlsEndpoint(server.address or str(target.socket), target.port, demand)
         session = self._sessions.find(endpoint, time.monotonic())
         try:
             with offering(session):
-                connection = await self._open_in_time(target, place, demand)
+                connection = await self._open_in_time(target, server, demand)
         except ConnectFailed as error:
             self._sessions.forget(endpoint)
             if session is None or error.kind is not OutcomeKind.TLS_FAILED:
                 raise
-            return await self._open_resuming(target, place, demand)
+            return await self._open_resuming(target, server, demand)
         self._sessions.keep(endpoint, connection.stream.info("ssl_object"), time.monotonic())
         return connection
 
-    async def _open_in_time(self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand) -> SmtpConnection:
-        endpoint = (place.address or str(target.socket), target.port)
-        began, allowed_s = time.monotonic(), min(self._patience.allow(endpoint), self._most_s(target))
+    async def _open_in_time(self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand) -> SmtpConnection:
+        endpoint = (server.address or str(target.socket), target.port)
+        began, allowed_s = time.monotonic(), min(self._timeouts.allow(endpoint), self._most_s(target))
         stage = [CONNECT]
         try:
             async with asyncio.timeout(allowed_s * 3):
-                connection = await self._open(target, place, demand, allowed_s, stage)
+                connection = await self._open(target, server, demand, allowed_s, stage)
         except TimeoutError:
-            self._patience.note_timeout(endpoint, accepted=True)
+            self._timeouts.note_timeout(endpoint, accepted=True)
             raise ConnectFailed(OutcomeKind.TIMEOUT, "timeout before the session was ready") from None
         except ConnectFailed:
             if time.monotonic() - began >= allowed_s:
-                self._patience.note_timeout(endpoint, accepted=stage[0] != CONNECT)
+                self._timeouts.note_timeout(endpoint, accepted=stage[0] != CONNECT)
             raise
-        self._patience.note_session(endpoint, time.monotonic() - began)
+        self._timeouts.note_session(endpoint, time.monotonic() - began)
         return connection
 
     def _most_s(self, target: DeliveryTarget) -> float:
         """Probes of smart hosts and relays find out when they are back: one that hangs must not delay the next."""
         match target.hop.kind:
             case HopKind.MX:
-                return self._patience.most_s
+                return self._timeouts.most_s
             case HopKind.SMART_HOST:
-                return max(self._patience.first_s, PROBED_GREETING_MAX_S)
+                return max(self._timeouts.first_s, PROBED_GREETING_MAX_S)
             case HopKind.PEER:
-                return self._patience.first_s
+                return self._timeouts.first_s
 
     async def _open(
-        self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
+        self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
     ) -> SmtpConnection:
         """`stage` holds what is being done."""
         handshake = None
         try:
-            handshake = await self._greet(target, place, demand, allowed_s, stage)
-            return await self._prepare(handshake, target, place, demand, stage)
+            handshake = await self._greet(target, server, demand, allowed_s, stage)
+            return await self._prepare(handshake, target, server, demand, stage)
         except BaseException as error:
             if handshake is not None:
                 handshake.stream.abort()
@@ -235,7 +235,7 @@ class Connector:
             raise ours from error
 
     async def _greet(
-        self, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
+        self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
     ) -> Handshake:
         """TCP (and TLS, where it is implicit) up to the greeting."""
         context, connected = None, None
@@ -244,11 +244,11 @@ class Connector:
         elif target.tls == "implicit":
             context = self._contexts.find(demand)
         if not target.socket:
-            async with asyncio.timeout(min(allowed_s, self._patience.first_s)):
-                connected = await _call(place.address, target.port, target.source)
+            async with asyncio.timeout(min(allowed_s, self._timeouts.first_s)):
+                connected = await _connect_socket(server.address, target.port, target.source)
             stage[0] = GREETING
         handshake = Handshake(
-            hostname=place.host,
+            hostname=server.host,
             socket_path=target.socket,
             sock=connected,
             local_hostname=self._hostname,
@@ -265,7 +265,7 @@ class Connector:
         return handshake
 
     async def _prepare(
-        self, handshake: Handshake, target: DeliveryTarget, place: ServerAddress, demand: TlsDemand, stage: list[str]
+        self, handshake: Handshake, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand, stage: list[str]
     ) -> SmtpConnection:
         """EHLO, STARTTLS, AUTH; `stage` holds what is being done."""
         stream, checked, lmtp = handshake.stream, "", target.protocol == "lmtp"
@@ -291,7 +291,7 @@ class Connector:
             await self._log_in(handshake, target)
         if not stream.usable:  # an extra reply would be taken for the answer to MAIL
             raise ConnectionLost(OUT_OF_TURN)
-        return _adopt(stream, target, place, extensions, checked)
+        return _adopt(stream, target, server, extensions, checked)
 
     async def _log_in(self, handshake: Handshake, target: DeliveryTarget) -> None:
         if handshake.stream.info("ssl_object") is None:
@@ -331,7 +331,7 @@ def choose_name(name: str, local: object, remote: object) -> str:
     return f"[IPv6:{local[0]}]" if ":" in local[0] else f"[{local[0]}]"
 
 
-async def _call(address: str, port: int, source: Sequence[str] = ()) -> socket.socket:
+async def _connect_socket(address: str, port: int, source: Sequence[str] = ()) -> socket.socket:
     """A connected socket. `source` has local addresses. OSError."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     own = next((local for local in source if (":" in local) == (":" in address)), "")
@@ -365,7 +365,7 @@ def _read_password(target: DeliveryTarget) -> str:
 
 
 def _adopt(
-    stream: ReplyStream, target: DeliveryTarget, place: ServerAddress, extensions: dict[str, str], checked: str
+    stream: ReplyStream, target: DeliveryTarget, server: ServerAddress, extensions: dict[str, str], checked: str
 ) -> SmtpConnection:
     tls, peer = stream.info("ssl_object"), stream.info("peername")
     words = [describe_session(tls), checked]
@@ -373,7 +373,7 @@ def _adopt(
         target,
         stream,
         extensions,
-        remote=f"{place.host}[{peer[0]}]:{peer[1]}" if isinstance(peer, tuple) else str(target.socket),
+        remote=f"{server.host}[{peer[0]}]:{peer[1]}" if isinstance(peer, tuple) else str(target.socket),
         tls=" ".join(word for word in words if word),
         verified=bool(checked) or target.tls == "mesh",
         limits=read_limits(extensions, target.recipients_max),

@@ -115,7 +115,7 @@ async def lab(
             identity=None,
             connect_timeout_s=1,
             attempt_timeout_s=attempt_timeout_s,
-            ways=ways,
+            address_finder=ways,
             settings=outbound,
         )
         yield Lab(client, port, table, ways)

@@ -60,7 +60,7 @@ async def test_idle_connections_are_closed_and_the_next_one_goes_by_the_new_sett
     outbound = build_outbound(build_settings(tmp_path))
     async with smtp_server() as server:
         assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
-        outbound.configure(build_settings(tmp_path), hostname="after.test", keeper=None)
+        outbound.configure(build_settings(tmp_path), hostname="after.test", cache=None)
         assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.connections == 2
         assert server.seen.said("EHLO") == ["EHLO before.test", "EHLO after.test"]
@@ -76,7 +76,7 @@ async def test_what_is_under_way_ends_as_it_began_and_its_connection_with_it(tmp
             while not server.seen.bodies:  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
         shorter = build_settings(tmp_path, queue={"attempt_timeout_s": 0.1, "final_timeout_s": 0.1})
-        outbound.configure(shorter, hostname="after.test", keeper=None)
+        outbound.configure(shorter, hostname="after.test", cache=None)
         assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.IN_DOUBT
         assert not attempt.done()  # 300 s, as it began
         attempt.cancel()
@@ -88,7 +88,7 @@ async def test_a_connection_that_was_busy_is_not_used_again(tmp_path: Path) -> N
     outbound = build_outbound(build_settings(tmp_path))
 
     def configure_meanwhile(_line: str) -> str:
-        outbound.configure(build_settings(tmp_path), hostname="after.test", keeper=None)
+        outbound.configure(build_settings(tmp_path), hostname="after.test", cache=None)
         return "250 2.1.5 Ok"
 
     async with smtp_server(Script(rcpt=configure_meanwhile)) as server:
@@ -111,7 +111,7 @@ async def test_the_file_of_an_authority_is_read_again(tmp_path: Path) -> None:
         failed = await outbound.client.attempt(target(server, "starttls", ca), job())
         ca.write_bytes(new.certificate_pem)
         again = await outbound.client.attempt(target(server, "starttls", ca), job())
-        outbound.configure(build_settings(tmp_path), hostname="before.test", keeper=None)
+        outbound.configure(build_settings(tmp_path), hostname="before.test", cache=None)
         result = await outbound.client.attempt(target(server, "starttls", ca), job())
         assert [failed.kind, again.kind, result.kind] == [
             OutcomeKind.TLS_FAILED,
@@ -130,11 +130,11 @@ async def test_policies_are_there_before_the_first_mail_that_goes_by_them(tmp_pa
     direct = build_settings(tmp_path, route=[{"via": ["mx"]}])
     keeper = await outbound.prepare(direct)
     assert keeper is not None
-    outbound.configure(direct, hostname="n.test", keeper=keeper)
+    outbound.configure(direct, hostname="n.test", cache=keeper)
     policy = await keeper.find("example.org")
     assert policy is not None
     assert policy.mx == ("mx.example.org",)
     assert await outbound.prepare(direct) is keeper  # what is known stays known
-    outbound.configure(build_settings(tmp_path), hostname="n.test", keeper=keeper)
+    outbound.configure(build_settings(tmp_path), hostname="n.test", cache=keeper)
     assert await outbound.prepare(build_settings(tmp_path)) is None
     await outbound.close()
