@@ -1,7 +1,4 @@
-"""What gossip shows of itself to people and tools: members, sessions, counters, events. Values only.
-
-How a node stands in its cluster, for decisions that need a majority: who hears it, and who is away. Values only.
-"""
+"""The values with which gossip reports its state: members, sessions, counters and events."""
 
 from __future__ import annotations
 
@@ -17,15 +14,15 @@ class MemberState(enum.Enum):
 
     SELF = "this node"
     UP = "up"
-    """A session with it is up here."""
+    """This node has a session with the member."""
     SUSPECT = "suspect"
-    """Its session here is silent or broken, and nothing is decided yet."""
+    """The member's session is silent or broken, but it has not been declared lost yet."""
     REACHABLE = "reachable"
-    """No session here; a path of two-way sessions of others leads to it."""
+    """This node has no session with the member, but reaches it through other members."""
     UNREACHABLE = "unreachable"
-    """Every neighbour withdrew its link to it."""
+    """All of the member's neighbours have withdrawn their links to it."""
     LEFT = "left"
-    """It was stopped in an orderly way."""
+    """The member was shut down cleanly."""
     REVOKED = "revoked"
     """The cluster's authority revoked its certificate."""
 
@@ -40,20 +37,20 @@ class MemberStatus:
     since_s: float
     """Seconds in this state."""
     sources: tuple[NodeId, ...] = ()
-    """The nodes that show this: those with a session with it, or for an unreachable one those that withdrew theirs."""
+    """The nodes that have a session with the member or, if it is unreachable, those that withdrew theirs."""
     reason: str = ""
     root: str = ""
-    """Root of its database as its last hello showed it; empty without a session."""
+    """The root of the member's database in its last hello; empty without a session."""
     in_sync: bool | None = None
-    """Its root was one of ours within the last moments; None without a session."""
+    """Whether the member's root is a recent root of this node; None without a session."""
     lag_ms: int | None = None
-    """Delay of its gossip timer at its last hello; None without a session."""
+    """How late the member's gossip timer was at its last hello; None without a session."""
     round_trip_ms: float | None = None
-    """Of hellos, smoothed; None without a session."""
+    """The smoothed round-trip time of hellos; None without a session."""
     waiting: tuple[WaitingMail, ...] = ()
-    """All undelivered mail that it had when it was last heard."""
+    """All undelivered mail that the member had when it was last heard."""
     duplicate_reporters: tuple[NodeId, ...] = ()
-    """The nodes that saw two machines with its key; empty if there is one."""
+    """The nodes that have seen the member's key on two machines."""
 
 
 class EventKind(enum.Enum):
@@ -99,7 +96,7 @@ class GossipEvent:
 
     kind: EventKind
     node_id: NodeId
-    """The member that it is about; this node for its own state."""
+    """The member that the event concerns, which may be this node."""
     text: str = ""
     peer: NodeId | None = None
     """The peer from which it was learned, where that matters."""
@@ -107,20 +104,20 @@ class GossipEvent:
 
 @dataclass(frozen=True, slots=True)
 class GossipStats:
-    """Counters since the start, and gauges of this moment. Keys of the maps are of small closed sets."""
+    """Counters since the start, and current gauges. The keys of the mappings come from small fixed sets."""
 
     frames_sent: Mapping[str, int] = field(default_factory=dict)
-    """By kind of frame: hello, push, ihave, ..."""
+    """Frames sent, by kind: hello, push, announce and so on."""
     frames_received: Mapping[str, int] = field(default_factory=dict)
     bytes_sent: int = 0
-    """Of frames as gRPC carries them, without TLS and TCP."""
+    """Bytes of frames, without the overhead of TLS and TCP."""
     bytes_received: int = 0
     records: Mapping[str, int] = field(default_factory=dict)
     """Offered records by verdict: stored, known, conflict, refused, ..."""
     originated: Mapping[str, int] = field(default_factory=dict)
     """Versions issued by this node, by kind of record: node, links, load, sessions."""
     events: Mapping[str, int] = field(default_factory=dict)
-    """By `EventKind` value."""
+    """Events by the value of their `EventKind`."""
     sessions: int = 0
     sessions_wanted: int = 0
     """Neighbours that the overlay names."""
@@ -131,7 +128,7 @@ class GossipStats:
     outbox_records: int = 0
     """Records that wait to be sent, over all sessions."""
     eager_sessions: int = 0
-    """Sessions that carry bodies; the others carry announcements."""
+    """Sessions that carry whole records. The others carry announcements."""
     local_lag_s: float = 0.0
     """Recent delay of the gossip timer: the largest of the last 10 seconds."""
     timeout_factor: float = 1.0
@@ -144,19 +141,21 @@ class GossipStats:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Times are monotonic seconds of this node."""
+    """Which members hear this node and which are away, for decisions that need a majority.
+
+    Times are monotonic seconds.
+    """
 
     members: int = 1
-    """Of the cluster, this node included, but none that was stopped in an orderly way or forgotten."""
+    """The size of the cluster with this node, without members that were shut down cleanly or forgotten."""
     heard_at: Mapping[NodeId, float] = field(default_factory=dict)
-    """The other members that are there -> when the last word was sent that they are known to have heard.
-
-    Of a member without a session here, the newest such time of those through which it is reached."""
+    """For each other reachable member, when this node sent the newest hello that the member is known to have heard. For
+    a member without a session here, this is the newest such time among the members with one."""
     away_s: Mapping[NodeId, float] = field(default_factory=dict)
-    """Members that are away -> for how long."""
+    """For each member that is away, for how many seconds."""
     stopped: frozenset[NodeId] = frozenset()
-    """Those of them that were stopped in an orderly way."""
+    """The members in `away_s` that were shut down cleanly."""
     age_s: float = 0.0
-    """Since this node was started."""
+    """Seconds since this node was started."""
     forgotten: frozenset[NodeId] = frozenset()
     """Former members that an operator has forgotten or revoked, unlike those whose records have merely expired."""

@@ -1,6 +1,6 @@
-"""How long the certificates of a cluster are still valid: this node's own, its authorities', and the members'. Pure.
+"""Finds out when the certificates of this node, its authorities and the other members expire. Pure.
 
-Nodes that were made on one day end on one day, so there is a warning weeks ahead (`WARNING_DAYS`).
+Nodes that were set up on the same day expire on the same day, so the warning comes weeks ahead (`WARNING_DAYS`).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from gossip.pki.identity import Identity, Member
 
 WARNING_DAYS = 30
 AUTHORITY_WARNING_DAYS = 180
-"""To replace an authority takes a step on every node, several times."""
+"""An authority needs an earlier warning, because replacing it takes several steps on every node."""
 
 
 class CertificateKind(enum.Enum):
-    """Whose certificate it is."""
+    """The owner of a certificate."""
 
     OWN = "this node"
     AUTHORITY = "authority"
@@ -27,20 +27,20 @@ class CertificateKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class CertificateEnd:
-    """When one certificate ends."""
+    """The expiry of one certificate."""
 
     kind: CertificateKind
     name: str
-    """Of the node, or of the cluster."""
+    """Name of the node, or of the cluster for an authority."""
     not_after: datetime
     """Aware UTC."""
 
     def days_left(self, at: datetime) -> int:
-        """Whole days, rounded down; negative once it has ended."""
+        """Return the whole days until expiry, rounded down; negative after expiry."""
         return (self.not_after - at).days
 
     def describe(self, at: datetime) -> str:
-        """A sentence without its end, for people: `the certificate of mx1 ends in 12 days (2026-12-30)`."""
+        """Describe the expiry for an operator: `the certificate of mx1 ends in 12 days (2026-12-30)`."""
         owner = (
             "the cluster's authority" if self.kind is CertificateKind.AUTHORITY else f"the certificate of {self.name}"
         )
@@ -50,7 +50,7 @@ class CertificateEnd:
 
 
 def find_ends(identity: Identity, members: Iterable[Member] = ()) -> tuple[CertificateEnd, ...]:
-    """All certificates that this node knows, the first to end first."""
+    """Return the expiry of every certificate that this node knows, the earliest first."""
     found = [CertificateEnd(CertificateKind.OWN, identity.name, identity.not_after)]
     found += [CertificateEnd(CertificateKind.AUTHORITY, identity.cluster, end) for end in identity.authority_ends]
     found += [
@@ -62,7 +62,7 @@ def find_ends(identity: Identity, members: Iterable[Member] = ()) -> tuple[Certi
 
 
 def find_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[CertificateEnd]:
-    """The certificates that expire soon, or have expired, for the operator."""
+    """Return the certificates that have expired or will expire soon enough for a warning."""
     return [end for end in ends if end.days_left(at) < _warning_days(end)]
 
 

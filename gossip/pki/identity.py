@@ -255,8 +255,9 @@ class Authority:
     def issue(
         self, name: str, *, hosts: Sequence[str] = (), at: datetime, days: int = CERTIFICATE_DAYS
     ) -> tuple[bytes, bytes]:
-        """Create a key and a certificate for a new node, and return (certificate, key) as PEM. `hosts` are further DNS
-        names.
+        """Create a key and a certificate for a new node, and return (certificate, key) as PEM.
+
+        `hosts` are further DNS names.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         return self._admit(name, key.public_key(), hosts, at, days), key_pem_of(key)
@@ -440,8 +441,9 @@ class Identity:
         return self._context(ssl.PROTOCOL_TLS_SERVER)
 
     def client_context(self) -> ssl.SSLContext:
-        """Return a client context for mutual TLS. The caller must check with `member` that it has reached the right
-        node.
+        """Return a client context for mutual TLS.
+
+        The caller must check with `member` that it has reached the right node.
         """
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False

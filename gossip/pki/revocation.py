@@ -62,7 +62,7 @@ class Revocation:
 
     def __post_init__(self) -> None:
         if not 0 < len(self.cluster) <= CLUSTER_CHARACTERS_MAX or not self.cluster.isprintable():
-            raise RevocationError("the revocation's cluster is no name of a cluster")
+            raise RevocationError("the revocation's cluster is not a valid cluster name")
         if not _ID.fullmatch(self.node_id):
             raise RevocationError("the revocation's node id is not 32 hexadecimal digits")
         if not 0 <= self.revoked_at < REVOKED_AT_MAX:
@@ -94,6 +94,6 @@ class Revocation:
         except UnicodeDecodeError:
             found = None
         if found is None:
-            raise RevocationError("these bytes are no revocation of version 1")
+            raise RevocationError("these bytes are not a revocation of version 1")
         cluster, node_id, revoked_at, reason, authority = found.groups()
         return cls(cluster, NodeId(node_id), int(revoked_at), reason, authority)

@@ -36,8 +36,7 @@ def parse_text(text: bytes) -> tuple[bytes, bytes]:
 
 
 def load_revocations(folder: Path, identity: Identity | TrustBundle) -> list[tuple[bytes, bytes]]:
-    """Read and verify every `*.revoked` file of a folder, and return the bodies and signatures in the order of the
-    names.
+    """Read and verify every `*.revoked` file of a folder, and return the bodies and signatures by file name.
 
     A missing folder gives an empty list. Raises RevocationError at the first bad file, because a partial list would
     admit a revoked node.

@@ -14,16 +14,16 @@ from gossip.linkstate import NodeId
 from gossip.settings import GossipSettings
 
 RESET_TWICE_S = 0.5
-"""A session that is reset this soon after it began is not a passing fault: its link does not linger."""
+"""If a session is reset this soon after it began, the fault is not transient and the link does not linger."""
 YIELD_S = 0.1
-"""After a reset the node with the larger id leaves the first dial to the other one for this long."""
+"""After a reset, the node with the larger id waits this long, so that the other node dials first."""
 STEP_OVER_AT = 2
-"""Failed dials in a row after which the overlay takes the next one on the ring."""
+"""After this many failed dials in a row, the overlay uses the next member on the ring."""
 
 
 @dataclass(slots=True)
 class Contact:
-    """One member that is dialled or was lost."""
+    """The dialling state of one member that has no session."""
 
     due: float
     pause_s: float
@@ -31,12 +31,12 @@ class Contact:
     failures: int = 0
     lost_at: float | None = None
     lingers_until: float | None = None
-    """Until then its link is still advertised as up."""
+    """The member's link is advertised as up until this time."""
     reason: str = ""
 
 
 class Contacts:
-    """All members that are dialled or were lost."""
+    """The dialling state of all members that are wanted or were lost."""
 
     def __init__(self, node_id: NodeId, settings: GossipSettings, rng: random.Random) -> None:
         self._node_id, self._settings, self._rng = node_id, settings, rng
@@ -56,16 +56,16 @@ class Contacts:
                 del self.by_node[node]
 
     def try_once(self, node: NodeId, now: float) -> None:
-        """Dial a silent member without waiting for a reason."""
+        """Dial a member that is not a neighbour, to find out whether it is back."""
         self.by_node.setdefault(node, Contact(now, self._settings.redial_first_s, failures=STEP_OVER_AT))
 
     def record_session(self, node: NodeId) -> bool:
-        """A session is up. True if the peer was advertised as down before."""
+        """Record that a session is up. Return True if the peer was not advertised as up before."""
         contact = self.by_node.pop(node, None)
         return contact is None or contact.lingers_until is None
 
     def record_reset(self, node: NodeId, now: float, reason: str, *, grace_until: float, was_up_s: float) -> None:
-        """Its stream broke. Dial again at once."""
+        """Record that a peer's stream broke, and schedule an immediate redial."""
         settings = self._settings
         contact = self.by_node.setdefault(node, Contact(now, settings.redial_first_s))
         twice = was_up_s < RESET_TWICE_S and now >= grace_until
@@ -74,14 +74,14 @@ class Contacts:
         contact.due = now + (YIELD_S if node < self._node_id else 0.0) + (settings.redial_first_s if twice else 0.0)
 
     def record_lost(self, node: NodeId, now: float, reason: str) -> None:
-        """The failure detector gave it up: its link does not linger."""
+        """Record that a peer is lost. Its link is withdrawn without lingering."""
         contact = self.by_node.setdefault(node, Contact(now, self._settings.redial_first_s))
         contact.reason, contact.lost_at, contact.lingers_until = reason, now, None
         contact.failures = max(contact.failures, STEP_OVER_AT)
         contact.due = now + self._pause(contact, now)
 
     def record_failure(self, node: NodeId, now: float, *, refused: bool, grace_until: float) -> bool:
-        """A dial failed. True if that ends the lingering of its link: nothing listens there any more."""
+        """Record a failed dial. Return True if the link stops lingering because the connection was refused."""
         contact = self.by_node.get(node)
         if contact is None:
             return False
@@ -94,14 +94,14 @@ class Contacts:
         return False
 
     def take_due(self, now: float) -> list[NodeId]:
-        """Members to dial now."""
+        """Return the members to dial now, and mark them as being dialled."""
         due = [node for node, contact in self.by_node.items() if not contact.dialling and contact.due <= now]
         for node in due:
             self.by_node[node].dialling = True
         return due
 
     def take_expired(self, now: float) -> list[tuple[NodeId, str]]:
-        """Members whose links have lingered long enough, with the reason of their loss."""
+        """End the lingering that has lasted long enough, and return these members with the reason of each loss."""
         over = [
             (node, contact.reason)
             for node, contact in self.by_node.items()
@@ -112,22 +112,22 @@ class Contacts:
         return over
 
     def extend(self, until: float) -> None:
-        """This node was paused: links that linger may do so until then."""
+        """Let lingering links last at least until the given time, because this node was paused."""
         for contact in self.by_node.values():
             if contact.lingers_until is not None:
                 contact.lingers_until = max(contact.lingers_until, until)
 
     def lingering(self) -> list[NodeId]:
-        """Members without a session whose links are still advertised as up."""
+        """Return the members that have no session but whose links are still advertised as up."""
         return [node for node, contact in self.by_node.items() if contact.lingers_until is not None]
 
     def stepped_over(self, node: NodeId) -> bool:
-        """It failed too often: the overlay takes the next one."""
+        """Return True if dialling a member failed so often that the overlay uses the next member instead."""
         contact = self.by_node.get(node)
         return contact is not None and contact.failures >= STEP_OVER_AT
 
     def next_due(self) -> float:
-        """When something is to be done, monotonic seconds."""
+        """Return the monotonic time of the next dial or the next end of a lingering."""
         times = [contact.due for contact in self.by_node.values() if not contact.dialling]
         times += [c.lingers_until for c in self.by_node.values() if c.lingers_until is not None]
         return min(times, default=float("inf"))

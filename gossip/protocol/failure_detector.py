@@ -135,7 +135,7 @@ class FailureDetector:
                     del self._suspicions[peer]
                     effects.event(EventKind.CLEARED, peer)
                 if one_way and now >= self.grace_until:
-                    yield peer, "it does not hear us"
+                    yield peer, "it does not hear this node"
                 continue
             if now < self.grace_until:
                 continue

@@ -1,4 +1,4 @@
-"""The members and sessions as this node sees them, for people and tools: states, since when, and why."""
+"""Describes the members and sessions for operators and tools: their states, since when, and why."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from gossip.status import MemberState, MemberStatus, Standing
 
 
 class ForgetError(ValueError):
-    """A member cannot be forgotten; `str()` is a sentence with the way out."""
+    """A member cannot be forgotten. The message says why and what to do."""
 
 
 def find_forgettable(members: Sequence[MemberStatus], name: str) -> MemberStatus:
-    """The member of this name or id that is away. ForgetError if there is none, or more than one."""
+    """Find the absent member with this name or id. Raises ForgetError unless there is exactly one."""
     found = [member for member in members if name in (member.name, member.node_id)]
     if not found:
         raise ForgetError(f"no member is called {name!r}; `smtpmesh nodes` lists them")
@@ -31,12 +31,12 @@ def find_forgettable(members: Sequence[MemberStatus], name: str) -> MemberStatus
 
 
 class MemberView:
-    """Adds to the machine's knowledge since when each member is in its state, and why the last session ended."""
+    """Reports the machine's members, with the time of each one's last change of state and why its session ended."""
 
     def __init__(self, node_id: NodeId, machine: Machine, lost: LostMembers, now: float) -> None:
         self._node_id, self._machine, self._lost_members, self._began_at = node_id, machine, lost, now
         self._states: dict[NodeId, tuple[MemberState, float]] = {node_id: (MemberState.SELF, now)}
-        """Recorded when a state changes, not when somebody asks."""
+        """The state of each member and since when. It is recorded at the change, not when somebody asks."""
         self._certificate_names: dict[NodeId, str] = {}
         """Names of the peers with a stream, by their certificates."""
         self._lost: dict[NodeId, tuple[float, str]] = {}
@@ -44,33 +44,33 @@ class MemberView:
         """Peers refuse this node, because another machine uses its key."""
 
     def record_stream(self, peer: NodeId, name: str) -> None:
-        """A stream with a peer is open. `name` is that of its certificate."""
+        """Record that a stream with a peer has opened. `name` is the name in the peer's certificate."""
         self._certificate_names[peer] = name
         self._lost.pop(peer, None)
 
     def record_lost(self, peer: NodeId, now: float, reason: str) -> None:
-        """The stream with a peer is closed."""
+        """Record that the stream with a peer has closed."""
         self._certificate_names.pop(peer, None)
         self._lost[peer] = (now, reason)
 
     def record_change(self, node: NodeId, now: float) -> None:
-        """Something happened to a node: note its state, or delete it if it is no member any more."""
+        """Update the recorded state of a node, or delete it if the node is no longer a member."""
         if self._machine.database.info(node) is not None:
             self._record_state(node, self._state(node)[0], now)
         else:
             self._states.pop(node, None)
 
     def known_peers(self) -> list[NodeId]:
-        """All members but this node."""
+        """Return all members except this node."""
         return [node for node in self._machine.database.nodes() if node != self._node_id]
 
     def name_of(self, node: NodeId) -> str:
-        """The name that a node advertises, or that of its certificate until then; empty if neither is known."""
+        """Return the name that a node advertises, otherwise the name in its certificate, otherwise an empty string."""
         info = self._machine.database.info(node)
         return info.name if info is not None else self._certificate_names.get(node, "")
 
     def epoch_of(self, node: NodeId) -> int:
-        """The epoch with which a node was last heard."""
+        """Return the last epoch that was heard from a node; 0 if it is unknown."""
         record = self._machine.database.get(Key(node, Kind.NODE))
         if record is not None:
             return record.version.epoch
@@ -78,7 +78,7 @@ class MemberView:
         return lost.epoch if lost is not None else 0
 
     def sessions(self, now: float) -> tuple[SessionStatus, ...]:
-        """Every known peer, with or without a session."""
+        """Return the session status of every known peer, including those without a session."""
         peers = {*self._certificate_names, *self._lost, *self.known_peers()}
         return tuple(self._session_status(node, now) for node in sorted(peers))
 
@@ -92,7 +92,7 @@ class MemberView:
         return SessionStatus(node, address, False, now - lost_at, None, reason)
 
     def standing(self, now: float) -> Standing:
-        """Who hears this node, and who is away."""
+        """Report which members hear this node and which are away."""
         machine, heard_at, away_s, stopped = self._machine, dict[NodeId, float](), dict[NodeId, float](), set[NodeId]()
         sessions = {node: session for node in self.known_peers() if (session := machine.session(node)) is not None}
         latest_at = max((session.confirmed_at for session in sessions.values()), default=float("-inf"))
@@ -111,7 +111,7 @@ class MemberView:
         return Standing(members, heard_at, away_s, frozenset(stopped), now - self._began_at, forgotten)
 
     def members(self, now: float, wall: int) -> tuple[MemberStatus, ...]:
-        """Every member as seen from here, also one that is away with mail and whose records have expired."""
+        """Return the status of every member, including absent ones that have mail and whose records have expired."""
         database, notices = self._machine.database, self._machine.notices
         nodes = [n for n in database.nodes() if not (self._machine.is_away(n) and notices.is_forgotten(n))]
         listed_by: dict[NodeId, list[NodeId]] = {node: [] for node in nodes}
@@ -176,7 +176,7 @@ class MemberView:
         return (MemberState.LEFT if info is not None and info.left else MemberState.UNREACHABLE), reason
 
     def _record_state(self, node: NodeId, state: MemberState, now: float) -> float:
-        """Since when a node is in this state."""
+        """Record the state of a node, and return since when it has been in that state."""
         before = self._states.get(node)
         if before is None or before[0] is not state:
             self._states[node] = before = (state, now)

@@ -1,8 +1,8 @@
-"""What nodes notice about members that cannot say it themselves: which will not return, and which exist twice. Pure.
+"""Notices about other members: which ones will not return, and which ones exist twice. Pure.
 
-`forget` is an operator's order: a member that is away is taken off the lists of all nodes. It is no revocation: the
-order names the epoch with which the member was last heard, and a member that starts again has a newer one. It holds
-only while the member is away, so that nobody can hide a node that works.
+An operator can `forget` a member that is away, which removes it from the lists of all nodes. This is not a revocation:
+the notice names the member's last epoch, and a member that starts again has a newer one. The notice applies only while
+the member is away, so nobody can hide a node that works.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from gossip.wire.codec import LIFETIME_MAX_S
 from gossip.wire.payloads import NOTICES_MAX
 
 KEPT_S = 2 * LIFETIME_MAX_S
-"""An order is advertised this long: no record from before it lives longer, wherever it was kept."""
+"""How long a `forget` notice is advertised. No earlier record of the member can live longer, wherever it is stored."""
 
 
 @dataclass(slots=True)
@@ -24,33 +24,33 @@ class NoticeBoard:
 
     database: LinkStateDatabase
     ordered: dict[NodeId, tuple[int, int]] = field(default_factory=dict)
-    """Forgotten by an operator of this node: epoch, and when (Unix seconds)."""
+    """The members that an operator forgot at this node, each with its epoch and the time in Unix seconds."""
     duplicated: tuple[NodeId, ...] = ()
-    """Seen on two machines by this node."""
+    """The members that this node has seen on two machines."""
     _forgotten: dict[NodeId, int] = field(default_factory=dict)
     _reporters: dict[NodeId, tuple[NodeId, ...]] = field(default_factory=dict)
 
     def forget(self, node: NodeId, epoch: int, wall: int) -> None:
-        """Record an operator's order. The oldest ones are dropped when there are too many."""
+        """Record that an operator has forgotten a member. Beyond `NOTICES_MAX` the oldest notices are dropped."""
         self.ordered.pop(node, None)
         self.ordered[node] = (epoch, wall)
         while len(self.ordered) > NOTICES_MAX:
             del self.ordered[next(iter(self.ordered))]
 
     def expire(self, wall: int) -> bool:
-        """Drop the orders that need not be advertised any more; True if there were any."""
+        """Drop the `forget` notices that are older than `KEPT_S`. Return True if there were any."""
         old = [node for node, (_, at) in self.ordered.items() if wall - at > KEPT_S]
         for node in old:
             del self.ordered[node]
         return bool(old)
 
     def payload(self) -> Notices:
-        """The notices of this node, as they are advertised."""
+        """Return this node's notices as they are advertised."""
         forgotten = tuple(Forgotten(node, epoch) for node, (epoch, _) in sorted(self.ordered.items()))
         return Notices(forgotten, self.duplicated[:NOTICES_MAX])
 
     def read(self) -> None:
-        """A record of notices changed: read all of them again."""
+        """Read all NOTICES records again, after one of them has changed."""
         self._forgotten, reporters = {}, dict[NodeId, list[NodeId]]()
         for origin, notices in self.database.notices():
             for item in notices.forgotten:
@@ -60,7 +60,10 @@ class NoticeBoard:
         self._reporters = {node: tuple(found) for node, found in reporters.items()}
 
     def is_forgotten(self, node: NodeId, epoch: int | None = None) -> bool:
-        """True if an operator forgot the node, and nothing newer of it was heard. `epoch`: if its record is gone."""
+        """Return True if an operator forgot a node and it has not restarted since.
+
+        `epoch` is the node's last known epoch, and is used if its record has expired.
+        """
         if node not in self._forgotten:
             return False
         record = self.database.get(Key(node, Kind.NODE))
@@ -72,5 +75,5 @@ class NoticeBoard:
         return [node for node in self._forgotten if self.is_forgotten(node)]
 
     def duplicate_reporters(self, node: NodeId) -> tuple[NodeId, ...]:
-        """The nodes that saw two machines with this node's key."""
+        """Return the nodes that have seen the key of `node` on two machines."""
         return self._reporters.get(node, ())

@@ -65,8 +65,7 @@ class DuplicateIdentities:
         return (peer, instance) in self._refused
 
     def keeps_session(self, peer: NodeId, held: int, offered: int, heard_s: float, now: float) -> bool | None:
-        """Decide whether to keep a session although its peer opens another one. Return None if both seem to come from
-        one machine.
+        """Decide whether to keep a session although its peer opens another one; None if both come from one machine.
 
         `held` and `offered` are the instances of the old and the new session, and `heard_s` is the time since the old
         one was last heard.

@@ -160,7 +160,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             reason = _describe(error)
         except Exception:
             log.exception("gossip.bug", peer=stream.peer)
-            reason = "a fault of our own"
+            reason = "an internal error of this node"
         self._lose(stream, stream.closed or reason)
         stream.close(reason)
 
@@ -349,8 +349,8 @@ class PeerStreams(pb_grpc.GossipServicer):
             return
         message = encode_frame(frame)
         if stream.outbox.full():
-            self._lose(stream, "it does not read")
-            stream.close("it does not read")
+            self._lose(stream, "the peer does not read its frames")
+            stream.close("the peer does not read its frames")
             return
         self.frames_sent[frame_kind(frame)] += 1
         self.bytes_sent += message.ByteSize()

@@ -383,7 +383,7 @@ class GossipService:
         revocation = self._identity.check_revocation(body, signature)
         self._identity.apply_revocation(revocation)
         if revocation.node_id == self._identity.node_id:
-            log.error("gossip.revoked", reason=revocation.reason or "this node's certificate was taken back")
+            log.error("gossip.revoked", reason=revocation.reason or "this node's certificate was revoked")
         else:
             log.warning("gossip.node_revoked", node=revocation.node_id, reason=revocation.reason)
         return revocation.node_id

@@ -135,8 +135,7 @@ class ClassViews:
     # -- weights -------------------------------------------------------------------------------------------------------
 
     def reweigh(self, now: float, hops: Collection[Hop] | None = None) -> bool:
-        """Discard the views that depend on links that have opened, closed or changed weight. Return True if any link
-        has.
+        """Discard the views whose links have opened, closed or changed weight. Return True if any link has.
 
         Only the links to `hops` are checked, or all links if it is None. A dead hop that fails its trial changes its
         state twice, but does not change any rank.

@@ -101,9 +101,7 @@ class HostReplies:
         return None
 
     def without_refusing(self, query: RouteQuery, view: ClassView, now: float) -> RouteQuery:
-        """Return the query with the exits that refuse its sender added to `avoid`, provided that another exit is
-        usable.
-        """
+        """Return the query with the exits that refuse its sender in `avoid`, if another exit is usable."""
         assert query.mail is not None
         avoided = self._refusals.avoided((edge.hop for edge in view.exits), query.mail.sender, now)
         if avoided and any(edge.usable and edge.hop not in (*avoided, *query.avoid) for edge in view.exits):

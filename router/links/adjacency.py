@@ -263,8 +263,7 @@ class Adjacency:
         return _changes(self._note(edge, before, edge.breaker.undrain(reason, now), now))
 
     def hear_reports(self, others: Sequence[NodeRecord], now: float) -> tuple[Transition, ...]:
-        """Read what other relays report about this node's exits. A changed report causes a probe, but never closes a
-        link.
+        """Read what other relays report about this node's exits. That can cause a probe, but never closes a link.
 
         A change counts only while its record is fresh. An unchanged report stays valid however old it is.
         """

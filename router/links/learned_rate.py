@@ -127,9 +127,7 @@ class RateFinder:
         return self._find(now, 0)
 
     def test(self, mail: MailFacts) -> bool:
-        """Return True if this message should be sent despite the limit, to test whether that applies only to another
-        sender.
-        """
+        """Return True if this message should be sent despite the limit, which may apply only to another sender."""
         if not self.only or mail.sender == self.only or self._test:
             return False
         self._test = mail.message
@@ -157,8 +155,7 @@ class RateFinder:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def explore(self, now: float, part: int, used: int, placed: int) -> bool:
-        """Start or evaluate a test for a higher limit when that is due. Return True if the advertised finding has
-        changed.
+        """Start or evaluate a test for a higher limit when that is due. Return True if `found` has changed.
 
         `part` is how many messages this relay may send in a minute, `used` how many it has sent or is sending, and
         `placed` how many the host has accepted.
@@ -210,9 +207,7 @@ class RateFinder:
         return len(self._refused) >= wanted and placed >= PLACED_MIN
 
     def _has_own_reason(self, reply: str, *, said: bool) -> bool:
-        """Return True if the deferred messages have something in common that explains it, so that other mail need not
-        wait.
-        """
+        """Return True if the deferred messages have something in common that explains the deferrals."""
         refused, knows_recipients = self._refused.values(), not reply.startswith("MAIL")
         if said:
             return knows_recipients and len({item.recipient or item.message for item in refused}) == 1

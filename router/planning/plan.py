@@ -173,9 +173,7 @@ class _Flow:
         return abs(change)
 
     def acyclic(self) -> dict[tuple[str, str], float]:
-        """Return the total flow on each link, without negligible flows and without the cycles that mixing paths can
-        make.
-        """
+        """Return the total flow on each link, without negligible flows and the cycles that mixed paths can form."""
         total: dict[int, float] = {}
         for paths in self._paths.values():
             for path, mps in paths.items():
