@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+from router.planning.graph_copy import MeshGraph, copy_read_only
 from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.rerouting import RerouteTime
@@ -122,6 +123,21 @@ class Measurements:
         if not delays:
             raise MeshError(f"no mail was accepted between {since:g} s and {end:g} s")
         return delays[min(len(delays) - 1, int(percent / 100 * len(delays)))]
+
+    def graph(self, relay: str, class_id: str = "") -> MeshGraph:
+        """Return the routing graph that a relay has now, as a read-only `networkx.DiGraph`. Raises MeshError.
+
+        Nodes are the names of the relays and hosts. Edges are the links that the relay believes can carry mail: of the
+        class `class_id`, or of any class if that is empty. `docs/routing.md` lists the attributes.
+        """
+        running = self.relays.get(self._topology.check_relay(relay))
+        if running is None or not running.alive:
+            raise MeshError(f"{relay} has no graph, because it is not running; run the mesh, or ask another relay")
+        known = running.engine.class_ids
+        if class_id and class_id not in known:
+            raise MeshError(f"there is no class {class_id!r}; {relay} has {', '.join(known)}")
+        names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
+        return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
 
     def taken(self, here: str, there: str) -> int:
         """Messages that a next hop accepted from a relay so far."""
