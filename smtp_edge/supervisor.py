@@ -43,15 +43,18 @@ log = structlog.get_logger()
 
 EXIT_DONE, EXIT_BAD_CONFIGURATION = 0, 78
 PAUSE_FIRST_S, PAUSE_FACTOR, PAUSE_MAX_S = 1.0, 2.0, 30.0
-"""Before a worker is started again, from its second failure on."""
+"""The pauses before a worker is restarted, from its second failure on."""
 WELL_S = 60.0
-"""A worker that ran for so long is started again at once."""
+"""A worker that has run for this long is restarted without a pause."""
 SILENCE_MAX_S = 60.0
-"""Without a report from a ready worker; then it is killed."""
+"""A ready worker that sends no report for this long is killed."""
 STOP_MAX_S = 72.0
-"""For all workers to stop; then they are killed. Most of it is for replies to final dots (`node.running`)."""
+"""Workers that have not stopped after this time are killed.
+
+Most of the time is for replies to messages that were sent completely (`node.running`).
+"""
 LOCKS_MAX_S = 75.0
-"""For the workers of a killed supervisor to stop."""
+"""How long to wait for the workers of a killed supervisor to stop."""
 LOCKS_LOOK_S = 0.1
 PR_SET_PDEATHSIG = 1
 STOPS = (signal.SIGTERM, signal.SIGINT)
@@ -72,7 +75,7 @@ class Restarts:
     _pause_s: float = 0.0
 
     def note_exit(self, ran_s: float) -> float:
-        """Seconds until the next start of a worker that ran for `ran_s` seconds."""
+        """Return the seconds until the next start of a worker that ran for `ran_s` seconds."""
         pause_s = 0.0 if ran_s >= WELL_S else self._pause_s
         self._pause_s = min(max(PAUSE_FIRST_S, pause_s * PAUSE_FACTOR), PAUSE_MAX_S)
         return pause_s
@@ -88,19 +91,19 @@ class WorkerProcess:
     started_at: float = 0.0
     """Monotonic seconds."""
     due_at: float | None = 0.0
-    """When to start it; None if it runs or has ended for good."""
+    """When to start the worker. None if it is running or will not be started again."""
     starts: int = 0
     ready: bool = False
-    """It has reported that it accepts mail."""
+    """True once the worker has reported that it accepts mail."""
     heard_at: float | None = None
-    """Time of its last report; None before the first, and then there is no watchdog for it."""
+    """Time of the worker's last report. None before the first report, when the watchdog does not apply yet."""
 
     def is_refused(self, code: int) -> bool:
-        """True if its first start failed because of the configuration."""
+        """Return True if this exit code means that the worker's first start failed because of the configuration."""
         return code == EXIT_BAD_CONFIGURATION and self.starts == 1
 
     def note_end(self, code: int, now: float) -> bool:
-        """The process has ended by itself. True if it will be started again, at `due_at`."""
+        """Record that the process has ended by itself. Return True if it will be restarted, at `due_at`."""
         self.process, self.ready, self.heard_at = None, False, None
         if self.worker.retiring and (code == EXIT_DONE or self.is_refused(code)):
             return False
@@ -112,7 +115,7 @@ class WorkerProcess:
 
 
 class Supervisor:
-    """Runs the workers of one node. `command`: the command line of a worker."""
+    """Runs the workers of one node. `command` returns the command line of a worker."""
 
     def __init__(
         self,
@@ -129,7 +132,7 @@ class Supervisor:
         self._ready = False
 
     def run(self, signals: Signals) -> int:
-        """Until all workers have stopped; the exit code."""
+        """Run until all workers have stopped, and return the exit code."""
         with contextlib.closing(ChildReports()) as reports:
             return self._run(signals, reports)
 
@@ -198,7 +201,7 @@ class Supervisor:
             log.info("worker.started", worker=item.worker.number, pid=item.process.pid)
 
     def _reap(self) -> bool:
-        """Notice workers that have ended. True if the supervisor has to give up."""
+        """Handle workers that have ended. Return True if the supervisor has to give up."""
         refused = False
         for item in self._workers:
             process = item.process
@@ -222,7 +225,7 @@ class Supervisor:
                 item.process.send_signal(number)
 
     def _stop(self, code: int) -> int:
-        """Stop all workers; returns `code`."""
+        """Stop all workers and return `code`."""
         notify("STOPPING=1")
         self._signal_all(signal.SIGTERM)
         deadline = self._clock() + STOP_MAX_S
@@ -238,7 +241,7 @@ class Supervisor:
 
 
 def _describe(code: int) -> dict[str, object]:
-    """`exit_code=1`, or `signal=SIGKILL`."""
+    """Return the log fields for a process's return code, such as `exit_code=1` or `signal=SIGKILL`."""
     if code >= 0:
         return {"exit_code": code}
     try:
@@ -248,7 +251,7 @@ def _describe(code: int) -> dict[str, object]:
 
 
 class Signals:
-    """Signals and reports to this process, one after another. For the main thread; restores the handlers at the end."""
+    """Receives signals through a socket. Use it in the main thread; it restores the previous handlers on exit."""
 
     def __enter__(self) -> Signals:
         self._reading, self._writing = socket.socketpair()
@@ -266,26 +269,29 @@ class Signals:
         self._writing.close()
 
     def wait(self, timeout_s: float, reports: ChildReports | None = None) -> list[int]:
-        """Numbers of the signals that arrived; none after the timeout, or if a report arrived."""
+        """Return the numbers of the signals that arrived.
+
+        The list is empty after a timeout or when a report arrives.
+        """
         sources: list[socket.socket | ChildReports] = [self._reading] if reports is None else [self._reading, reports]
         ready, _, _ = select.select(sources, [], [], timeout_s)
         return list(self._reading.recv(4096)) if self._reading in ready else []
 
 
 def _on_signal(_number: int, _frame: FrameType | None) -> None:
-    """Python has written the number to the wakeup socket."""
+    """Do nothing, because Python has already written the signal's number to the wakeup socket."""
 
 
 # -- beginning ---------------------------------------------------------------------------------------------------------
 
 
 def needs_supervisor(settings: Settings) -> bool:
-    """True with several workers, or with mail of removed ones."""
+    """Return True if the node has several workers, or removed workers that still hold mail."""
     return settings.node.workers > 1 or bool(find_stranded(settings))
 
 
 def supervise(settings: Settings, config_path: Path) -> int:
-    """Run all workers of a node until SIGTERM or SIGINT; the exit code of the process."""
+    """Run all workers of a node until SIGTERM or SIGINT, and return the exit code."""
     configure_logs(settings.log.format, settings.log.level, settings.node.name)
     count = settings.node.workers
     lock = DirectoryLock(settings.node.data_dir)
@@ -309,9 +315,9 @@ def supervise(settings: Settings, config_path: Path) -> int:
 
 
 def _take_place(settings: Settings, lock: DirectoryLock, signals: Signals) -> bool:
-    """Make sure that no other supervisor or worker runs here, and that the addresses are free. SupervisorError.
+    """Check that no other supervisor or worker runs here, and that the listen addresses are free.
 
-    False if SIGTERM or SIGINT came meanwhile.
+    Return False if SIGTERM or SIGINT arrives meanwhile. Raises SupervisorError.
     """
     try:
         settings.node.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -330,9 +336,9 @@ def _take_place(settings: Settings, lock: DirectoryLock, signals: Signals) -> bo
 
 
 def _wait_for_queues(settings: Settings, signals: Signals) -> bool:
-    """Wait until the workers of a killed supervisor have stopped. StoreError if a queue stays in use.
+    """Wait until the workers of a killed supervisor have stopped.
 
-    False if SIGTERM or SIGINT came meanwhile.
+    Return False if SIGTERM or SIGINT arrives meanwhile. Raises StoreError if a queue stays in use.
     """
     deadline = time.monotonic() + LOCKS_MAX_S
     for worker in [*list_workers(settings.node.workers), *(item.worker for item in find_stranded(settings))]:
@@ -349,7 +355,7 @@ def _wait_for_queues(settings: Settings, signals: Signals) -> bool:
 
 
 def _find_holder(directory: Path) -> str:
-    """A sentence about the process that uses a queue; empty if none does."""
+    """Return a sentence about the process that uses a queue, or "" if none does."""
     lock = DirectoryLock(directory)
     if not directory.is_dir():
         return ""
@@ -363,17 +369,17 @@ def _find_holder(directory: Path) -> str:
 
 
 def build_command(config_path: Path, worker: Worker) -> list[str]:
-    """A worker's command line: this interpreter, and modules from where this process has them."""
+    """Return a worker's command line, which uses this interpreter and finds the same modules as this process."""
     here = os.getcwd() in sys.path or "" in sys.path
     words = [sys.executable, *([] if here else ["-P"]), "-m", "smtp_edge.cli", "run", "--config", str(config_path)]
     return [*words, "--worker", str(worker.number), "--of", str(worker.count), "--supervisor", str(os.getpid())]
 
 
 def end_with(supervisor: int) -> bool:
-    """Call this in a worker: the kernel sends it SIGTERM when the supervisor ends. False if it has ended already.
+    """Have the kernel send SIGTERM to this worker when its supervisor ends. Return False if that has happened already.
 
-    Linux only: elsewhere a worker whose supervisor was killed goes on. A reload that is passed on before the worker can
-    do it waits (`node.run` lets it through); it must not end it.
+    This works on Linux only; elsewhere a worker outlives a killed supervisor. SIGHUP is blocked until `node.process`
+    has a handler for it, so that an early reload does not end the worker.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     import ctypes  # workers alone need it

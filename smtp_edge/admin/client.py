@@ -27,9 +27,9 @@ TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 5.0
 NOT_FOUND = "NOT_FOUND"
 USER_HEADER = "smtpmesh-user"
-"""Of a call: the user's name, as the caller's own machine knows it."""
+"""Metadata of a call: the name of the user on the caller's machine."""
 NODE_HEADER = "smtpmesh-node"
-"""Of a stream that has begun: the node's name."""
+"""Metadata of a stream that has begun: the name of the node."""
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", 256 * 1024 * 1024),  # a cluster may have many nodes, links and classes
@@ -57,7 +57,7 @@ class UnreachableError(Exception):
 
 
 class CallError(Exception):
-    """The node refused the call; `str()` is its sentence, `code` the name of gRPC's status."""
+    """The node refused the call. `str()` is the node's explanation, and `code` the name of the gRPC status."""
 
     def __init__(self, text: str, code: str = "") -> None:
         super().__init__(text)
@@ -65,7 +65,7 @@ class CallError(Exception):
 
 
 class AdminClient:
-    """A channel to one node: with `cluster` by mutual TLS, else plain."""
+    """A channel to one node. It uses mutual TLS if `cluster` is given, and no encryption otherwise."""
 
     def __init__(self, address: str, cluster: ClusterFiles | None) -> None:
         self._address = address
@@ -82,7 +82,7 @@ class AdminClient:
         self._channel.close()
 
     def call(self, method: str, request: dict[str, Any], *, timeout_s: float = TIMEOUT_S) -> Any:
-        """One call with one answer. UnreachableError, or CallError with the node's own sentence."""
+        """Make a call and return its answer. Raises UnreachableError, or CallError with the node's explanation."""
         message = json_format.ParseDict(request, getattr(admin_pb2, f"{method}Request")())
         try:
             return getattr(self._stub, method)(message, timeout=timeout_s, metadata=_user())
@@ -93,7 +93,10 @@ class AdminClient:
             raise CallError(details or code.name, code.name) from None
 
     def stream(self, method: str, request: dict[str, Any], on_open: Callable[[str], None]) -> Iterator[Any]:
-        """Answers until the node ends the stream. `on_open`: it has begun, at the node of this name."""
+        """Yield answers until the node ends the stream.
+
+        `on_open` is called with the node's name when the stream begins.
+        """
         message = json_format.ParseDict(request, getattr(admin_pb2, f"{method}Request")())
         call, begun = getattr(self._stub, method)(message), False
         try:
@@ -114,7 +117,7 @@ class AdminClient:
 
 
 def _user() -> tuple[tuple[str, str], ...]:
-    """The name of the caller, for the node's log."""
+    """Return the metadata that names the calling user in the node's log."""
     try:
         name = getpass.getuser()
     except (OSError, KeyError):  # a user without an entry and without a variable
@@ -130,7 +133,11 @@ def _explain_silence(address: str) -> str:
 
 
 def _open_secure(address: str, cluster: ClusterFiles) -> grpc.Channel:
-    """Certificates name node ids, not addresses: look who answers, check it, then insist on exactly that node."""
+    """Open a channel with mutual TLS.
+
+    Certificates name node ids, not addresses. So first fetch and check the server's certificate, and then require
+    exactly that node.
+    """
     from gossip.pki.identity import Identity, IdentityError
 
     try:

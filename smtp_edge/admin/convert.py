@@ -28,7 +28,7 @@ STATES = {0: "unknown", 1: "up", 2: "suspect", 3: "half-open", 4: "down", 5: "dr
 
 
 def convert_candidate(candidate: Candidate) -> pb.NextHop:
-    """One next hop with everything that its score is made of."""
+    """Convert a next hop, with all components of its score."""
     message = pb.NextHop(
         hop=candidate.hop.id,
         label=candidate.label,
@@ -62,7 +62,7 @@ def convert_candidate(candidate: Candidate) -> pb.NextHop:
 
 
 def convert_plan(planning: Planning, now: float) -> pb.Plan | None:
-    """The joint plan that this node follows."""
+    """Convert the joint plan that this node follows, if there is one."""
     if planning.plan is None or not planning.plan.flows:
         return None
     return pb.Plan(
@@ -74,7 +74,7 @@ def convert_plan(planning: Planning, now: float) -> pb.Plan | None:
 
 
 def convert_row(row: RouteRow) -> pb.RouteEntry:
-    """One class of the routing table."""
+    """Convert the routing table's row for one class."""
     pin = row.decision.pin
     return pb.RouteEntry(
         class_id=row.class_id,
@@ -90,7 +90,7 @@ def convert_row(row: RouteRow) -> pb.RouteEntry:
 def convert_explanation(
     address: str, matched_rule: str, exits: tuple[str, ...], explanation: Explanation
 ) -> pb.ExplainResponse:
-    """The decision for an address."""
+    """Convert the routing decision for an address."""
     decision = explanation.decision
     row = RouteRow(decision.class_id, exits, decision, max((c.backlog_here for c in decision.candidates), default=0))
     return pb.ExplainResponse(
@@ -117,9 +117,10 @@ def convert_node(
     at: datetime,
     queue: Sequence[pb.ClassBacklog] | None = None,
 ) -> pb.Node:
-    """A node as it describes itself, and as this node sees it. `names`: node id -> name.
+    """Convert what a node advertises about itself, and how this node sees it.
 
-    `queue`: of this node itself, what waits. Others advertise only the mail that could move, which routing needs.
+    `names` maps node ids to names. `queue` is given for this node only and lists all its waiting mail. Other nodes
+    advertise only the mail that could move, which is what routing needs.
     """
     info = node.info
     own = member.state is MemberState.SELF
@@ -164,7 +165,7 @@ def convert_node(
 
 
 def convert_lost(member: MemberStatus, at: datetime) -> pb.Node:
-    """A node whose records have expired, and which is remembered for the mail that it had."""
+    """Convert a node whose records have expired, and which is remembered for the mail that it had."""
     return pb.Node(
         node_id=member.node_id,
         name=member.name,
@@ -176,24 +177,24 @@ def convert_lost(member: MemberStatus, at: datetime) -> pb.Node:
 
 
 def convert_copies(copies: CopiesStatus) -> pb.SecondCopies:
-    """Who has second copies of whose mail."""
+    """Convert the status that says who has second copies of whose mail."""
     return pb.SecondCopies(wanted=copies.wanted, keeper=copies.keeper, asks=copies.asks, owners=copies.owners)
 
 
 def find_by_queue(by_queue: Mapping[str, T], node: str) -> T | None:
-    """What belongs to the queue of a node. Worker 1 of several calls its queue like the machine."""
+    """Look up a node's value in a mapping by queue name. The queue of worker 1 is named after the machine."""
     return by_queue.get(node, by_queue.get(node.removesuffix("-1")))
 
 
 def convert_taken_over(node: str, heirs: Mapping[str, Mapping[str, int]]) -> Iterator[pb.Takeover]:
-    """How much mail a node has taken over, and from whom. `heirs`: as `MessageStore.heirs` returns them."""
+    """Yield how much mail a node has taken over, and from whom. `heirs` is the result of `MessageStore.heirs`."""
     for name, taken in heirs.items():
         if count := find_by_queue(taken, node):
             yield pb.Takeover(node_name=name, messages=count)
 
 
 def show_heirs(node: pb.Node, heirs: Mapping[str, Mapping[str, int]]) -> None:
-    """Add who has taken over a node's mail."""
+    """Add to `node` which relays have taken over its mail."""
     found = find_by_queue(heirs, node.name)
     if found and not node.self:
         node.ClearField("waiting")
@@ -202,7 +203,7 @@ def show_heirs(node: pb.Node, heirs: Mapping[str, Mapping[str, int]]) -> None:
 
 
 def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]:
-    """All undelivered mail of a node when it was last heard, by class."""
+    """Convert a node's undelivered mail by class, as of its last advertisement."""
     now_s = at.timestamp()
     return [
         pb.ClassBacklog(class_id=item.class_id, count=item.count, oldest_s=max(0.0, now_s - item.oldest_at))
@@ -211,7 +212,7 @@ def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]
 
 
 def convert_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[pb.EndingCertificate]:
-    """The certificates that an operator has to renew soon."""
+    """Convert the certificates that an operator has to renew soon."""
     return [
         pb.EndingCertificate(not_after=convert_time(end.not_after), days_left=end.days_left(at), text=end.describe(at))
         for end in find_ending(ends, at)
@@ -219,7 +220,7 @@ def convert_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[pb.Endi
 
 
 def _convert_load(load: Load, queue: Sequence[pb.ClassBacklog] | None) -> list[pb.ClassBacklog]:
-    """An advertised load. `queue`: figures to use instead of the advertised ones, deferred mail included."""
+    """Convert an advertised load. If `queue` is given, its figures, which include deferred mail, are used instead."""
     found = {item.class_id: pb.ClassBacklog(class_id=item.class_id) for item in load.classes}
     for item in load.classes:
         found[item.class_id].ingress_mps = item.ingress_mmps / 1000
@@ -231,7 +232,7 @@ def _convert_load(load: Load, queue: Sequence[pb.ClassBacklog] | None) -> list[p
 
 
 def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) -> pb.Link:
-    """One link of the database."""
+    """Convert one link of the link-state database."""
     return pb.Link(
         origin=node.node_id,
         origin_name=node.info.name,
@@ -254,7 +255,6 @@ def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) ->
 
 
 def convert_stats(stats: GossipStats) -> pb.GetGossipStatsResponse:
-    """Gossip in numbers."""
     return pb.GetGossipStatsResponse(
         frames_sent=stats.frames_sent,
         frames_received=stats.frames_received,
@@ -281,7 +281,6 @@ def convert_stats(stats: GossipStats) -> pb.GetGossipStatsResponse:
 
 
 def convert_event(item: SubscribedEvent) -> pb.WatchEventsResponse:
-    """One event for one subscriber."""
     named, event = item.named, item.named.event
     return pb.WatchEventsResponse(
         at=convert_time(named.at),
@@ -294,7 +293,7 @@ def convert_event(item: SubscribedEvent) -> pb.WatchEventsResponse:
 
 
 def convert_backlogs(classes: Iterable[ClassBacklog], at: datetime) -> list[pb.ClassBacklog]:
-    """What waits in this node's queue."""
+    """Convert the totals by class of this node's queue."""
     return [
         pb.ClassBacklog(
             class_id=item.class_id,
@@ -307,7 +306,7 @@ def convert_backlogs(classes: Iterable[ClassBacklog], at: datetime) -> list[pb.C
 
 
 def convert_summary(summary: QueueSummary, at: datetime) -> pb.GetQueueResponse:
-    """Totals of the queue."""
+    """Convert the totals of the queue."""
     return pb.GetQueueResponse(
         classes=convert_backlogs(summary.classes, at),
         held=summary.held,
@@ -320,7 +319,7 @@ def convert_summary(summary: QueueSummary, at: datetime) -> pb.GetQueueResponse:
 
 
 def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery:
-    """A delivery in the queue, with so many of its recipients; 0: all."""
+    """Convert a delivery with at most `recipients_max` of its recipients, or with all if that is 0."""
     entry, delivery = claim.entry, claim.delivery
     return pb.QueuedDelivery(
         queue_id=delivery.queue_id,
@@ -342,7 +341,7 @@ def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery
 
 
 def convert_damaged(item: Damaged) -> pb.DamagedDelivery:
-    """A delivery that cannot be read."""
+    """Convert a delivery that cannot be read."""
     return pb.DamagedDelivery(
         queue_id=item.queue_id,
         copy=item.copy,
@@ -353,7 +352,7 @@ def convert_damaged(item: Damaged) -> pb.DamagedDelivery:
 
 
 def convert_history(history: MessageHistory) -> pb.GetMessageResponse:
-    """One message."""
+    """Convert a message with its deliveries and its history."""
     entry = history.entry
     return pb.GetMessageResponse(
         queue_id=entry.queue_id,
@@ -375,19 +374,18 @@ def _convert_note(note: HistoryNote) -> pb.HistoryNote:
 
 
 def convert_order(order: OverrideOrder | None) -> pb.Order | None:
-    """An operator's order: by whom, and when."""
+    """Convert who gave an order, and when."""
     return pb.Order(at=convert_time(order.at), by=order.by) if order is not None else None
 
 
 def convert_pin(class_id: str, pin: PinOrder) -> pb.PinnedClass:
-    """One pin."""
     return pb.PinnedClass(
         class_id=class_id, hop=pin.hop, until=convert_time(pin.until_at), order=convert_order(pin.order)
     )
 
 
 def convert_orders(orders: StoredOverrides) -> pb.Orders:
-    """The drains and pins in effect."""
+    """Convert the drains and pins that are in effect."""
     return pb.Orders(
         drain=convert_order(orders.drain),
         hosts=[pb.HostDrain(host=name, order=convert_order(order)) for name, order in sorted(orders.hosts.items())],
@@ -396,14 +394,14 @@ def convert_orders(orders: StoredOverrides) -> pb.Orders:
 
 
 def convert_configuration(configured: ActiveConfiguration) -> pb.Configuration:
-    """Since when the settings are in use, and what the last reload could not apply."""
+    """Convert when the settings were loaded, and what the last reload could not apply."""
     return pb.Configuration(
         since=convert_time(configured.at), needs_restart=configured.restart, mistakes=configured.mistakes
     )
 
 
 def convert_overload(monitor: OverloadMonitor) -> pb.Room:
-    """How much more mail the node can take."""
+    """Convert the measurements that say how much more mail the node can accept."""
     return pb.Room(
         headroom_permille=monitor.pressure.headroom_permille,
         overloaded=monitor.pressure.overloaded,
@@ -418,5 +416,5 @@ def convert_overload(monitor: OverloadMonitor) -> pb.Room:
 
 
 def convert_time(at: datetime | None) -> str:
-    """RFC 3339; empty for None."""
+    """Format a time as in RFC 3339. None becomes ""."""
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z") if at is not None else ""

@@ -12,13 +12,13 @@ from smtp_edge.queue.entry import Claim, ClassBacklog, DeliveryState
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 READ_MAX = 1000
-"""Deliveries examined when those in doubt are counted."""
+"""Most deliveries that are examined to count those in doubt."""
 SHOWN_MAX = 20
 HELD = "held by an operator"
 
 
 async def read_progress(view: NodeView, at: datetime) -> pb.GetDrainResponse:
-    """Everything that is left on the node."""
+    """Describe all mail and sessions that are left on the node."""
     summary = await view.store.summary()
     oldest = await view.store.list(limit=READ_MAX)
     waiting = sum(item.count for item in summary.classes)
@@ -65,7 +65,7 @@ def _explain_class(engine: RoutingEngine, item: ClassBacklog, names: dict[str, s
 
 
 def explain_left(engine: RoutingEngine, claim: Claim, names: dict[str, str], now: float, at: datetime) -> str:
-    """Where a delivery goes next, or what keeps it here."""
+    """Say where a delivery goes next, or what keeps it here."""
     delivery = claim.delivery
     if delivery.state is DeliveryState.HELD:
         return HELD

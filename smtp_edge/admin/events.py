@@ -26,7 +26,7 @@ BACKLOG_MAX = 1024
 SUBSCRIBERS_MAX = 16
 """Further subscribers are refused: each costs a stream and a backlog."""
 NAMES_MAX = 4096
-"""Names kept of nodes that have left, for their last events."""
+"""Most node names that are remembered, so that events about a node that has left can still name it."""
 
 
 class FeedError(Exception):
@@ -63,7 +63,7 @@ class Subscription:
         self._ended = False
 
     def wants(self, event: GossipEvent) -> bool:
-        """True for the kinds that were asked for; without any, for all."""
+        """Return True if the subscriber asked for this kind of event, or named no kinds."""
         return not self._kinds or event.kind in self._kinds
 
     def offer(self, named: NamedEvent) -> None:
@@ -77,7 +77,7 @@ class Subscription:
         self._news.set()
 
     def end(self) -> None:
-        """No more events will come; those in the backlog can still be read."""
+        """End the subscription. Events in the backlog can still be read."""
         self._ended = True
         self._news.set()
 
@@ -101,7 +101,7 @@ class Subscription:
 
 
 class EventFeed:
-    """Passes events to subscribers. `name_of`: a node's current name, empty if unknown; `clock`: aware UTC."""
+    """Passes events to subscribers. `name_of` returns a node's current name or "", and `clock` the time in UTC."""
 
     def __init__(self, name_of: Callable[[NodeId], str], clock: Callable[[], datetime]) -> None:
         self._name_of, self._clock = name_of, clock
@@ -124,7 +124,10 @@ class EventFeed:
             subscription.offer(named)
 
     def subscribe(self, kinds: Collection[EventKind] = (), recent_count: int = 0) -> Subscription:
-        """Events of these kinds (none: all): the `recent_count` most recent ones, then new ones. FeedError."""
+        """Subscribe to these kinds of events, or to all if none are given.
+
+        The subscription begins with the `recent_count` most recent events. Raises FeedError.
+        """
         if len(self._subscriptions) >= SUBSCRIBERS_MAX:
             raise FeedError(f"{SUBSCRIBERS_MAX} monitors are running already; end one of them")
         subscription = Subscription(self, kinds)
@@ -141,7 +144,7 @@ class EventFeed:
         self._subscriptions.remove(subscription)
 
     def close(self) -> None:
-        """The node stops: every subscription ends after its backlog."""
+        """End every subscription after its backlog, because the node stops."""
         self._closed = True
         for subscription in self._subscriptions:
             subscription.end()

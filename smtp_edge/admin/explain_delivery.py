@@ -39,11 +39,11 @@ class DeliveryContext:
 
     at: datetime
     position: QueuePosition | None
-    """None: it is not in memory."""
+    """None if the delivery is not in memory."""
     decision: Decision | None
-    """The routing decision for this delivery, as if it were due; None: it goes to no hop."""
+    """The routing decision for this delivery as if it were due. None if it is not going to any hop."""
     in_memory: int
-    """Deliveries of its class."""
+    """Number of deliveries of the same class that are in memory."""
     expanders: tuple[str, ...] = ()
     """Sinks that are asked for the recipients of a list or an alias."""
 
@@ -54,7 +54,7 @@ class DeliveryContext:
 
 
 def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> pb.DeliveryReason:
-    """One delivery of a message."""
+    """Explain the state of one delivery of a message."""
     answer, following = _explain(history, delivery, context)
     shown = convert.convert_delivery(Claim(history.entry, delivery, 0))
     if context.position is not None:
@@ -68,7 +68,7 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
 
 
 def explain_damage(item: Damaged) -> pb.DeliveryReason:
-    """One that cannot be read."""
+    """Explain a delivery that cannot be read, and how to fix it."""
     way_out = f"`smtpmesh queue retry {item.queue_id}`, or delete it with `smtpmesh queue remove {item.queue_id}`"
     return pb.DeliveryReason(
         delivery=pb.QueuedDelivery(
@@ -80,7 +80,7 @@ def explain_damage(item: Damaged) -> pb.DeliveryReason:
 
 
 def describe_need(candidate: Candidate) -> pb.HopNeed:
-    """What a next hop needs before it gets the message; empty for the one that would take it now."""
+    """Say what a next hop needs before it gets the message. The text is empty for the hop that would get it now."""
     verdict = candidate.verdict
     if verdict in (CandidateVerdict.CHOSEN, CandidateVerdict.OUTRANKED) and candidate.state is HopState.REFUSING:
         verdict = CandidateVerdict.REFUSING  # all exits refuse, so each message still tries them
@@ -110,7 +110,7 @@ def _explain(history: MessageHistory, delivery: QueuedDelivery, context: Deliver
 
 
 def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> tuple[str, str]:
-    """The recipient is a list or an alias, and its sink has not answered yet."""
+    """Explain a delivery to a list or an alias whose sink has not named the recipients yet."""
     asked = f"{context.expander} has to name the recipients of this list or alias"
     match delivery.state:
         case DeliveryState.HELD:

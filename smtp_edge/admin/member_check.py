@@ -1,4 +1,4 @@
-"""Checks the certificates of callers over a network as gossip checks peers: TLS knows nothing of revocations."""
+"""Checks the certificates of remote callers as gossip checks those of peers, because TLS ignores our revocations."""
 
 from __future__ import annotations
 

@@ -24,13 +24,13 @@ from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload import Overload, Readings
 
 CLASSES_MAX = 50
-"""Destination classes that have a name of their own."""
+"""Most destination classes that get a label of their own."""
 CERTIFICATES_MAX = 50
-"""Certificates that are shown, the first to end first."""
+"""Most certificates that are shown. Those that expire first are chosen."""
 
 
 def build_families(sample: MetricsSample) -> Iterator[Metric]:
-    """Every metric of a sample."""
+    """Yield every metric of a sample."""
     about = {"version": __version__, "node_id": sample.node_id, "node": sample.name, "cluster": sample.cluster}
     yield InfoMetricFamily("smtpmesh_build", "Version, id, name and cluster of this node.", about)
     yield _gauge("smtpmesh_uptime_seconds", "Time since the node started.", sample.uptime_s)
@@ -160,7 +160,7 @@ def _build_queue(queue: QueueSummary, at: datetime) -> Iterator[Metric]:
 
 
 def _bound_classes(classes: Iterable[ClassBacklog]) -> Iterator[ClassBacklog]:
-    """The classes with most mail, the others as one."""
+    """Yield the classes with the most mail, and one class that sums up the rest."""
     ordered = sorted(classes, key=lambda item: (-item.count, item.class_id))
     yield from ordered[:CLASSES_MAX]
     if rest := ordered[CLASSES_MAX:]:
@@ -246,7 +246,7 @@ def _gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Me
 
 
 def _counter(name: str, text: str, value: float) -> Metric:
-    """The text format adds `_total` to its name."""
+    """Build a counter. The text format adds `_total` to its name."""
     return CounterMetricFamily(name, text, value=value)
 
 

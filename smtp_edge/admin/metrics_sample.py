@@ -26,22 +26,22 @@ from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 
 HOPS_MAX = 50
-"""Next hops that have a name of their own; the others are summed up as `OTHER`."""
+"""Most next hops that get a label of their own. The rest are summed up as `OTHER`."""
 OTHER = "other"
 SLICE = 500
-"""Links read before other work gets its turn on the loop: a few milliseconds."""
+"""Number of links that are read before other work gets a turn on the event loop. That takes a few milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class HopSample:
-    """One link of this node; or all without a name of their own: sums, and means of the shares, no latency."""
+    """One link of this node, or all unnamed links together, with sums of counts, means of shares, and no latency."""
 
     next_hop: str
     """Hop id."""
     name: str
-    """For people."""
+    """The display name."""
     up: float
-    """1 or 0; of several, the share that is up."""
+    """1 or 0 for one link; for an aggregate, the share of links that are up."""
     availability: float
     reliability: float
     capacity_mps: float
@@ -61,7 +61,7 @@ class MetricsSample:
     counters: Counters
     queue: QueueSummary
     at: datetime
-    """Of the queue's summary."""
+    """When the queue's summary was read."""
     gossip: GossipStats
     members: Mapping[MemberState, int]
     hops: tuple[HopSample, ...]
@@ -72,18 +72,18 @@ class MetricsSample:
     pressure: Overload = NO_OVERLOAD
     readings: Readings = NOTHING_READ
     pinned: int = 0
-    """Classes that the operator pinned to a hop."""
+    """Number of classes that the operator has pinned to a hop."""
     plans: int = 0
     """Joint plans made since the start."""
     shares_moved: int = 0
-    """Own shares that changed by a tenth or more from one plan to the next."""
+    """How often one of this node's shares changed by a tenth or more from one plan to the next."""
     configuration: ActiveConfiguration = NO_CONFIGURATION
     ends: tuple[CertificateEnd, ...] = ()
-    """Of certificates of the cluster, the first to end first."""
+    """The expiry dates of the cluster's certificates, earliest first."""
 
 
 async def read_sample(view: NodeView) -> MetricsSample:
-    """Read it all. Long lists are read in slices, so that mail does not wait for a scrape."""
+    """Read all metrics of a node. Long lists are read in slices, so that mail does not wait for a scrape."""
     hops, states = await _read_hops(view)
     queue = await view.store.summary()
     return MetricsSample(
@@ -128,7 +128,7 @@ async def _read_hops(view: NodeView) -> tuple[tuple[HopSample, ...], Counter[Hop
 
 
 def _rank(edge: MeasuredLink) -> tuple[object, ...]:
-    """Smart hosts first, as the operator named them; then what is busy, then what was used last."""
+    """Return a sort key that puts smart hosts first, then busy links, then the most recently used."""
     return edge.hop.kind is not HopKind.SMART_HOST, -edge.open_count, -edge.used_at, edge.hop.id
 
 

@@ -33,14 +33,14 @@ log = structlog.get_logger()
 
 PATH = "/metrics"
 LIVE, READY = "/livez", "/readyz"
-"""For Kubernetes and load balancers: the event loop turns; the node takes mail."""
+"""The paths of the liveness and readiness probes, for Kubernetes and load balancers."""
 STOPPING = "stopping"
 TEXT = "text/plain; charset=utf-8"
 CONNECTIONS_MAX = 16
-"""Scrapes at once; further ones are answered 503."""
+"""Most connections at once. Further ones get 503."""
 REQUEST_BYTES_MAX = 8192
 REQUEST_TIMEOUT_S = 10.0
-"""From the connection to the end of the request's head, and again to the end of the answer."""
+"""Time limit for receiving the request's head, and again for sending the answer."""
 
 
 class MetricsError(OSError):
@@ -69,7 +69,7 @@ class MetricsServer:
         self._process = ProcessCollector(registry=None)
 
     async def start(self) -> str:
-        """Listen; the bound host:port. MetricsError if the address cannot be had."""
+        """Listen, and return the bound host:port. Raises MetricsError if the address cannot be bound."""
         endpoint = Endpoint.parse(self._listen)
         family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
         try:
@@ -80,7 +80,7 @@ class MetricsServer:
         return str(endpoint.with_port(listening.getsockname()[1]))
 
     async def stop(self) -> None:
-        """Close; a scrape under way is cut off, and tried again by the scraper."""
+        """Stop listening and cut off running scrapes, which the scraper will repeat."""
         if self._server is not None:
             self._server.close()
         for task in list(self._answering):
@@ -138,7 +138,7 @@ class MetricsServer:
         return _build_answer(HTTPStatus.OK, kind, body, with_body=with_body)
 
     def _find_obstacle(self) -> str:
-        """Why the node takes no mail; empty if it does."""
+        """Return the reason why the node is not ready for mail, or "" if it is ready."""
         if self.closed_because:
             return self.closed_because
         if self._view.overrides.draining:
@@ -158,7 +158,7 @@ class MetricsServer:
 
 
 def _find_field(fields: str, wanted: str) -> str:
-    """A field of the head, several of its name joined (RFC 9110 section 5.3)."""
+    """Return the value of a header field. Repeated fields are joined (RFC 9110 section 5.3)."""
     pairs = (line.partition(":") for line in fields.split("\r\n"))
     return ", ".join(value.strip() for name, _, value in pairs if name.strip().lower() == wanted)
 

@@ -1,4 +1,4 @@
-"""`NodeView`: what the admin service and metrics may see and order of a node.
+"""`NodeView`: what the admin service and the metrics can read and change in a node.
 
 `smtp_edge.node.view.RunningNodeView` satisfies it, and so do the fakes of tests.
 """
@@ -31,7 +31,7 @@ from smtp_edge.sinks.engine.rules import MessageFacts
 
 
 class NodeView(Protocol):
-    """Used on the node's event loop. Everything only reads, but for `overrides`, `queue_commands` and `reload`."""
+    """A node as seen on its event loop. Only `overrides`, `queue_commands`, `reload` and `forget_member` change it."""
 
     @property
     def identity(self) -> Identity: ...
@@ -71,57 +71,57 @@ class NodeView(Protocol):
         ...
 
     def find_position(self, queue_id: str, copy: int) -> QueuePosition | None:
-        """Where a delivery in memory is, and why; None for one that is only on disk."""
+        """Return where a delivery waits in memory and why, or None if it is only on disk."""
         ...
 
     def request_of(self, claim: Claim) -> RouteRequest:
-        """What route sinks are asked about a delivery, as it is now."""
+        """Return the request that route sinks would get for this delivery now."""
         ...
 
     def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
-        """Names of the sinks that may replace the recipients of such a message."""
+        """Return the names of the sinks that may replace the recipients of such a message."""
         ...
 
     def count_in_memory(self, class_id: str) -> int:
-        """Deliveries of a class in memory."""
+        """Return the number of deliveries of a class that are in memory."""
         ...
 
     def client_sessions(self) -> int:
-        """Open sessions of clients."""
+        """Return the number of open client sessions."""
         ...
 
     def snapshot(self) -> Snapshot:
-        """The link-state database."""
+        """Return the current link-state database."""
         ...
 
     def sessions(self) -> tuple[SessionStatus, ...]:
-        """Gossip sessions."""
+        """Return the status of each gossip session."""
         ...
 
     def members(self) -> tuple[MemberStatus, ...]:
-        """Every node of the snapshot, as this node sees it."""
+        """Return the status of every node in the snapshot, as this node sees it."""
         ...
 
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
-        """When certificates of the cluster end, the first to end first."""
+        """Return the expiry dates of the cluster's certificates, earliest first."""
         ...
 
     def forget_member(self, name: str) -> MemberStatus:
-        """Remove a node that is away from the lists of all nodes. ForgetError."""
+        """Remove an unreachable node from the member lists of all nodes. Raises ForgetError."""
         ...
 
     def copies(self) -> CopiesStatus:
-        """Who has second copies of whose mail."""
+        """Return who has second copies of whose mail."""
         ...
 
     def gossip_stats(self) -> GossipStats:
-        """Gossip in numbers."""
+        """Return the counters of the gossip protocol."""
         ...
 
     def uptime_s(self) -> float:
-        """Seconds since the start."""
+        """Return the seconds since the node started."""
         ...
 
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
         ...

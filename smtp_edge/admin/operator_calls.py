@@ -33,14 +33,14 @@ T = TypeVar("T")
 
 
 class OrdersService(pb_grpc.AdminServicer):
-    """Changes of smtpmesh.admin.v1.Admin."""
+    """The calls of smtpmesh.admin.v1.Admin that change the node."""
 
     def __init__(self, view: NodeView, roles: Roles) -> None:
         self._view, self._roles = view, roles
         self._running: set[asyncio.Task[Any]] = set()
 
     async def GetOrders(self, request: pb.GetOrdersRequest, context: Context) -> pb.GetOrdersResponse:
-        """The drains and pins in effect."""
+        """Return the drains and pins that are in effect."""
         view = self._view
         return pb.GetOrdersResponse(
             node_id=view.identity.node_id,
@@ -49,7 +49,7 @@ class OrdersService(pb_grpc.AdminServicer):
         )
 
     async def GetDrain(self, request: pb.GetDrainRequest, context: Context) -> pb.GetDrainResponse:
-        """The progress of the drain."""
+        """Return the progress of the drain."""
         return await read_progress(self._view, datetime.now(UTC))
 
     async def DrainNode(self, request: pb.DrainNodeRequest, context: Context) -> pb.DrainNodeResponse:
@@ -146,7 +146,7 @@ class OrdersService(pb_grpc.AdminServicer):
             await fail(context, grpc.StatusCode.FAILED_PRECONDITION, str(error))
 
     async def _find_hop(self, name: str, context: Context) -> Hop:
-        """A smart host or node by its name, or a hop id like `peer:NAME`."""
+        """Find a hop by the name of a smart host or node, or by an id such as `peer:NAME`."""
         view = self._view
         names = NameLookup(node_names(view), {host.name for host in view.settings.smart_host})
         kind, _, rest = name.partition(":")
@@ -162,7 +162,7 @@ class OrdersService(pb_grpc.AdminServicer):
 
 
 def node_names(view: NodeView) -> dict[str, str]:
-    """Node id -> name, of all known nodes."""
+    """Return the names of all known nodes by their ids."""
     nodes = {str(node.node_id): node.info.name for node in view.snapshot().nodes}
     nodes[view.identity.node_id] = view.settings.node.name
     return nodes
@@ -171,7 +171,7 @@ def node_names(view: NodeView) -> dict[str, str]:
 async def fail(context: Context, code: grpc.StatusCode, text: str) -> NoReturn:
     """End the call with an error."""
     await context.abort(code, text)
-    raise AssertionError("abort returns never")
+    raise AssertionError("abort never returns")
 
 
 def _bare(host: str) -> str:

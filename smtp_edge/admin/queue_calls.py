@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 LISTED_DEFAULT, LISTED_MAX = 100, 10_000
 DAMAGED_MAX = 20
 PAGE_BYTES = 2 * 1024 * 1024
-"""A page of deliveries ends there: gRPC's clients refuse answers of more than 4 MiB."""
+"""Size at which a page of deliveries ends, because gRPC clients refuse answers above 4 MiB."""
 PAGE_ROWS = 200
 SHAPE_DEFAULT, SHAPE_MAX = 50, 10_000
 OPEN_TO_MOVES = frozenset(
@@ -53,7 +53,7 @@ class QueueService(OrdersService):
     """Calls of smtpmesh.admin.v1.Admin about the queue."""
 
     async def GetQueue(self, request: pb.GetQueueRequest, context: Context) -> pb.GetQueueResponse:
-        """Totals, and the oldest selected deliveries."""
+        """Return the totals of the queue and the oldest selected deliveries."""
         at, store = datetime.now(UTC), self._view.store
         asked = pb.Selection()
         asked.CopyFrom(request.selection)
@@ -76,11 +76,11 @@ class QueueService(OrdersService):
         return response
 
     async def GetMessage(self, request: pb.GetMessageRequest, context: Context) -> pb.GetMessageResponse:
-        """One message's history."""
+        """Return the history of one message."""
         return convert.convert_history(await self._find_history(request.queue_id, context))
 
     async def Why(self, request: pb.WhyRequest, context: Context) -> pb.WhyResponse:
-        """Why a message is still here."""
+        """Explain why a message is still here."""
         at = datetime.now(UTC)
         history = await self._find_history(request.queue_id, context)
         entry, store = history.entry, self._view.store
@@ -100,7 +100,7 @@ class QueueService(OrdersService):
         )
 
     async def GetShape(self, request: pb.GetShapeRequest, context: Context) -> pb.GetShapeResponse:
-        """How many deliveries wait, by name and age."""
+        """Count the waiting deliveries by name and age."""
         try:
             (by,) = read_words([request.by or ShapeBy.RECIPIENT.value], ShapeBy, "grouping")
             states = read_words(request.states, DeliveryState, "state")
@@ -163,7 +163,7 @@ class QueueService(OrdersService):
             await fail(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
 
     async def _list(self, response: pb.GetQueueResponse, selection: Selection, request: pb.GetQueueRequest) -> None:
-        """Add one page of deliveries, and where the next one begins."""
+        """Add one page of deliveries to the response, with the position of the next page."""
         limit = min(LISTED_MAX, request.limit or LISTED_DEFAULT)
         after: SearchPosition | None = FIRST
         if request.after_id:
@@ -242,7 +242,7 @@ class QueueService(OrdersService):
         return replace(order, hop=hop.id)
 
     async def _demand_open(self, hop: Hop, name: str, context: Context) -> None:
-        """Refuse a node that accepts no mail of any class from here."""
+        """End the call with an error if the node accepts no mail of any class from this one."""
         view, reason = self._view, ""
         for class_id in view.engine.class_ids:
             decision = view.engine.decide(RouteQuery(class_id), view.now())

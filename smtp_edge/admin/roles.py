@@ -29,13 +29,13 @@ class NotAllowedError(Exception):
 
 
 class Roles:
-    """Decides for one listening address."""
+    """Decides who may make changes through one listen address."""
 
     def __init__(self, listen: str, identity: Identity, operators: Callable[[], Collection[str]]) -> None:
         self._listen, self._identity, self._operators = listen, identity, operators
 
     def demand_operator(self, context: Context) -> str:
-        """The caller's name for the log. NotAllowedError."""
+        """Return the caller's name for the log. Raises NotAllowedError if the caller may not make changes."""
         user = _find_user(dict(context.invocation_metadata() or ()))
         if self._listen.startswith(UNIX):
             return user or "someone at the socket"
@@ -63,6 +63,6 @@ class Roles:
 
 
 def _find_user(metadata: Mapping[str, str | bytes]) -> str:
-    """The user name that the caller sent. It is only logged: nothing depends on it."""
+    """Return the user name that the caller sent. It is only logged, and no permission depends on it."""
     found = metadata.get(USER_HEADER, "")
     return found[:USER_MAX] if isinstance(found, str) and found.isprintable() else ""

@@ -16,7 +16,10 @@ class DrainWatch:
         self._draining: dict[NodeId, bool] = {}
 
     def compare(self, snapshot: Snapshot) -> Iterator[GossipEvent]:
-        """One event for each node that changed; none for nodes seen for the first time."""
+        """Yield an event for each node whose drain began or ended.
+
+        Nodes that are seen for the first time cause none.
+        """
         before, self._draining = self._draining, {node.node_id: node.info.draining for node in snapshot.nodes}
         for node_id, draining in self._draining.items():
             if before.get(node_id, draining) != draining:
@@ -24,6 +27,6 @@ class DrainWatch:
 
 
 def describe_transition(node_id: NodeId, name: str, change: Transition) -> GossipEvent:
-    """`node_id`: whose next hop it is; `name`: the next hop for people."""
+    """Build the event for a next hop of `node_id` that changed its state. `name` is the hop's display name."""
     text = f"{name}: {change.before.value} -> {change.after.value}"
     return GossipEvent(EventKind.NEXT_HOP, node_id, f"{text}, {change.reason}" if change.reason else text)

@@ -17,11 +17,11 @@ VALUES_MAX = 500
 
 
 class SelectionError(ValueError):
-    """The selection is not valid; `str()` says why, and lists what there is."""
+    """The selection is not valid. `str()` says why and lists the valid choices."""
 
 
 def read_selection(asked: pb.Selection, at: datetime) -> Selection:
-    """The selection of a request that arrived at `at`. SelectionError."""
+    """Convert the selection of a request that arrived at `at`. Raises SelectionError."""
     for kind, values in (
         ("ids", asked.queue_ids),
         ("domains", asked.domains),
@@ -47,7 +47,7 @@ def read_selection(asked: pb.Selection, at: datetime) -> Selection:
 
 
 def read_words(words: Iterable[str], kind: type[E], name: str) -> list[E]:
-    """Members of an enumeration. SelectionError names those that there are."""
+    """Convert words to members of an enumeration. Raises SelectionError, which lists the valid words."""
     found = []
     for word in words:
         try:

@@ -45,7 +45,7 @@ class AdminError(Exception):
 
 
 class AdminServer:
-    """Serves one node's view."""
+    """The gRPC server for the admin service, health checks and reflection of one node."""
 
     def __init__(self, view: NodeView, listen: str, identity: Identity) -> None:
         self._view, self._listen, self._identity = view, listen, identity
@@ -54,7 +54,7 @@ class AdminServer:
         self._draining = self._overloaded = self._queue_fails = False
 
     async def start(self) -> str:
-        """Listen; the address that clients dial."""
+        """Listen, and return the address for clients. Raises AdminError."""
         guards = [MembersOnly(self._identity)] if needs_certificates(self._listen) else []
         server = self._server = grpc.aio.server(options=OPTIONS, interceptors=guards)
         roles = Roles(self._listen, self._identity, lambda: self._view.settings.admin.operators)
@@ -69,12 +69,12 @@ class AdminServer:
         return address
 
     async def show_draining(self, draining: bool) -> None:
-        """While the node drains, health checks report NOT_SERVING for SMTP, so that load balancers use others."""
+        """Report NOT_SERVING for SMTP while the node drains, so that load balancers use other nodes."""
         self._draining = draining
         await self._show()
 
     async def show_overload(self, overloaded: bool, queue_fails: bool) -> None:
-        """The same while the node is overloaded. `queue_fails`: the disk of the queue cannot be written."""
+        """Report NOT_SERVING for SMTP while the node is overloaded, and for the queue while it cannot be written."""
         self._overloaded, self._queue_fails = overloaded, queue_fails
         await self._show()
 

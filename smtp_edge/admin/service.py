@@ -46,7 +46,7 @@ class AdminService(QueueService):
         super().__init__(view, roles)
 
     async def GetStatus(self, request: pb.GetStatusRequest, context: Context) -> pb.GetStatusResponse:
-        """This node."""
+        """Return the status of this node."""
         view, counters = self._view, self._view.counters
         return pb.GetStatusResponse(
             node_id=view.identity.node_id,
@@ -72,7 +72,7 @@ class AdminService(QueueService):
         )
 
     async def GetRoutes(self, request: pb.GetRoutesRequest, context: Context) -> pb.GetRoutesResponse:
-        """The routing table."""
+        """Return the routing table."""
         view = self._view
         await self._check_class(request.class_id, context)
         waiting, routes = view.store.backlog_counts(), []
@@ -106,7 +106,7 @@ class AdminService(QueueService):
             await fail(context, grpc.StatusCode.NOT_FOUND, f"no class {class_id!r} here; there are: {', '.join(known)}")
 
     async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
-        """Where mail for an address would go, and why."""
+        """Explain where mail for an address would go, and why."""
         view = self._view
         try:
             recipient = Recipient(parse_mailbox(request.address))
@@ -130,7 +130,7 @@ class AdminService(QueueService):
         return answer
 
     async def WhatIf(self, request: pb.WhatIfRequest, context: Context) -> pb.WhatIfResponse:
-        """Where mail would go if something failed."""
+        """Forecast where mail would go if something failed."""
         view, snapshot = self._view, self._view.snapshot()
         nodes = node_names(view)
         linked = {link.hop for node in snapshot.nodes for link in node.links if link.hop.startswith("host:")}
@@ -162,7 +162,7 @@ class AdminService(QueueService):
         )
 
     async def _find_node(self, name_or_id: str, context: Context) -> str:
-        """A node's id by its name. An id is returned unchanged: the node may have left the cluster."""
+        """Return the id of the node with this name. An id is returned unchanged, since its node may have left."""
         names = {node.info.name: str(node.node_id) for node in self._view.snapshot().nodes}
         found = name_or_id if _NODE_ID.fullmatch(name_or_id) else names.get(name_or_id, "")
         if not found:
@@ -171,7 +171,7 @@ class AdminService(QueueService):
         return found
 
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesResponse:
-        """Members."""
+        """List the members of the cluster."""
         view, snapshot = self._view, self._view.snapshot()
         sessions = {session.node_id: session for session in view.sessions()}
         members = {member.node_id: member for member in view.members()}
@@ -200,7 +200,7 @@ class AdminService(QueueService):
         return pb.ListNodesResponse(database_root=snapshot.root, nodes=nodes)
 
     async def ListLinks(self, request: pb.ListLinksRequest, context: Context) -> pb.ListLinksResponse:
-        """The link-state database."""
+        """List the links of the link-state database."""
         snapshot = self._view.snapshot()
         names = {str(node.node_id): node.info.name for node in snapshot.nodes}
         links = [
@@ -211,13 +211,13 @@ class AdminService(QueueService):
         return pb.ListLinksResponse(database_root=snapshot.root, links=links)
 
     async def GetGossipStats(self, request: pb.GetGossipStatsRequest, context: Context) -> pb.GetGossipStatsResponse:
-        """Gossip in numbers."""
+        """Return the counters of the gossip protocol."""
         return convert.convert_stats(self._view.gossip_stats())
 
     async def WatchEvents(
         self, request: pb.WatchEventsRequest, context: Context
     ) -> AsyncIterator[pb.WatchEventsResponse]:
-        """Events, until the caller ends the stream or the node stops."""
+        """Stream events until the caller ends the stream or the node stops."""
         kinds: list[EventKind] = []
         for word in request.kinds:
             try:

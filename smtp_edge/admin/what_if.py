@@ -12,34 +12,34 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 class HypothesisError(ValueError):
-    """The request is not valid; `str()` says why, and lists what there is."""
+    """The request is not valid. `str()` says why and lists the valid choices."""
 
 
 class NameLookup:
     """Finds nodes and smart hosts by their names."""
 
     def __init__(self, nodes: Mapping[str, str], hosts: Iterable[str]) -> None:
-        """`nodes`: node id -> name."""
+        """Index the names. `nodes` maps node ids to names."""
         self._nodes = {**{node_id: node_id for node_id in nodes}, **{name: node_id for node_id, name in nodes.items()}}
         self._shown = sorted(nodes.values())
         self._hosts = sorted(set(hosts))
 
     def node(self, name: str) -> str:
-        """The node's id."""
+        """Return the id of a node that is given by name or id. Raises HypothesisError."""
         found = self._nodes.get(name)
         if found is None:
             raise HypothesisError(f"there is no node {name!r}; there are: {', '.join(self._shown)}")
         return found
 
     def host(self, name: str) -> Hop:
-        """The smart host; `host:` in front may be left out."""
+        """Return the smart host with this name, with or without the prefix `host:`. Raises HypothesisError."""
         bare = name.removeprefix(f"{HopKind.SMART_HOST.value}:")
         if bare not in self._hosts:
             raise HypothesisError(f"there is no smart host {bare!r}; there are: {', '.join(self._hosts)}")
         return Hop(HopKind.SMART_HOST, bare)
 
     def either(self, name: str) -> str | Hop:
-        """A node's id, or a smart host."""
+        """Return the node id or the smart host that has this name. Raises HypothesisError."""
         is_node, is_host = name in self._nodes, name in self._hosts
         if is_node and is_host:
             raise HypothesisError(f"{name!r} is both a node and a smart host; write host:{name} for the host")
@@ -54,7 +54,7 @@ class NameLookup:
 
 
 def read_hypothesis(request: pb.WhatIfRequest, names: NameLookup) -> Hypothesis:
-    """What fails or slows down in the request. HypothesisError."""
+    """Return the failures and slowdowns that the request assumes. Raises HypothesisError."""
     down = [names.either(name) for name in request.down]
     for change in request.slow:
         if not (math.isfinite(change.factor) and change.factor >= 0):
@@ -69,7 +69,10 @@ def read_hypothesis(request: pb.WhatIfRequest, names: NameLookup) -> Hypothesis:
 
 
 def read_load(snapshot: Snapshot, at: Sequence[str]) -> dict[str, dict[str, float]]:
-    """What clients submit now: class id -> node id -> messages a second. `at`: as if they did so there."""
+    """Return the messages per second that clients submit now, by class id and node id.
+
+    If `at` names nodes, the load of each class is spread evenly over those nodes instead.
+    """
     found: dict[str, dict[str, float]] = {}
     for node in snapshot.nodes:
         for item in node.load.classes:
@@ -81,7 +84,7 @@ def read_load(snapshot: Snapshot, at: Sequence[str]) -> dict[str, dict[str, floa
 
 
 def convert_answer(answer: WhatIfAnswer, names: Mapping[str, str]) -> pb.ClassForecast:
-    """One class. `names`: node id -> name."""
+    """Convert the forecast for one class. `names` maps node ids to names."""
     return pb.ClassForecast(
         class_id=answer.class_id, now=_convert(answer.now, names), then=_convert(answer.then, names)
     )

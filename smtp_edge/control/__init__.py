@@ -1,1 +1,1 @@
-"""What operators order through the admin service: drains, pins and changes of the queue."""
+"""What changes a running node's routing and queue from outside: drains, pins, queue commands, and recovery."""

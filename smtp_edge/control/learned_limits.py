@@ -1,6 +1,6 @@
-"""Keeps the limits that hosts have revealed over restarts (`router.links.host_limits`).
+"""Stores the limits that were learned from smart hosts, so that they survive a restart (`router.links.host_limits`).
 
-One small JSON file in data_dir. What cannot be read is learned again.
+They are kept in one small JSON file in data_dir. If the file cannot be read, the limits are learned again.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class LearnedLimitsFile:
         apply(engine.limits.known())
 
     def note_change(self) -> None:
-        """Some limit is another one now."""
+        """Apply the engine's current limits, and save them in the background."""
         self._apply(self._engine.limits.known())
         self._again = True
         if self._writing is None:
@@ -55,7 +55,7 @@ class LearnedLimitsFile:
 
 
 def load_limits(path: Path) -> dict[str, RevealedLimits]:
-    """The stored limits by hop id; none if there is no file, or it is damaged."""
+    """Return the stored limits by hop id. A missing or damaged file gives an empty result."""
     try:
         found = json.loads(path.read_text("utf-8"))
         return {str(name): _decode(item) for name, item in found.items()}
@@ -67,7 +67,7 @@ def load_limits(path: Path) -> dict[str, RevealedLimits]:
 
 
 def save_limits(path: Path, known: Mapping[str, RevealedLimits]) -> None:
-    """Replace the file. OSError."""
+    """Replace the file. Raises OSError."""
     found = {name: _encode(limits) for name, limits in sorted(known.items())}
     replace_file(path, json.dumps(found, indent=1).encode(), mode=0o600)
 

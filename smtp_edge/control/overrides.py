@@ -33,21 +33,23 @@ log = structlog.get_logger()
 
 PIN_DEFAULT_S, PIN_MAX_S = 3600.0, 7 * 86400.0
 RETIRED = "the supervisor: this worker is no more"
-"""Who drains a worker whose number is above node.workers; the drain ends if the worker is added again. Files of earlier
-versions hold this text."""
+"""Stored as the author of the drain of a worker whose number is above node.workers.
+
+The drain ends if the worker is added again. Existing files contain this text, so it must not change.
+"""
 CHECK_MAX_S = 60.0
 """The longest time between two checks for expired pins, as the wall clock may be changed."""
 
 
 class OrderError(Exception):
-    """The order is not valid; `str()` says why, and lists what there is."""
+    """The operator's order is not valid. `str()` says why and lists the valid choices."""
 
 
 class Overrides:
-    """Keeps and applies the overrides of one node.
+    """Stores and applies the overrides of one node.
 
-    `act`: logs, advertises and applies changes of routes. `on_drain`: begins (True) or ends the drain in the rest of
-    the node. `publish`: shows a line to everybody who watches events.
+    `act` logs, advertises and applies route changes. `on_drain` begins (True) or ends the drain in the rest of the
+    node. `publish` shows a line in `smtpmesh monitor`.
     """
 
     def __init__(
@@ -69,7 +71,7 @@ class Overrides:
         self._news = asyncio.Event()
         self.orders = StoredOverrides()
         self._until_restart = False
-        """The drain of this node is not to be in the file."""
+        """True if the drain of this node is left out of the file, so that a restart ends it."""
 
     @property
     def draining(self) -> bool:
@@ -79,7 +81,7 @@ class Overrides:
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def restore(self, *, retiring: bool = False) -> None:
-        """Apply the stored overrides; `retiring`: drain the node in any case. OrdersError."""
+        """Apply the stored overrides. With `retiring`, also drain the node. Raises OrdersError."""
         orders, now = await asyncio.to_thread(load_orders, self._path), self._now()
         if retiring:
             orders = orders.with_drain(self._order(RETIRED))
@@ -101,7 +103,7 @@ class Overrides:
             await self._on_drain(True)
 
     async def adapt(self, hosts: Collection[str]) -> None:
-        """After a reload: drop overrides of hosts and classes that were removed, and apply the others again."""
+        """Drop the overrides of hosts and classes that a reload has removed, and apply the others again."""
         async with self._one:
             self._hosts, orders, now = sorted(hosts), self.orders, self._now()
             for name in orders.hosts.keys() - set(self._hosts):
@@ -130,7 +132,7 @@ class Overrides:
             self.orders = orders
 
     async def run(self) -> None:
-        """End expired pins; runs until it is cancelled."""
+        """End pins when they expire, until cancelled."""
         while True:
             for class_id in self.orders.find_expired(self._clock()):
                 await self._end_pin(class_id)
@@ -151,28 +153,41 @@ class Overrides:
     # -- orders --------------------------------------------------------------------------------------------------------
 
     async def drain_node(self, by: str, *, until_restart: bool = False) -> bool:
-        """True if the node was not draining before. OrdersError: nothing was changed.
+        """Drain this node, and return True unless it was draining already.
 
-        An order `until_restart` does not shorten a lasting drain; a lasting order extends one `until_restart`.
+        A drain `until_restart` does not shorten a lasting drain, but a lasting drain replaces one `until_restart`.
+        Raises OrdersError, and then nothing has changed.
         """
         return await self._set_drain(self._order(by), by, until_restart=until_restart)
 
     async def undrain_node(self, by: str) -> bool:
-        """True if the node was draining. OrderError: a removed worker drains until it is empty. OrdersError."""
+        """End the drain of this node, and return True if it was draining.
+
+        Raises OrderError for a removed worker, which drains until it is empty, and OrdersError if saving fails.
+        """
         if self.orders.drain is not None and self.orders.drain.by == RETIRED:
             raise OrderError("this worker was removed (node.workers): it drains until it is empty, and ends")
         return await self._set_drain(None, by)
 
     async def drain_host(self, name: str, by: str) -> bool:
-        """True if the host was in use before. OrderError: there is no such host. OrdersError."""
+        """Drain a smart host, and return True unless it was drained already.
+
+        Raises OrderError for an unknown host, and OrdersError if saving fails.
+        """
         return await self._set_host(name, self._order(by), by)
 
     async def undrain_host(self, name: str, by: str) -> bool:
-        """True if the host was drained. OrderError: there is no such host. OrdersError."""
+        """Use a smart host again, and return True if it was drained.
+
+        Raises OrderError for an unknown host, and OrdersError if saving fails.
+        """
         return await self._set_host(name, None, by)
 
     async def pin(self, class_id: str, hop: Hop, for_s: float, by: str) -> PinOrder:
-        """Pin a class, or change its pin. OrderError: the class, hop or time is not valid. OrdersError."""
+        """Pin a class to a hop, or change its pin.
+
+        Raises OrderError if the class, hop or time is not valid, and OrdersError if saving fails.
+        """
         if not 0 < for_s <= PIN_MAX_S:
             raise OrderError(f"a pin lasts more than 0 s and at most {PIN_MAX_S / 86400:.0f} days, not {for_s:g} s")
         async with self._one:
@@ -187,7 +202,7 @@ class Overrides:
             return pin
 
     async def unpin(self, class_id: str, by: str) -> bool:
-        """True if it was pinned. OrdersError."""
+        """End the pin of a class, and return True if it had one. Raises OrdersError."""
         async with self._one:
             if class_id not in self.orders.pins:
                 return False
@@ -228,7 +243,10 @@ class Overrides:
         return OverrideOrder(self._clock(), by)
 
     async def _keep(self, orders: StoredOverrides, *, until_restart: bool | None = None) -> None:
-        """`until_restart`: whether the drain is left out of the file; None: as before."""
+        """Save and adopt the overrides.
+
+        `until_restart` leaves the drain out of the file; None keeps the last choice.
+        """
         brief = self._until_restart if until_restart is None else until_restart
         await asyncio.to_thread(save_orders, self._path, orders.with_drain(None) if brief else orders)
         self.orders, self._until_restart = orders, brief

@@ -26,7 +26,7 @@ class OrdersError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class OverrideOrder:
-    """An operator's order: by whom, and when."""
+    """Who gave an order, and when."""
 
     at: datetime
     """Aware UTC."""
@@ -35,7 +35,7 @@ class OverrideOrder:
 
 @dataclass(frozen=True, slots=True)
 class PinOrder:
-    """All mail of a class goes through one next hop until then."""
+    """An order that all mail of a class goes through one next hop until `until_at`."""
 
     hop: str
     """Hop id."""
@@ -49,31 +49,31 @@ class StoredOverrides:
     """All overrides in effect. The methods return changed copies."""
 
     drain: OverrideOrder | None = None
-    """Of this node."""
+    """The drain of this node."""
     hosts: Mapping[str, OverrideOrder] = field(default_factory=dict)
     """Drained smart hosts, by name."""
     pins: Mapping[str, PinOrder] = field(default_factory=dict)
     """By class id."""
 
     def with_drain(self, order: OverrideOrder | None) -> StoredOverrides:
-        """With the drain of this node, or (None) without."""
+        """Return a copy in which the drain of this node is set, or removed if `order` is None."""
         return replace(self, drain=order)
 
     def with_host(self, name: str, order: OverrideOrder | None) -> StoredOverrides:
-        """With the drain of a host, or (None) without."""
+        """Return a copy in which the drain of a smart host is set, or removed if `order` is None."""
         return replace(self, hosts=_with(self.hosts, name, order))
 
     def with_pin(self, class_id: str, pin: PinOrder | None) -> StoredOverrides:
-        """With the pin of a class, or (None) without."""
+        """Return a copy in which the pin of a class is set, or removed if `pin` is None."""
         return replace(self, pins=_with(self.pins, class_id, pin))
 
     def find_expired(self, at: datetime) -> list[str]:
-        """Classes whose pins have expired."""
+        """Return the classes whose pins have expired."""
         return [class_id for class_id, pin in self.pins.items() if at >= pin.until_at]
 
 
 def load_orders(path: Path) -> StoredOverrides:
-    """The stored overrides; none if there is no file. OrdersError."""
+    """Read the stored overrides. A missing file means that there are none. Raises OrdersError."""
     try:
         text = path.read_text("utf-8")
     except FileNotFoundError:
@@ -88,7 +88,7 @@ def load_orders(path: Path) -> StoredOverrides:
 
 
 def save_orders(path: Path, orders: StoredOverrides) -> None:
-    """Write the overrides to stable storage. OrdersError: nothing was changed."""
+    """Write the overrides to stable storage. Raises OrdersError, and then the file is unchanged."""
     content = json.dumps(_encode(orders), indent=1).encode("utf-8")
     try:
         replace_file(path, content, mode=0o600)

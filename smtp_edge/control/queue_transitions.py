@@ -34,7 +34,7 @@ NOTES = {
 
 
 class OrderAction(enum.StrEnum):
-    """The orders of the table above."""
+    """What an operator can do with a delivery. The module's docstring has the effects."""
 
     HOLD = "hold"
     RELEASE = "release"
@@ -54,7 +54,7 @@ APPLIES_TO = {
     OrderAction.REMOVE: _WAITS | _HELD,
     OrderAction.MOVE: _WAITS | _HELD,
 }
-"""CLAIMED: the delivery was waiting in memory, and has been taken out of it."""
+"""The states in which each action is possible. CLAIMED means that the delivery waited in memory and was taken out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +65,9 @@ class QueueTransition:
     by: str
     at: datetime
     reason: str = ""
-    """For people; in a bounce, the sender reads it."""
+    """The operator's reason. For a bounce, it is shown to the sender."""
     class_id: str = ""
-    """Of a move."""
+    """The class to move the delivery to."""
 
     @property
     def note(self) -> HistoryNote:
@@ -79,7 +79,7 @@ class QueueTransition:
 
 
 def decide(transition: QueueTransition, claim: Claim, reporting: Reporting) -> OperatorDecision | None:
-    """The decision for a delivery; None if the order does not apply to its state."""
+    """Return the new state of a delivery, or None if the order does not apply to its current state."""
     before = claim.delivery.state
     if before not in APPLIES_TO[transition.action]:
         return None
@@ -124,7 +124,7 @@ def _end(
 
 
 def _bounce(transition: QueueTransition, claim: Claim, reporting: Reporting) -> Settlement:
-    """Treated like a permanent refusal by a next hop."""
+    """Bounce the delivery as if a next hop had refused it permanently."""
     return plan_parking(
         claim,
         transition.reason or RETURNED,

@@ -1,11 +1,11 @@
-"""Delivery status notifications: from results of recipients to a report for the sender. Pure.
+"""Builds bounces and other delivery status notifications, called reports below, from the results of recipients.
 
 A report is multipart/report (RFC 6522): words for a person, fields for a program (RFC 3464), and the returned message
 or its header. It goes out from the null reverse-path, so it can never cause another, and only as the sender wishes:
 NOTIFY chooses which events are reported, RET how much comes back (RFC 3461).
 
-    event                                        action       told if NOTIFY has
-    a refusal for good, or the lifetime is over  failed       FAILURE (or nothing)
+    event                                        action       sent if NOTIFY has
+    a permanent refusal, or expiry               failed       FAILURE (or nothing)
     still in the queue after `delay_notice_s`    delayed      DELAY (or nothing)
     a hop without DSN took it                    relayed      SUCCESS
     LMTP delivered it                            delivered    SUCCESS
@@ -19,8 +19,8 @@ NOTIFY chooses which events are reported, RET how much comes back (RFC 3461).
 Every server must accept a report, or the sender does not learn of the failure: it is 7-bit, without lines above 998
 octets. Returned headers are encoded where they need it, and returned messages converted (`smtp.conversion`).
 
-Recipients whose fate was decided at once share a report. A peer takes over the duty to report with the message, and so
-does any hop that offers DSN. A report on a message with REQUIRETLS asks for the same, as far as it can be had.
+Recipients that are settled together share one report. A peer takes over the duty to report with the message, and so
+does any hop that offers DSN. A report on a message with REQUIRETLS uses REQUIRETLS too, where that is possible.
 
 The failure of a message with a null reverse-path is not reported; with `double_bounces_to` a copy goes to that
 mailbox. Without it, a report that the sender's host refuses is held in the queue, where the operator sees it.
@@ -70,7 +70,7 @@ log = structlog.get_logger()
 BOUNDARY_CHARACTERS_MAX = 70
 """RFC 2046 section 5.1.1."""
 DOUBLE_BOUNCE = "double bounce of"
-"""How the client of a copy for the postmaster is named: it must not cause another."""
+"""Begins the `client` of a double bounce, which marks it so that its own failure causes no further bounce."""
 
 _WISHES = {
     RecipientAction.FAILED: Notify.FAILURE,
@@ -85,21 +85,21 @@ _NO_TEXT = re.compile(rb"\x00|\r(?!\n)|(?<!\r)\n")
 
 @dataclass(frozen=True, slots=True)
 class Reporter:
-    """The data that all reports of this node share, and where reports go."""
+    """The node's settings and functions that building a bounce needs."""
 
     hostname: str
     node_id: str
     new_queue_id: Callable[[datetime], str]
     class_of: Callable[[Recipient], str]
-    """Class id of a recipient; never fails (an unroutable sender's class simply never opens)."""
+    """Returns the class id of a recipient. It never fails: a bounce to an unroutable sender waits in the queue."""
     lifetime: timedelta
     read: Callable[[MailData], bytes | None] = lambda data: data.inline
-    """All of some mail data, dot-stuffed; None if it is larger than what comes back, or cannot be read."""
+    """Returns the dot-stuffed mail data, or None if it is too large to return or cannot be read. It may block."""
     double_bounces_to: str = ""
 
 
 def wants_report(recipient: Recipient, action: RecipientAction) -> bool:
-    """True if the sender wishes to know of the event."""
+    """Return True if the recipient's NOTIFY parameter asks for a notification of this action."""
     if recipient.notify is NOTIFY_DEFAULT:  # what nearly every message has: no need to take flags apart
         return action is RecipientAction.FAILED or action is RecipientAction.DELAYED
     return _WISHES[action] in recipient.notify
@@ -108,7 +108,10 @@ def wants_report(recipient: Recipient, action: RecipientAction) -> bool:
 def build_dsn(
     reporter: Reporter, entry: QueueEntry, results: Sequence[RecipientResult], *, at: datetime
 ) -> NewEntry | None:
-    """The report about recipients, as a new entry to be stored; None if none is wanted."""
+    """Build the notification about these recipients as a new queue entry, or return None if none is wanted.
+
+    The entry returns only the header of the message. Pass it through `complete_bounces` before storing it.
+    """
     sender, double = entry.envelope.sender, False
     wanted = [result for result in results if wants_report(result.recipient, result.action)]
     if not sender:
@@ -147,14 +150,14 @@ async def complete_bounces(entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
 
 
 def is_report(entry: QueueEntry) -> bool:
-    """True for a report that a relay of this cluster has made."""
+    """Return True for a notification that a relay of this cluster has built."""
     return not entry.envelope.sender and _OWN_FIELDS in entry.data.header
 
 
 def _enclose(
     reporter: Reporter, entry: QueueEntry, content: bytes, sender: str, queue_id: str, at: datetime, *, double: bool
 ) -> NewEntry:
-    """The entry that carries the content to the sender."""
+    """Build the queue entry that carries a notification's content to the sender."""
     recipient = Recipient(sender, notify=Notify.NEVER)
     envelope = Envelope("", (recipient,), smtputf8=not sender.isascii(), requiretls=entry.envelope.requiretls)
     origin = f"{reporter.node_id}/{queue_id}"
@@ -226,7 +229,10 @@ def _status_part(
 
 
 def _returned(entry: QueueEntry, content: bytes | None, boundary: str, *, utf8: bool) -> bytes:
-    """The third part; see the second table. `utf8`: the sender understands headers beyond ASCII."""
+    """Build the part that returns `content`, or only the header if that is None or cannot be converted.
+
+    `utf8` means that the sender understands headers beyond ASCII.
+    """
     opening = encode_lines([f"--{boundary}"])
     if content is not None and utf8 and entry.envelope.smtputf8:
         return opening + encode_part("message/global", unstuff(content))
@@ -243,7 +249,7 @@ def _returned(entry: QueueEntry, content: bytes | None, boundary: str, *, utf8: 
 
 
 def _to_seven_bit(content: bytes) -> bytes | None:
-    """Dot-stuffed mail data that every server takes; None if the message has no such form."""
+    """Convert dot-stuffed mail data to a form that every server accepts, or return None if there is none."""
     if SEVEN_BIT.take(content):
         return content
     try:

@@ -1,4 +1,4 @@
-"""The part of a report that is for programs (RFC 3464 section 2, RFC 6533 for addresses beyond ASCII)."""
+"""The machine-readable part of a bounce (RFC 3464 section 2, and RFC 6533 for addresses beyond ASCII)."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _STATUSES = {
     RecipientAction.EXPANDED: "2.0.0",
     RecipientAction.DELIVERED: "2.0.0",
 }
-"""Status where no reply gives one."""
+"""The status code for each action, used if there is no reply."""
 OWN_DIAGNOSTIC = "x-smtpmesh"
-"""Type of a diagnostic code that no remote has said (RFC 3464 section 2.3.6)."""
+"""The diagnostic type for a reply that this relay made itself (RFC 3464 section 2.3.6)."""
 
 
 def build_message_fields(entry: QueueEntry, hostname: str) -> list[str]:
-    """The block about the message."""
+    """Return the per-message fields."""
     kind = "dns" if "." in hostname else "x-local-hostname"
     fields = [f"Reporting-MTA: {kind}; {hostname}"]
     if entry.envelope.envid:
@@ -30,7 +30,7 @@ def build_message_fields(entry: QueueEntry, hostname: str) -> list[str]:
 
 
 def build_recipient_fields(entry: QueueEntry, result: RecipientResult, at: datetime, *, utf8: bool) -> list[str]:
-    """The block about one recipient."""
+    """Return the per-recipient fields for one result."""
     recipient, reply = result.recipient, result.reply
     fields = []
     if recipient.orcpt:
@@ -54,7 +54,7 @@ def build_recipient_fields(entry: QueueEntry, result: RecipientResult, at: datet
 
 
 def _host(remote: str) -> str:
-    """The name in `host[address]:port`; an address literal where the host is known by its address only."""
+    """Return the host name in `host[address]:port`, or an address literal if the host has no name."""
     host, _, rest = remote.partition("[")
     address = rest.partition("]")[0]
     if host == address and address:

@@ -1,4 +1,4 @@
-"""Text of a report: lines that nothing from outside can break, addresses in ASCII and beyond (RFC 3461, RFC 6533)."""
+"""Encodes the text of a bounce so that foreign text cannot break its lines or fields (RFC 3461, RFC 6533)."""
 
 from __future__ import annotations
 
@@ -15,43 +15,46 @@ LINE_BYTES_MAX = 990
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 _XTEXT = re.compile(r"\+([0-9A-F]{2})")
 _UTF8_ADDRESS_ESCAPED = re.compile(r"[^\x21-\x2a\x2c-\x3c\x3e-\x5b\x5d-\x7e]")
-"""What is not QCHAR of RFC 6533 section 3."""
+"""Matches the characters that are not QCHAR (RFC 6533 section 3)."""
 
 
 def one_line(text: str) -> str:
-    """Text without control characters or line ends: nothing from outside can begin a field."""
+    """Replace control characters and line ends by blanks, so that foreign text cannot begin a new field."""
     return _CONTROL.sub(" ", text).strip()
 
 
 def to_ascii(text: str) -> str:
-    """One line with `?` for characters beyond ASCII."""
+    """Return the text as one line, with `?` for each character beyond ASCII."""
     return one_line(text).encode("ascii", "replace").decode()
 
 
 def decode_xtext(text: str) -> str:
-    """Undo xtext (RFC 3461 section 4): `+2B` is a plus sign. What is no escape stays as it is."""
+    """Decode xtext (RFC 3461 section 4), in which `+2B` is a plus sign. Invalid escapes are left as they are."""
     return _XTEXT.sub(lambda match: chr(int(match[1], 16)), text)
 
 
 def encode_utf8_address(address: str) -> str:
-    """An address in printable ASCII: `\\x{...}` for whatever RFC 6533 section 3 does not allow as it is."""
+    """Return the address in printable ASCII, with the escapes of RFC 6533 section 3."""
     return _UTF8_ADDRESS_ESCAPED.sub(lambda match: f"\\x{{{ord(match[0]):02X}}}", address)
 
 
 def spell_address(kind: str, address: str, utf8: bool) -> str:
-    """An address of a type (`rfc822`, `utf-8`) as it may stand in a report, which may itself be UTF-8 or not."""
+    """Return an address of type `rfc822` or `utf-8` as a bounce may contain it.
+
+    `utf8` means that the bounce is UTF-8.
+    """
     if utf8 or kind.lower() != "utf-8":
         return one_line(address) if utf8 else to_ascii(address)
     return encode_utf8_address(address) if not address.isascii() else to_ascii(address)
 
 
 def declare_encoding(ascii_only: bool) -> list[str]:
-    """The MIME field that a part needs."""
+    """Return the Content-Transfer-Encoding field for 8-bit content, or no field for ASCII."""
     return [] if ascii_only else ["Content-Transfer-Encoding: 8bit"]
 
 
 def encode_part(kind: str, text: bytes) -> bytes:
-    """A part with its own header, dot-stuffed, followed by a line end. Quoted-printable where it has to be encoded.
+    """Return a dot-stuffed MIME part with its header and a final CRLF, in quoted-printable if necessary.
 
     8-bit parts of the types message/global and message/global-headers stay so if their lines allow it (RFC 6533).
     """
@@ -66,7 +69,7 @@ def encode_part(kind: str, text: bytes) -> bytes:
 
 
 def encode_lines(lines: Sequence[str]) -> bytes:
-    """Dot-stuffed lines, none too long, each ended by CRLF."""
+    """Join lines with CRLF, dot-stuff them, and cut those that are too long."""
     return b"".join(_encode_line(line) for line in lines)
 
 

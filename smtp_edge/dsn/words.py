@@ -1,4 +1,4 @@
-"""The part of a report that is for people, and its subject."""
+"""The human-readable part of a bounce, and its subject."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ORDER = (
     RecipientAction.EXPANDED,
     RecipientAction.DELIVERED,
 )
-"""The gravest gives the report its subject."""
+"""The actions, most serious first. The most serious action of a bounce decides its subject."""
 _SUBJECTS = {
     RecipientAction.FAILED: "Your message could not be delivered",
     RecipientAction.DELAYED: "Your message is delayed",
@@ -41,13 +41,13 @@ _DOUBLE = (
 
 
 def build_subject(results: Sequence[RecipientResult], *, double: bool) -> str:
-    """The subject field's text."""
+    """Return the text of the Subject field."""
     gravest = next(action for action in ORDER if any(result.action is action for result in results))
     return "Undeliverable report" if double else _SUBJECTS[gravest]
 
 
 def explain(entry: QueueEntry, results: Sequence[RecipientResult], hostname: str, *, double: bool) -> list[str]:
-    """The lines, without trailing empty one."""
+    """Return the lines that explain the results to the sender, or to the postmaster if `double`."""
     lines = [f"This is the mail relay {hostname}."]
     for action in ORDER:
         group = [result for result in results if result.action is action]

@@ -1,1 +1,1 @@
-"""Setup and changes of a node: provisioning, checks before the start, reload, removed workers."""
+"""Setting up and changing a node: provisioning, checks before the start, reloads, and removed workers."""

@@ -1,4 +1,4 @@
-"""What the authority's key does for nodes that exist: new certificates for them and their workers, and revocations."""
+"""Uses the authority's key for existing nodes: renews certificates, issues them for workers, and revokes them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from smtp_edge.lifecycle.node_plan import ProvisionError
 
 
 def load_authority(folder: Path) -> Authority:
-    """The authority whose certificate and key are in a folder. ProvisionError."""
+    """Load the authority's certificate and key from a folder. Raises ProvisionError."""
     if not (folder / "ca.key").exists():
         text = f"there is no {folder / 'ca.key'}; --from wants the first node's folder, which holds it"
         raise ProvisionError(text)
@@ -42,10 +42,11 @@ class Renewal:
 
 
 def renew_node(folder: Path, parent: Path, *, at: datetime, days: int) -> list[Renewal]:
-    """Replace the certificate in a node's folder, and those of its further workers, by new ones for the same keys.
+    """Renew the certificates of a node and of its workers, keeping their keys.
 
-    ProvisionError: then nothing changed, unless a disk failed between two of them. The node's own ca.crt must hold the
-    authority that signs, or the node would not start: during a rotation every node gets both authorities first.
+    Raises ProvisionError; then nothing has changed, unless the disk failed between two files. The node's own ca.crt
+    must contain the signing authority, or the node would not start. So during a rotation every node gets both
+    authorities first.
     """
     authority = load_authority(parent)
     ca, first = _cluster_file(folder, "ca", "ca.crt"), _cluster_file(folder, "certificate", "node.crt")
@@ -78,16 +79,17 @@ def _renew(path: Path, authority: Authority, at: datetime, days: int) -> bytes:
 
 
 def _further(first: Path) -> list[Path]:
-    """Certificates of workers but the first."""
+    """Return the certificate files of the second and later workers, in order."""
     pattern = re.compile(rf"{re.escape(first.stem)}-(\d+){re.escape(first.suffix)}")
     found = {int(match[1]): path for path in first.parent.glob("*") if (match := pattern.fullmatch(path.name))}
     return [path for _, path in sorted(found.items())]
 
 
 def set_workers(config: Path, parent: Path | None, count: int, *, at: datetime) -> list[Path]:
-    """Issue what is missing for `count` workers, then write `workers = count`; the new files. ProvisionError.
+    """Issue the missing certificates for `count` workers, write `workers = count`, and return the new files.
 
-    Certificates and keys of removed workers are kept: their remaining mail is delivered with them.
+    Certificates and keys of removed workers are kept, because their remaining mail is delivered with them. Raises
+    ProvisionError.
     """
     text, raw = _read_configuration(config)
     first = _cluster_file(config.parent, "certificate", "node.crt")
@@ -121,7 +123,10 @@ def _read_configuration(config: Path) -> tuple[str, dict[str, Any]]:
 
 
 def _with_workers(text: str, raw: dict[str, Any], count: int, config: Path) -> str:
-    """The file with another number in it, and nothing else changed. ProvisionError: it is written in another way."""
+    """Return the file's text with only the number of workers changed.
+
+    Raises ProvisionError if the file is written in a way that cannot be edited safely.
+    """
     head = re.search(r"^\[node\][^\n]*\n", text, re.MULTILINE)
     if head is None:
         raise ProvisionError(f"{config} has no section [node]: is it a node's file?")
@@ -157,7 +162,7 @@ def _find_parent_authority(config: Path, parent: Path | None, missing: list[int]
 
 
 def _check_same_cluster(authority: Authority, certificate: Path) -> None:
-    """A worker of another cluster would never find its siblings."""
+    """Raise ProvisionError if another authority issued the certificate, since a new worker could then not join."""
     try:
         authority.trust.check_issued(_read_certificate(certificate))
     except IdentityError as error:
@@ -175,7 +180,7 @@ def _write_identity(certificate_path: Path, certificate: bytes, key_path: Path, 
 
 
 def revoke_node(node: str, parent: Path, output: Path | None, *, at: datetime, reason: str) -> tuple[Revocation, Path]:
-    """Write the authority's revocation of a node, named by its id or by a file with its certificate. ProvisionError."""
+    """Write a revocation of a node, which is named by its id or by its certificate file. Raises ProvisionError."""
     authority = load_authority(parent)
     try:
         revocation = authority.revoke(_find_node(node, authority), at=at, reason=reason)
@@ -219,7 +224,7 @@ def _read_certificate(path: Path) -> bytes:
 
 
 def _cluster_file(folder: Path, key: str, usual: str) -> Path:
-    """A file of [cluster], where node.toml says it is."""
+    """Return the path that a key of [cluster] has in node.toml, or the usual path if it has none."""
     try:
         cluster = tomllib.loads(read_text(folder / "node.toml")).get("cluster", {})
     except (OSError, ValueError):

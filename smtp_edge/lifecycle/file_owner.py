@@ -1,4 +1,4 @@
-"""Root gives commands for a node that runs as another user: the node must be able to use the files that they make."""
+"""Keeps files usable for a node that runs as an ordinary user when root runs commands for it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from smtp_edge.lifecycle.system_service import ROOT
 
 @contextlib.contextmanager
 def for_owner_of(folder: Path) -> Iterator[None]:
-    """What root creates below the folder meanwhile goes to the folder's owner. What was root's before stays so."""
+    """Give the files that root creates below `folder` during this block to the folder's owner.
+
+    Older files keep their owner.
+    """
     owner = folder.stat() if os.geteuid() == ROOT and folder.is_dir() else None
     if owner is None or owner.st_uid == ROOT:
         yield
@@ -28,7 +31,10 @@ def for_owner_of(folder: Path) -> Iterator[None]:
 
 
 def _open_files_of_root(folder: Path) -> Iterator[tuple[int, int]]:
-    """Descriptor and inode of each. No link counts: by one the folder's owner could have any file given to it."""
+    """Yield a descriptor and the inode of each file of root below `folder`.
+
+    Symbolic and hard links are skipped: with a link, the folder's owner could obtain any file of the machine.
+    """
     for _, folders, files, parent in os.fwalk(folder.resolve()):
         for name in (*folders, *files):
             try:

@@ -1,4 +1,4 @@
-"""The first node.toml of a node: few lines, with comments, that work at once."""
+"""The first node.toml of a node: a short, commented file that works as it is."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from smtp_edge.lifecycle.node_plan import NodePlan, ProvisionError
 
 SMTP_PORT = 25
 CORES_SHOWN = 4
-"""In the comment of a node with one process."""
+"""The number of workers in the commented-out example."""
 
 
 def build_configuration(
@@ -23,10 +23,10 @@ def build_configuration(
     clients: Sequence[str] = ("127.0.0.0/8", "::1/128"),
     exits: str = "",
 ) -> str:
-    """The text of node.toml.
+    """Return the text of node.toml.
 
-    `authority`: host:port where it asks for new certificates. `clients`: networks that may relay. `exits`: the sections
-    that say where mail leaves; examples if empty.
+    `authority` is the host:port where the node asks for new certificates, `clients` are the networks that may relay,
+    and `exits` are the sections that say where mail leaves. If `exits` is empty, examples are written.
     """
     host = f"[{plan.address}]" if ":" in plan.address else plan.address
     beside = f"{plan.state}/" if plan.state is not None else ""
@@ -46,7 +46,7 @@ def build_configuration(
 
 
 def build_exits(hosts: Sequence[str]) -> str:
-    """Sections for `HOST[:PORT]` smart hosts that share all mail; empty for none. ProvisionError."""
+    """Return the sections for smart hosts (`HOST[:PORT]`) that share all mail. Raises ProvisionError."""
     sections, names = [], []
     for given in hosts:
         try:

@@ -1,4 +1,4 @@
-"""The node that is to be created: its settings, and what is wrong with them before anything is written."""
+"""The settings of a node that is about to be created, and their checks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FILES = ("node.toml", "node.key", "node.crt", "ca.crt", "ca.key")
 
 
 class ProvisionError(Exception):
-    """The folder cannot be made; `str()` is a sentence with the way out."""
+    """A node's files cannot be created or changed. `str()` says why and how to fix it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class NodePlan:
     """Folder of a node that holds the authority's key."""
     workers: int = 1
     state: Path | None = None
-    """Folder of key, certificate and queue, where they are not to be beside node.toml."""
+    """Folder for the key, the certificate and the queue. None means beside node.toml."""
     exits: str = ""
     """Sections of node.toml that say where mail leaves (`build_exits`); examples if empty."""
 
@@ -42,7 +42,7 @@ class NodePlan:
 
 
 def check_plan(plan: NodePlan) -> None:
-    """Whether the node can be made there, before anything is written. ProvisionError."""
+    """Raise ProvisionError if the node cannot be created as planned. Nothing is written."""
     for what, name in (("node", plan.name), ("cluster", plan.cluster)):
         if not re.fullmatch(NAME_PATTERN, name):
             way_out = "; choose one with --name" if what == "node" else ""

@@ -37,19 +37,22 @@ CERTIFICATE_DAYS_LEFT = 14
 
 
 def load_identity(settings: Settings) -> Identity:
-    """The node's identity. IdentityError."""
+    """Load the node's certificate and key. Raises IdentityError."""
     cluster = settings.cluster
     return Identity.load(cluster.ca, cluster.certificate, cluster.key)
 
 
 def load_identities(settings: Settings) -> dict[str, Identity]:
-    """Name -> identity, of each worker. IdentityError."""
+    """Load the identity of each worker, by the worker's name. Raises IdentityError."""
     workers = list_workers(settings.node.workers)
     return {worker.name_of(settings.node.name): load_identity(worker.derive(settings)) for worker in workers}
 
 
 def find_problems(settings: Settings, *, load_sinks: bool = True) -> list[Problem]:
-    """Every mistake that would keep the node from starting or delivering. `load_sinks`: check the sinks, too."""
+    """Return every mistake that would keep the node from starting or delivering.
+
+    Sinks are checked only if `load_sinks` is true.
+    """
     problems = list(_find(settings))
     if load_sinks:
         problems += _check_sinks(settings.sink, settings.smart_host, settings.node.workers)
@@ -57,9 +60,9 @@ def find_problems(settings: Settings, *, load_sinks: bool = True) -> list[Proble
 
 
 def find_warnings(settings: Settings, at: datetime) -> Iterator[str]:
-    """What works, but not for long or not everywhere: certificates that expire, mail of removed workers, a short name.
+    """Yield warnings about expiring certificates, mail of removed workers, and a host name without a domain.
 
-    For files in which `find_problems` found none.
+    Call this only for settings in which `find_problems` found nothing.
     """
     for item in find_stranded(settings):
         own = item.worker.derive(settings).cluster.certificate
@@ -80,7 +83,7 @@ def find_warnings(settings: Settings, at: datetime) -> Iterator[str]:
 
 
 def _warn_name(settings: Settings) -> Iterator[str]:
-    """Servers on the internet often refuse clients whose EHLO has no fully qualified name."""
+    """Warn about a host name without a domain, because many MX hosts refuse such a name in EHLO."""
     if settings.mx.helo or not any(MX_VIA in route.via for route in settings.route):
         return
     name = find_hostname(settings)
@@ -92,7 +95,7 @@ def _warn_name(settings: Settings) -> Iterator[str]:
 
 
 def _list_ends(settings: Settings) -> list[CertificateEnd]:
-    """When the certificates of all workers and their authorities end."""
+    """Return the expiry dates of the certificates of all workers and of their authorities."""
     try:
         identities = load_identities(settings).values()
     except IdentityError:  # `find_problems` reports it
@@ -185,7 +188,7 @@ def _check_ciphers(settings: Settings) -> Iterator[Problem]:
 def _check_sinks(
     sinks: Sequence[SinkSettings], hosts: Sequence[SmartHostSettings], worker_count: int
 ) -> Iterator[Problem]:
-    """Each by itself, then all in their order."""
+    """Check each sink alone, and then all sinks together."""
     sound = True
     for number, sink in enumerate(sinks):
         try:

@@ -33,7 +33,10 @@ PORT_TRIES_MAX = 100
 
 
 def create_node(plan: NodePlan, *, at: datetime) -> list[str]:
-    """Write everything; the commands to type next. ProvisionError if something is in the way: nothing was written."""
+    """Write all files of a node and return the commands to run next.
+
+    Raises ProvisionError, before anything is written, if a file is in the way.
+    """
     check_plan(plan)
     folder, authority = plan.folder, _find_authority(plan, at)
     join = find_seed(plan.parent) if plan.parent is not None else ""
@@ -50,7 +53,7 @@ def create_node(plan: NodePlan, *, at: datetime) -> list[str]:
 
 
 def write_node(plan: NodePlan, ca: bytes, identities: Sequence[tuple[bytes, bytes]], configuration: str) -> None:
-    """The files of a node: a certificate and its key for each worker, ca.crt unless it is there. ProvisionError."""
+    """Write node.toml, a certificate and key for each worker, and ca.crt unless it exists. Raises ProvisionError."""
     folder = plan.folder
     try:
         for path in (folder, plan.keys):
@@ -70,7 +73,7 @@ def _find_authority(plan: NodePlan, at: datetime) -> Authority:
 
 
 def find_seed(parent: Path) -> str:
-    """The gossip address of the node in a folder; empty if there is none."""
+    """Return the gossip address of the node in a folder, or "" if there is none."""
     try:
         gossip = tomllib.loads(read_text(parent / "node.toml")).get("gossip", {})
     except (OSError, ValueError):
@@ -79,10 +82,10 @@ def find_seed(parent: Path) -> str:
 
 
 def find_free_ports(plan: NodePlan) -> dict[str, int]:
-    """The usual ports, or the next ones on which nobody listens and which no sibling's file names.
+    """Return the usual ports, or the next ones that are free and not named by a node in a neighbouring folder.
 
-    A node with a `state` folder is a service of the machine: it takes mail on port 25 if that is free. Each worker
-    needs one port for gossip and one for mail of peers: as many free ones follow.
+    A node with a `state` folder is a system service, so it receives mail on port 25 if that is free. Each worker needs
+    its own gossip port and mesh port, so enough free ports must follow these two.
     """
     taken = _ports_of_siblings(plan)
     usual = PORTS | {"gossip": max(PORTS["gossip"], PORTS["mesh"] + plan.workers)}
@@ -98,7 +101,7 @@ def find_free_ports(plan: NodePlan) -> dict[str, int]:
 
 
 def _ports_of_siblings(plan: NodePlan) -> set[int]:
-    """Ports on the same address in the files of the folders beside this one and of the first node."""
+    """Return the ports that the first node and the nodes in neighbouring folders use on the plan's address."""
     files = set(plan.folder.absolute().parent.glob("*/node.toml"))
     if plan.parent is not None:
         files.add(plan.parent.absolute() / "node.toml")
@@ -119,7 +122,10 @@ def _ports_of_siblings(plan: NodePlan) -> set[int]:
 
 
 def _is_free(address: str, port: int) -> bool:
-    """False if somebody listens there. An address of another machine cannot be tried: the folder will move there."""
+    """Return False if the port is in use.
+
+    An address of another machine counts as free, since the folder will move there.
+    """
     try:
         try_address(address, port)
     except OSError as error:

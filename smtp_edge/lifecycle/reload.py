@@ -48,7 +48,7 @@ class ReloadReport:
     mistakes: tuple[str, ...] = ()
     """Why nothing was changed; empty if the configuration is good."""
     sessions: int = 0
-    """Client sessions that still use the previous settings."""
+    """Number of client sessions that still use the previous settings."""
 
     def __str__(self) -> str:
         if self.mistakes:
@@ -59,14 +59,14 @@ class ReloadReport:
 
 @dataclass(frozen=True, slots=True)
 class ActiveConfiguration:
-    """The settings in use, as far as reloads are concerned."""
+    """When the settings in use were loaded, and what the last reload could not apply."""
 
     at: datetime
-    """Since when: its start, or the last reload that was not refused."""
+    """The time of the node's start, or of the last reload that was not refused."""
     restart: tuple[str, ...] = ()
     """Settings that differ in the file and need a restart."""
     mistakes: tuple[str, ...] = ()
-    """Of the last reload, if that was refused."""
+    """The mistakes for which the last reload was refused, if it was."""
 
 
 NO_CONFIGURATION = ActiveConfiguration(datetime.fromtimestamp(0, UTC))
@@ -81,12 +81,18 @@ class Reconfigurable(Protocol):
         ...
 
     async def reconfigure(self, settings: Settings) -> int:
-        """Use these; the number of sessions that keep the previous ones. ReloadError: nothing was changed."""
+        """Apply the settings and return the number of sessions that keep the previous ones.
+
+        Raises ReloadError, and then nothing has changed.
+        """
         ...
 
 
 class Reloader:
-    """Reloads one node. `publish`: shows a line to monitors. `derive`: a worker's settings from those of the file."""
+    """Reloads the configuration of one node.
+
+    `publish` shows a line in `smtpmesh monitor`. `derive` turns the file's settings into those of this worker.
+    """
 
     def __init__(
         self,
@@ -113,13 +119,13 @@ class Reloader:
         self._ready.set()
 
     async def stop(self) -> None:
-        """Wait for a reload that has begun; further ones are refused."""
+        """Wait for a reload that has begun, and refuse further reloads."""
         self._over = True
         async with self._one:
             pass
 
     def hang_up(self) -> None:
-        """SIGHUP. Signals that arrive while a reload waits for its turn are served by that one."""
+        """Start a reload for SIGHUP, unless one is already waiting for its turn."""
         if self._waiting is not None:
             return
         task = self._waiting = asyncio.get_running_loop().create_task(self.reload("signal"))
@@ -127,7 +133,7 @@ class Reloader:
         task.add_done_callback(self._tasks.discard)
 
     async def reload(self, by: str, *, dry_run: bool = False) -> ReloadReport:
-        """Reload once. `by`: who asked, for the log. `dry_run`: only report what would change."""
+        """Reload once. `by` names the caller in the log. With `dry_run`, only report what would change."""
         async with self._one:
             await self._ready.wait()
             if self._waiting is asyncio.current_task():
@@ -179,7 +185,10 @@ class Reloader:
 def _read(
     path: Path, before: Settings, derive: Callable[[Settings], Settings]
 ) -> tuple[Settings, Sequence[str], Mapping[str, str]]:
-    """Settings, warnings, digests of files. ConfigurationError with all mistakes. Blocks."""
+    """Return the settings, their warnings, and digests of the files that they name.
+
+    This blocks. Raises ConfigurationError with all mistakes.
+    """
     given, warnings = load_configuration(path)
     settings = derive(given)
     contents = _digest_all(find_files(settings))  # first: a change during this reload is reported by the next one
@@ -190,7 +199,7 @@ def _read(
 
 
 def _use_of_sinks(settings: Settings) -> tuple[object, ...]:
-    """All settings that a check of the sinks reads. While they are the same, the sinks that run need no check."""
+    """Return the settings that concern sinks. While these are unchanged, the running sinks need no new check."""
     return settings.sink, [(host.name, host.sink) for host in settings.smart_host], settings.node.workers
 
 
@@ -199,7 +208,7 @@ def _digest_all(files: Mapping[str, Path]) -> dict[str, str]:
 
 
 def _digest(path: Path) -> str:
-    """A digest of a file, or of the revocations in a folder; empty if there is neither."""
+    """Return a digest of a file or of the revocations in a folder, or "" if reading fails."""
     paths = sorted(path.glob(f"*{SUFFIX}")) if path.is_dir() else [path]
     found = hashlib.sha256()
     try:

@@ -11,7 +11,7 @@ from smtp_edge.config.workers import Worker
 from smtp_edge.queue.folder.remote import count_mail
 
 QUEUE = "queue"
-"""In a data_dir."""
+"""Name of the queue's folder in a data directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class RetiredQueue:
     worker: Worker
     folder: Path
     count: int
-    """Undelivered messages."""
+    """Number of undelivered messages."""
 
     def __str__(self) -> str:
         what = f"{self.count} message{'s' * (self.count > 1)}"
@@ -29,7 +29,7 @@ class RetiredQueue:
 
 
 def find_stranded(settings: Settings) -> list[RetiredQueue]:
-    """Removed workers that still hold mail, by number. Only reads the disk."""
+    """Return the removed workers that still hold mail, sorted by number. Nothing on disk is changed."""
     count = settings.node.workers
     found = [
         RetiredQueue(Worker(number, count), folder, count_mail(folder / QUEUE))

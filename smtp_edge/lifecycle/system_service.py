@@ -24,7 +24,7 @@ START_COMMAND = f"systemctl enable --now {ACCOUNT}"
 STOP_COMMAND = f"systemctl disable --now {ACCOUNT}"
 CONFIGURATION, STATE = Path("/etc/smtpmesh"), Path("/var/lib/smtpmesh")
 SYSTEMD = Path("/run/systemd/system")
-"""There if systemd runs the machine."""
+"""This folder exists if systemd runs the machine."""
 ROOT = 0
 
 
@@ -37,7 +37,7 @@ class Owner:
 
 
 def find_owner(account: str = ACCOUNT) -> Owner:
-    """The service's account. ProvisionError: there is none, or this user may not give files to it."""
+    """Look up the service's account. Raises ProvisionError if it does not exist or the caller is not root."""
     if os.geteuid() != ROOT:
         raise ProvisionError("--system writes below /etc and /var/lib: run it as root")
     try:
@@ -50,7 +50,7 @@ def find_owner(account: str = ACCOUNT) -> Owner:
 
 
 def give_files(plan: NodePlan, owner: Owner) -> None:
-    """Owners and modes of what was written for a plan with a `state` folder. ProvisionError."""
+    """Set the owners and modes of the files of a plan that has a `state` folder. Raises ProvisionError."""
     try:
         for path, user, group, mode in _list_owners(plan, owner):
             os.chown(path, user, group)
@@ -60,7 +60,7 @@ def give_files(plan: NodePlan, owner: Owner) -> None:
 
 
 def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int, int]]:
-    """Path, user, group, mode. Folders come last: until then only root gets in."""
+    """Yield path, user, group and mode. Folders come last, so that only root can enter them until all is set."""
     me = os.geteuid()
     yield plan.folder / "node.toml", me, owner.group, 0o640
     for path in sorted(plan.keys.glob("node*.key")):
@@ -72,12 +72,15 @@ def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int,
 
 
 def start_service() -> bool:
-    """Have systemd run the node, now and at every boot. False: this machine has no systemd. ProvisionError."""
+    """Have systemd run the node now and at every boot.
+
+    Return False if the machine has no systemd. Raises ProvisionError.
+    """
     return _run(START_COMMAND)
 
 
 def stop_service() -> bool:
-    """The reverse."""
+    """Stop and disable the service. Return False if the machine has no systemd. Raises ProvisionError."""
     return _run(STOP_COMMAND)
 
 

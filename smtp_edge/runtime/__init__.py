@@ -1,1 +1,1 @@
-"""What all parts of a node use: logs, counters, time limits, and the measurement of overload."""
+"""What all parts of a node use: logs, counters, timeouts, background tasks, and the measurement of overload."""

@@ -11,24 +11,24 @@ from collections.abc import Awaitable, Callable
 
 CHECK_S = 5.0
 STEP_MIN_S = 30.0
-"""Smaller steps change no waiting time that anybody notices."""
+"""Smaller steps are ignored, because nobody would notice their effect on waiting times."""
 
 
 class ClockSteps:
-    """Compares the clock with one that is never set."""
+    """Compares the wall clock with the monotonic clock."""
 
     def __init__(self, clock_s: float, now: float) -> None:
         self._offset_s = clock_s - now
 
     def read(self, clock_s: float, now: float) -> float:
-        """Seconds by which the clock was set since the last call, negative for back; 0 if it was not."""
+        """Return the seconds by which the clock was set since the last call: negative if back, 0 if not at all."""
         step_s = clock_s - now - self._offset_s
         self._offset_s += step_s
         return step_s if abs(step_s) >= STEP_MIN_S else 0.0
 
 
 async def watch_clock(on_set_back: Callable[[float], Awaitable[None]]) -> None:
-    """Call `on_set_back` with the seconds by which the clock was set back; ends by cancellation."""
+    """Call `on_set_back` with the seconds whenever the clock is set back, until cancelled."""
     steps = ClockSteps(time.time(), time.monotonic())
     while True:
         await asyncio.sleep(CHECK_S)

@@ -17,7 +17,7 @@ class Counters:
     accepted: int = 0
     """Messages answered 250."""
     passed: int = 0
-    """Of these, messages that a next hop accepted before the answer, without being stored (cut-through)."""
+    """Accepted messages that a next hop took before the client got its reply, so that they were never stored."""
     relayed: int = 0
     """Deliveries answered 2yz by a next hop."""
     deferred: int = 0
@@ -27,10 +27,10 @@ class Counters:
     duplicates_dropped: int = 0
     """Repeated transfers that were answered without storing them again."""
     takeovers: int = 0
-    """Dead relays of which this one took over mail."""
+    """Number of dead relays whose mail this relay took over."""
     messages_taken_over: int = 0
     ownership_lost: int = 0
-    """Times that others declared this relay dead although it came back."""
+    """How often other relays declared this one dead while it was alive or about to return."""
     attempts: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     """By class, hop id and outcome."""
 

@@ -1,7 +1,7 @@
-"""How many files and connections a process may have open, and the part of them that clients may use.
+"""The limit on open files and connections, and the share of it that clients may use.
 
-Clients could otherwise take every descriptor: then no smart host can be dialled and no message written, and further
-clients are cut off without a reply.
+Without a reserve, clients could take every descriptor. The node could then neither connect to a smart host nor write a
+message, and further clients would be cut off without a reply.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ LIMIT_MAX = 1_048_576
 """More is never needed, and some libraries do work for each possible descriptor."""
 RESERVED_SHARE = 0.25
 RESERVED_MAX = 4096
-"""For next hops, peers, and the queue's files."""
+"""Most descriptors that are reserved for next hops, peers and the queue's files."""
 _OPEN = Path("/proc/self/fd")
 
 
 def raise_limit() -> None:
-    """Allow this process as many as the system permits. The usual limit, 1,024, is for programs that use `select`."""
+    """Raise the limit on open files as far as permitted.
+
+    The usual limit of 1,024 exists for programs that use `select`.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -27,19 +30,22 @@ def raise_limit() -> None:
 
 
 def find_limit() -> int:
-    """Descriptors that this process may have."""
+    """Return the number of descriptors that this process may have open."""
     soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return LIMIT_MAX if soft == resource.RLIM_INFINITY else soft
 
 
 def find_client_limit() -> int:
-    """The first number that no client may have. The kernel gives out the lowest free one: all below are in use."""
+    """Return the lowest descriptor number that a client may not use.
+
+    The kernel always assigns the lowest free number, so a descriptor's number shows how many are in use.
+    """
     limit = find_limit()
     return limit - min(int(limit * RESERVED_SHARE), RESERVED_MAX)
 
 
 def count_open() -> int:
-    """Descriptors in use; 0 where the system does not tell."""
+    """Return the number of open descriptors, or 0 if the system does not tell."""
     try:
         return len(os.listdir(_OPEN))
     except OSError:

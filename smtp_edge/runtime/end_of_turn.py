@@ -1,9 +1,9 @@
-"""Work that waits until the event loop has read all that has arrived, so that like work is done together.
+"""Delays work until the event loop has read everything that has arrived, so that similar work is done together.
 
-The way of a message is more code than a processor's caches and branch predictors hold, and each write wakes a process
-that may take the core. So the messages of a turn take each step together, and their writes follow each other. Nothing
-waits for more to come: a single message is not delayed. The write of a stream between relays goes first, so that the
-other relay works while this one makes its other writes.
+The code that a message passes does not fit into a processor's caches, and each write wakes another process that may
+take the core. So all messages of one turn of the loop take each step together, and their writes follow each other.
+Nothing waits for more messages, so a single message is not delayed. A stream between relays is written first, so that
+the other relay can work while this one makes its remaining writes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class EndOfTurn:
-    """Like `call_soon`, but what a call asks for in its turn is done before the loop reads again."""
+    """Like `call_soon`, except that calls scheduled by a running call also run before the loop reads again."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -26,7 +26,10 @@ class EndOfTurn:
         self._due = False
 
     def call(self, work: Callable[[], None], *, first: bool = False) -> None:
-        """Call it after those that were given before, or `first`. It must not ask for itself without end."""
+        """Schedule `work` after the calls that wait, or before them if `first`.
+
+        It must not reschedule itself forever.
+        """
         if not self._due:
             self._due = True
             self._loop.call_soon(self._run)
@@ -50,7 +53,7 @@ class EndOfTurn:
 
 @lru_cache(maxsize=8)
 def end_of_turn(loop: asyncio.AbstractEventLoop) -> EndOfTurn:
-    """The one that all on an event loop share."""
+    """Return the instance that all users of this event loop share."""
     return EndOfTurn(loop)
 
 
@@ -62,13 +65,13 @@ class Batch(Generic[T]):
         self._items: list[T] = []
 
     def add(self, item: T) -> None:
-        """One more. Call it on the event loop."""
+        """Add an item. Call this on the event loop."""
         if not self._items:
             end_of_turn(asyncio.get_running_loop()).call(self.flush)
         self._items.append(item)
 
     def flush(self) -> None:
-        """Pass them on now, if there are any."""
+        """Pass the collected items to `handle` now, if there are any."""
         items, self._items = self._items, []
         if items:
             self._handle(items)

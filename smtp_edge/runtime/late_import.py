@@ -7,12 +7,15 @@ import importlib
 
 
 async def import_late(name: str) -> None:
-    """Import a module in a thread: it can take 0.2 s, and mail does not wait meanwhile."""
+    """Import a module in a thread. An import can take 0.2 s, and mail must not wait for it."""
     await asyncio.to_thread(importlib.import_module, name)
 
 
 def import_named(name: str, group: str) -> object:
-    """What `module:Class` or an entry point of the group names. ImportError, AttributeError or ValueError."""
+    """Import `module:Class`, or load the entry point of this name in `group`.
+
+    Raises ImportError, AttributeError or ValueError.
+    """
     module, separator, attribute = name.partition(":")
     if separator:
         return getattr(importlib.import_module(module), attribute)

@@ -1,4 +1,4 @@
-"""Events as lines of the log: JSON, text, or text with colours. No line has a control character."""
+"""Formats log events as JSON, plain text or coloured text. No line contains a control character."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _PRINTABLE = bytes(range(32, 127))
 
 
 class Record(msgspec.Struct, frozen=True):
-    """Base of the `info` events that each message has. Its fields are those of the line, each of one type."""
+    """Base class of the `info` events that are logged for every message. Each field must have a single type."""
 
     event: ClassVar[str]
 
 
 class LineFormat(ABC):
-    """The only processor of structlog, for speed. `node` is on every line."""
+    """Turns an event into a line that names `node`. For speed, this is structlog's only processor."""
 
     def __init__(self, node: str) -> None:
         self._node, self._stamp = node, LineTimestamp()
@@ -36,10 +36,10 @@ class LineFormat(ABC):
 
     @abstractmethod
     def render(self, level: str, event: EventDict, at: float) -> str:
-        """The line of an event, which is used up. `at` is in seconds since 1970."""
+        """Return the line for an event, which may be modified. `at` is in seconds since 1970."""
 
     def render_all(self, records: Sequence[Record], times: Sequence[float]) -> list[str]:
-        """The lines of records of one kind."""
+        """Return the lines for records of one class."""
         return [
             self.render("info", {**msgspec.structs.asdict(record), "event": record.event}, at)
             for record, at in zip(records, times, strict=True)
@@ -47,7 +47,7 @@ class LineFormat(ABC):
 
 
 class JsonFormat(LineFormat):
-    """One object in each line."""
+    """One JSON object per line."""
 
     _encode = json.JSONEncoder(default=repr).encode
 
@@ -75,7 +75,7 @@ class TextFormat(LineFormat):
         return "\n".join(map(_printable, lines))
 
     def render_all(self, records: Sequence[Record], times: Sequence[float]) -> list[str]:
-        """Records are a table, which is formatted by columns: Python does not loop over values."""
+        """Format records column by column, which avoids a Python loop over every value."""
         first, count = records[0], len(records)
         if count == 1:
             return super().render_all(records, times)
@@ -113,7 +113,7 @@ class LineTimestamp:
         self._second, self._text = -1, ""
 
     def at(self, now: float) -> str:
-        """The time of `now` seconds since 1970."""
+        """Format a time that is given in seconds since 1970."""
         second = int(now)
         if second != self._second:
             self._second, self._text = second, time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
@@ -129,7 +129,7 @@ def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
 
 
 def _is_plain(text: str) -> bool:
-    """Printable ASCII; for long text quicker than `isprintable`."""
+    """Return True for printable ASCII. This is faster than `isprintable` for long text."""
     return text.isascii() and not text.encode().translate(None, _PRINTABLE)
 
 
@@ -152,7 +152,7 @@ def _show(value: object) -> str:
 
 
 def _show_all(values: Sequence[Any]) -> Iterable[str]:
-    """`_show` for each value of a field; most columns of texts are all sentences or all words."""
+    """Apply `_show` to a column of values, with shortcuts for columns where all or none need quotes."""
     if not isinstance(values[0], str) or all(map(contains, values, repeat(" "))):
         return map(repr, values)
     return map(_show, values) if _needs_quotes("".join(values)) else values

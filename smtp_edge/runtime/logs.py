@@ -30,7 +30,7 @@ from smtp_edge.runtime.log_formats import ColouredFormat, JsonFormat, LineFormat
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 GATHER_S = 0.02
 BUSY_LINES, BUSY_GATHER_S = 10, 0.08
-"""If so many lines have come by then, more are collected for this time."""
+"""If `BUSY_LINES` lines have arrived after `GATHER_S`, collecting continues for `BUSY_GATHER_S`."""
 GATHER_LINES_MAX = 500
 
 Deferred = tuple[Record, float]
@@ -76,7 +76,7 @@ class Outlet:
         """The event loop that will write the collected lines."""
 
     def write_soon(self, line: str | Deferred) -> None:
-        """Write the line with those that follow soon; at once without an event loop."""
+        """Write the line together with the lines that follow soon, or at once if no event loop runs."""
         self._lines.append(line)
         if len(self._lines) >= GATHER_LINES_MAX:
             self.flush()
@@ -131,27 +131,28 @@ class Leveled(structlog.BoundLoggerBase):
     writes_info: ClassVar[bool] = False
 
     def write_record(self, record: Record) -> None:
-        """See `record_writer`."""
+        """Log a record at the level `info`. Its line is formatted when it is written."""
         if Leveled.writes_info:
             _OUTLET.write_soon((record, time.time()))
 
 
 def record_writer(log: Any) -> Callable[[Record], None]:
-    """A function that logs records at the level `info`. A node composes their lines when it writes them.
+    """Return a function that logs records at the level `info`.
 
-    Where others have configured structlog, such as the simulator, it calls `log.info`.
+    In a node, their lines are formatted when they are written. If somebody else has configured structlog, as the
+    simulator does, the function calls `log.info`.
     """
     own = getattr(log, "write_record", None)
     return own or (lambda record: log.info(record.event, **msgspec.structs.asdict(record)))
 
 
 def round_s(seconds: float, parts: int = 10_000) -> float:
-    """A duration for a record, in whole parts of a second; `round` is slower."""
+    """Round a duration to a multiple of 1/`parts` seconds. This is faster than `round`."""
     return (seconds * parts + 0.5) // 1 / parts
 
 
 def _compose(lines: list[str | Deferred], form: LineFormat) -> list[str]:
-    """All lines as text, in their order. Those of the same event are composed together."""
+    """Return all lines as text, in order. Records of the same event are formatted together."""
     groups = defaultdict[str, list[Deferred]](list)
     for line in lines:
         if isinstance(line, tuple):
@@ -161,7 +162,7 @@ def _compose(lines: list[str | Deferred], form: LineFormat) -> list[str]:
 
 
 _STEPS: list[structlog.typing.Processor] = []
-"""Processors of a line. Loggers keep this list, so that a change of it affects all of them."""
+"""The processors of structlog. Loggers keep a reference to this list, so changing it affects all of them."""
 _OUTLET = Outlet(Lossy(sys.stderr))
 
 

@@ -7,7 +7,7 @@
                 0 if the disk fails
     overloaded  from headroom 0 until it has been 200 for 5 seconds; this time doubles with each relapse
 
-An overloaded node answers clients and peers 452 at MAIL. Peers also hear of it by gossip and stop sending. Before that
+An overloaded node answers clients and peers 452 at MAIL. Peers also learn of it by gossip and stop sending. Before that
 they send fewer messages at once, in proportion to the advertised headroom."""
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ class Readings:
     trouble: str = ""
     """What is wrong with the store; empty if nothing is."""
     refusing: bool = True
-    """Whether the store accepts nothing because of it."""
+    """True if the store accepts no mail because of `trouble`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Overload:
-    """How much more this node can take."""
+    """How much more mail this node can accept."""
 
     headroom_permille: int = FULL_PERMILLE
     """As advertised to peers."""
@@ -87,7 +87,7 @@ class OverloadGauge:
         self._limits = limits
 
     def read(self, readings: Readings, now: float) -> Overload:
-        """The state after a measurement at `now` (monotonic seconds)."""
+        """Return the node's state after a measurement at `now` (monotonic seconds)."""
         headroom, reason = find_tightest(self._limits, readings)
         overloaded = self._judge(headroom, now)
         if overloaded and headroom and self._overload.overloaded:
@@ -122,7 +122,7 @@ class OverloadGauge:
 
 
 def find_tightest(limits: OverloadLimits, readings: Readings) -> tuple[int, str]:
-    """The smallest headroom in permille, and the resource that it belongs to."""
+    """Return the smallest headroom in permille, and a description of that resource."""
     if readings.trouble and readings.refusing:
         return 0, readings.trouble
     found = [(_of_disk(limits, readings), f"{_size(readings.free_bytes)} free on the disk of node.data_dir")]
@@ -145,7 +145,7 @@ def _of_fill(used: int, most: int) -> int:
 
 
 def _clamp(share: float) -> int:
-    """A share in permille, rounded up, so that only an exhausted resource gives 0."""
+    """Convert a share to permille. It is rounded up, so that only an exhausted resource gives 0."""
     return FULL_PERMILLE if share >= 1 else max(0, math.ceil(share * FULL_PERMILLE))
 
 

@@ -57,7 +57,7 @@ class OverloadMonitor:
         self._gauge.configure(self._limits)
 
     def refuse(self, size_bytes: int) -> Reply | None:
-        """The reply to MAIL for a message that could not be stored, or None. Uses the last measurement."""
+        """Return the reply that refuses a message of this size at MAIL, or None if the last measurement found room."""
         if self.pressure.overloaded or self.readings.free_bytes - size_bytes < self._limits.free_bytes_min:
             return NO_ROOM
         return None
@@ -91,13 +91,13 @@ class OverloadMonitor:
 
 
 def build_limits(settings: QueueSettings, workers: int = 1) -> OverloadLimits:
-    """Overload limits of one of `workers` processes."""
+    """Return the overload limits for one of `workers` processes."""
     memory_bytes_max = settings.memory_bytes_max or int(MEMORY_SHARE * find_memory_limit() / workers)
     return OverloadLimits(settings.free_bytes_min, settings.entries_max, memory_bytes_max)
 
 
 def read_memory() -> int:
-    """Resident memory of this process in bytes; 0 if unknown."""
+    """Return the resident memory of this process in bytes, or 0 if it is unknown."""
     try:
         return int(_STATM.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except (OSError, ValueError, IndexError):
@@ -105,7 +105,7 @@ def read_memory() -> int:
 
 
 def find_memory_limit() -> int:
-    """Memory that this process may use at most, in bytes; 0 if unknown."""
+    """Return the most memory that this process may use in bytes, or 0 if it is unknown."""
     found = []
     for path in _GROUP_LIMITS:
         try:

@@ -10,9 +10,9 @@ _PYENV = re.compile(r"--prefix=[^' ]*/\.?pyenv/versions/")
 
 
 def is_slow_build(options: str, flags: str) -> bool:
-    """Judge by the words of `configure` and the flags of the compiler; False if they do not tell for certain.
+    """Return True if the `configure` options and compiler flags show for certain that the build is not optimised.
 
-    Debian optimises without `--enable-optimizations`, and so may others. pyenv does so only with that option.
+    Debian optimises without `--enable-optimizations`, and others may too. pyenv does so only with that option.
     """
     levels = re.findall(r"(?<!\S)-O\S*", flags)
     if "--with-pydebug" in options or levels[-1:] == ["-O0"]:
@@ -21,6 +21,6 @@ def is_slow_build(options: str, flags: str) -> bool:
 
 
 def has_slow_python() -> bool:
-    """The same, about the Python that runs this."""
+    """Return True if the running interpreter was certainly built without optimisation."""
     options, flags = sysconfig.get_config_vars("CONFIG_ARGS", "PY_CFLAGS")
     return is_slow_build(str(options or ""), str(flags or ""))

@@ -16,16 +16,16 @@ import struct
 from collections.abc import Callable, Iterator
 
 SOCKET, WATCHDOG = "NOTIFY_SOCKET", "WATCHDOG_USEC"
-"""Variables of the environment that the manager sets."""
+"""Environment variables that the service manager sets."""
 REPORT_S = 10.0
-"""Between two reports, at most; half of what a watchdog allows if that is less."""
+"""Longest time between two reports. With a watchdog, half of its limit is used if that is shorter."""
 REPORT_BYTES_MAX = 4096
 _CREDENTIALS = struct.Struct("3i")
 """Process, user and group, as the kernel adds them."""
 
 
 def notify(*lines: str) -> None:
-    """Report to the manager. Nothing happens without one, or if it does not listen."""
+    """Send lines to the service manager. Nothing happens if there is none or it does not listen."""
     path = os.environ.get(SOCKET, "")
     if not path:
         return
@@ -36,7 +36,7 @@ def notify(*lines: str) -> None:
 
 
 async def report_alive(status: Callable[[], str]) -> None:
-    """Report from the event loop, until cancelled: a loop that hangs sends nothing."""
+    """Send a watchdog report regularly, until cancelled. If the event loop hangs, the reports stop."""
     pause_s = find_pause_s(os.environ.get(WATCHDOG, ""))
     while True:
         notify("WATCHDOG=1", f"STATUS={status()}")
@@ -44,7 +44,7 @@ async def report_alive(status: Callable[[], str]) -> None:
 
 
 def find_pause_s(watchdog_us: str) -> float:
-    """Seconds between two reports, for a watchdog's limit in microseconds; empty for none."""
+    """Return the seconds between two reports. `watchdog_us` is the watchdog's limit in microseconds, or empty."""
     return min(int(watchdog_us) / 2e6, REPORT_S) if watchdog_us.isdecimal() and int(watchdog_us) else REPORT_S
 
 
@@ -58,7 +58,7 @@ class ChildReports:
         self.address = "@" + os.fsdecode(self._socket.getsockname()[1:])
 
     def fileno(self) -> int:
-        """The socket's descriptor, for `select`."""
+        """Return the socket's descriptor, for `select`."""
         return self._socket.fileno()
 
     def close(self) -> None:
@@ -66,7 +66,7 @@ class ChildReports:
         self._socket.close()
 
     def read(self) -> Iterator[tuple[int, list[str]]]:
-        """Process and lines of each report that has come."""
+        """Yield the process id and the lines of each report that has arrived."""
         while True:
             try:
                 text, extra, _, _ = self._socket.recvmsg(REPORT_BYTES_MAX, socket.CMSG_SPACE(_CREDENTIALS.size))

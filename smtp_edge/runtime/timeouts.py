@@ -4,7 +4,7 @@
         ...                     TimeoutError
 
     async with within(300, again=until_when):
-        ...                     the same, but when the time is over it counts what `until_when` says then
+        ...                     TimeoutError, unless `until_when` then returns a later deadline
 
 A timer of the event loop for each message would cost more than the rest of its handling. Here one timer checks all
 timeouts of a loop ten times a second, while there are any."""
@@ -47,7 +47,7 @@ class within:
     _current: _Watch | None = None
 
     def __init__(self, delay_s: float, again: Callable[[], float] | None = None) -> None:
-        """`again`: when the time is over, the moment of the loop's clock until which it goes on, if that is later."""
+        """Set the timeout. When it is over, `again` may extend it by returning a later time of the loop's clock."""
         self.delay_s, self.again, self._expired = delay_s, again, False
 
     async def __aenter__(self) -> None:

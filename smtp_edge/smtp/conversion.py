@@ -164,7 +164,7 @@ class _Converter:
         start, in_part = 0, False
         for found in re.finditer(rb"--%s(--)?[ \t]*(?:\r\n|\Z)" % re.escape(boundary), body):
             end = max(start, found.start() - 2)  # the CRLF before a delimiter belongs to the delimiter
-            if body[end : found.start()] not in (b"", b"\r\n"):
+            if bytes(body[end : found.start()]) not in (b"", b"\r\n"):
                 continue
             yield from self.convert_entity(body[start:end], depth) if in_part else self._to_plain(body[start:end])
             yield bytes(body[end : found.end()])
@@ -205,9 +205,9 @@ def _decode_base64(body: bytes) -> bytes:
 
 def _split(content: memoryview) -> tuple[list[bytes], bytes, memoryview]:
     """Return the header fields, the empty line and the body. Content that begins with no field has no header."""
-    if content[:2] == b"\r\n":
+    if bytes(content[:2]) == b"\r\n":
         return [], b"\r\n", content[2:]
-    if not _FIELD_NAME.match(content) and content[:5] != b"From ":  # the first line of an mbox file
+    if not _FIELD_NAME.match(content) and bytes(content[:5]) != b"From ":  # the first line of an mbox file
         return [], b"", content
     found = _EMPTY_LINE.search(content)
     if found is None:

@@ -16,7 +16,7 @@ from smtp_edge.cli.watch.health_findings import OK, SEVERITY, UNKNOWN, Bounds, F
 WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 UNITS = {"oldest": "s", "headroom": "%", "accepted": "c", "relayed": "c"}
 QUESTIONS: dict[str, dict[str, Any]] = {"GetStatus": {}, "GetQueue": {"limit": 1}, "GetRoutes": {}, "ListNodes": {}}
-"""Calls and their requests; of the queue only the totals are needed."""
+"""The admin calls to make, with their requests. Only the totals of the queue are needed."""
 
 
 @click.command("health")
@@ -36,7 +36,7 @@ def health(
     admin: str | None,
     as_json: bool,
 ) -> None:
-    """Is the node well? One line and performance data; ends with 0, 1, 2 or 3 as monitoring plugins do."""
+    """Check the node and print one line with performance data. Exits with 0, 1, 2 or 3, as monitoring plugins do."""
     try:
         asked = ask_all(config, admin, _ask)
     except SystemExit:  # the configuration was refused, and why has been said

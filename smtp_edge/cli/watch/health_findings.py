@@ -1,8 +1,9 @@
-"""What is wrong with a node, by its own answers, and figures for monitoring. Pure.
+"""Finds what is wrong with a node in its answers to admin calls, and computes figures for monitoring. Pure.
 
 critical    the node does not answer or takes no mail; its disk fails; mail waits that no next hop can take;
             two machines use one key; a certificate is about to end
 warning     a node or an exit is down; little headroom; damaged mail; a drain; a refused reload; a certificate ends soon
+either      a part of the node reports a problem (`runtime.problems`), and chooses the level
 unknown     this command could not ask: no configuration, not permitted
 """
 
@@ -19,17 +20,17 @@ from smtp_edge.cli.watch.status_text import ONE_COPY, SENDS_NOTHING
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
 SEVERITY = (OK, WARNING, UNKNOWN, CRITICAL)
-"""From what is well to what is worst."""
+"""The levels from best to worst."""
 LITTLE_HEADROOM_PERMILLE = 500
 CERTIFICATE_DAYS_CRITICAL = 7
 OPEN_STATES = ("up", "unknown", "suspect")
-"""Of a next hop that takes mail."""
+"""States of a next hop that accepts mail."""
 REFUSING = "refusing"
-"""Of one that answers, and refuses all sessions or the mail of a class."""
+"""The state of a next hop that answers, but refuses all sessions or all mail of a class."""
 CLOSED_VERDICTS = ("edge-down", "policy", "no-path", "no-transit", "draining", "pinned-elsewhere")
-"""On next hops that take no mail of a class until something changes."""
+"""Verdicts which mean that a next hop gets no mail of a class until something changes."""
 ELSEWHERE_VERDICTS = ("policy", "pinned-elsewhere")
-"""On next hops that mail of a class does not use, whatever their state."""
+"""Verdicts which mean that a class does not use a next hop, whatever the hop's state is."""
 UNROUTABLE = "unroutable:"
 """The class of waiting mail that no [[route]] accepts any more."""
 
@@ -53,7 +54,10 @@ class Bounds:
 
 
 def judge_worker(answer: WorkerAnswer, bounds: Bounds) -> Iterator[Finding]:
-    """One that does not answer is a fault of the whole node; what the others find bears their names."""
+    """Yield the findings about one worker, with its name.
+
+    A worker that does not answer is a fault of the whole node.
+    """
     if answer.value is None:
         critical = answer.code in (EXIT_UNREACHABLE, EXIT_TRY_AGAIN)  # to try again: its queue cannot be read now
         yield Finding(CRITICAL if critical else UNKNOWN, answer.trouble)
@@ -63,7 +67,7 @@ def judge_worker(answer: WorkerAnswer, bounds: Bounds) -> Iterator[Finding]:
 
 
 def find_all(answers: dict[str, Any], bounds: Bounds) -> Iterator[Finding]:
-    """Everything that is not as it should be."""
+    """Yield everything that is wrong, given the answers of one worker."""
     status, queue = answers["GetStatus"], answers["GetQueue"]
     yield from _judge_node(status)
     yield from _judge_queue(queue, bounds)
@@ -84,7 +88,7 @@ def _judge_members(nodes: Iterable[Any]) -> Iterator[Finding]:
 
 
 def _describe_away(node: Any) -> str:
-    """A dead node may hold mail that nobody else has."""
+    """Name an unreachable node and count its waiting mail, which perhaps no other node has."""
     count = sum(item.count for item in node.waiting)
     return f"{node.name} ({count_of(count, 'delivery', 'deliveries')} waited there)" if count else str(node.name)
 
@@ -132,7 +136,10 @@ def _compare(value: float, warning: float | None, critical: float | None, text: 
 
 
 def _judge_routes(answer: Any, waiting: Mapping[str, int]) -> Iterator[Finding]:
-    """`waiting`: deliveries by class, deferred ones included: they are stuck as well."""
+    """Yield findings about stuck classes and closed hops.
+
+    `waiting` counts deliveries by class, including deferred ones.
+    """
     routes = {route.class_id: route for route in answer.routes}
     for class_id, count in waiting.items():
         route = routes.get(class_id)
@@ -149,15 +156,15 @@ def _judge_routes(answer: Any, waiting: Mapping[str, int]) -> Iterator[Finding]:
 
 
 def has_way_out(route: Any) -> bool:
-    """True if a next hop may take mail of the class, now or when it has a free slot.
+    """Return True if a next hop may accept mail of the class, now or when it has a free slot.
 
-    The rule that decides now says less: while a dead host is tried again, it is not a hold for a moment.
+    The route's current decision cannot tell this: it stops being a hold whenever a dead host is being retried.
     """
     return any(hop.state in OPEN_STATES and hop.verdict not in CLOSED_VERDICTS for hop in route.next_hops)
 
 
 def measure_all(workers: list[dict[str, Any]]) -> dict[str, float]:
-    """Performance data of all workers together: sums, but for the worst of what is no count, and for the cluster."""
+    """Combine the performance data of all workers. Counts are added; the values in `WORST` take the worst worker's."""
     measured = [measure(answers) for answers in workers]
     joined = dict(measured[0]) if measured else {}
     for more in measured[1:]:
@@ -170,7 +177,7 @@ WORST: dict[str, Callable[[float, float], float]] = {"oldest": max, "headroom": 
 
 
 def measure(answers: dict[str, Any]) -> dict[str, float]:
-    """Performance data."""
+    """Return the performance data of one worker."""
     status, queue = answers["GetStatus"], answers["GetQueue"]
     return {
         "waiting": sum(item.count for item in queue.classes),
