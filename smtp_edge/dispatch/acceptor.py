@@ -11,24 +11,21 @@ import asyncio
 import heapq
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
-from datetime import datetime, timedelta
 
 import structlog
 
-from router.policy import DestinationClass, RouteTable
-from smtp_edge.config.settings import QueueSettings
-from smtp_edge.dispatch.attempts import AttemptObserver
+from router.policy import DestinationClass
+from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.new_entry import build_entry
-from smtp_edge.dispatch.originator import group
+from smtp_edge.dispatch.originator import Originator, group
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
 from smtp_edge.queue.classify import EXPANSION, OWN_CLASSES, REFUSED, Classifier, Groups, routed_bytes
-from smtp_edge.queue.entry import IS_CLAIMED, Claim, DeliveryState, NewEntry, Stored, utc_now
+from smtp_edge.queue.entry import IS_CLAIMED, Claim, DeliveryState, NewEntry, Stored
 from smtp_edge.queue.errors import NextHopRefusal
-from smtp_edge.queue.spool import Spool, SpoolWriter
-from smtp_edge.queue.store import MessageStore, StoreDoubt, StoreError, StoreFull
+from smtp_edge.queue.spool import SpoolWriter
+from smtp_edge.queue.store import StoreDoubt, StoreError, StoreFull
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
-from smtp_edge.runtime.counters import Counters
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkFailure
 
@@ -44,41 +41,14 @@ TOLD_KEPT_S = 0.01
 class QueueAcceptor:
     """Stores what listeners receive and hands it to the dispatcher."""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        spool: Spool,
-        table: RouteTable,
-        dispatcher: Dispatcher,
-        observer: AttemptObserver,
-        *,
-        node_id: str,
-        hostname: str,
-        settings: QueueSettings,
-        counters: Counters,
-        backlogs: Callable[[], Mapping[str, int]],
-        new_queue_id: Callable[[datetime], str],
-        refuse: Callable[[int], Reply | None],
-        now: Callable[[], float],
-        clock: Callable[[], datetime] = utc_now,
-        on_late: Callable[[], None] = lambda: None,
-    ) -> None:
-        """`on_late` is called if the routes changed while a message was being stored."""
-        self._store = store
-        self._spool = spool
+    def __init__(self, context: Context, dispatcher: Dispatcher, refuse: Callable[[int], Reply | None]) -> None:
+        """`refuse` receives the size of a message, and returns a refusal if the node has no room for it."""
+        self._context = context
+        self._configuration, self._store = context.configuration, context.store
         self._dispatcher = dispatcher
-        self._observer = observer
-        self._node_id = node_id
-        self._counters = counters
-        self._backlogs = backlogs
-        self._new_queue_id = new_queue_id
         self.admit = self._refuse = refuse
-        """At MAIL, with the size: refuse early what could not be stored."""
-        self._now = now
-        self._clock = clock
-        self._on_late = on_late
-        self.draining = False
-        """Peers' mail is refused. Most peers know it from gossip and send none."""
+        """Called at MAIL with the declared size, to refuse early what could not be stored."""
+        self._draining = False
         self._answering: set[asyncio.Task[Reply]] = set()
         """The event loop holds only weak references to tasks."""
         self._largest: list[str] = []
@@ -86,12 +56,10 @@ class QueueAcceptor:
         self._told: dict[tuple[str, ...], str] = {}
         """What peers hear of the backlogs, by the classes of their message; until `_told_until`."""
         self._told_until = float("-inf")
-        self.configure(table, hostname=hostname, settings=settings)
 
-    def configure(self, table: RouteTable, *, hostname: str, settings: QueueSettings) -> None:
-        """Use these routes and settings from the next recipient on."""
-        self.sorter, self._hostname = Classifier(table, hostname), hostname
-        self._lifetime = timedelta(seconds=settings.lifetime_s)
+    def set_draining(self, draining: bool) -> None:
+        """Begin or end refusing the mail of peers. Most peers learn of a drain from gossip and send none."""
+        self._draining = draining
 
     def for_peers(self) -> PeerAcceptor:
         """The acceptor of the peers' listener."""
@@ -104,9 +72,11 @@ class QueueAcceptor:
 
         `size_bytes`: as MAIL declared it.
         """
-        if self._dispatcher.sinks.expanders and not client.peer_id and self._may_expand(recipient):
+        if self._configuration.sinks.expanders and not client.peer_id and self._may_expand(recipient):
             return None
-        found = self.sorter.classify(recipient, routed_bytes(size_bytes, bool(client.peer_id)), sender, client.user)
+        found = self._configuration.classifier.classify(
+            recipient, routed_bytes(size_bytes, bool(client.peer_id)), sender, client.user
+        )
         if found is None:
             if client.peer_id:
                 return Reply(451, "no route to this destination here", "4.4.4")
@@ -115,14 +85,14 @@ class QueueAcceptor:
 
     def class_of(self, recipient: Recipient) -> str:
         """The class of a report: one to a list is for the list to read."""
-        return EXPANSION if self._may_expand(recipient) else self.sorter.class_of(recipient.domain)
+        return EXPANSION if self._may_expand(recipient) else self._configuration.classifier.class_of(recipient.domain)
 
     def _may_expand(self, recipient: Recipient) -> bool:
-        return any(binding.rule.may_take(recipient) for binding in self._dispatcher.sinks.expanders)
+        return any(binding.rule.may_take(recipient) for binding in self._configuration.sinks.expanders)
 
     def spool(self) -> SpoolWriter:
         """A writer for a large body while it arrives."""
-        return self._spool.begin()
+        return self._context.spool.begin()
 
     async def accept(self, message: ReceivedMessage) -> Reply:
         """Call `receive` and wait for the reply."""
@@ -141,34 +111,34 @@ class QueueAcceptor:
             self._answer_later(self._refuse_for(error, message), on_reply)
 
     def _receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
-        sorter, groups = self.sorter, self._group(message)
+        classifier, groups = self._configuration.classifier, self._group(message)
         refusal = self._check_size(message, groups)
         if refusal is not None:
             self._answer_later(self._give_up(message, refusal), on_reply)
             return
         at_once = self._may_be_claimed(message, groups)
         new = self._build(message, groups, claimed=at_once)
-        passage = None
+        cut_through = None
         if at_once and self._may_pass(new, message):
-            passage = self._store.begin(new, self._token(message.transfer))
-        if passage is None:
-            self._answer_later(self._keep(message, new, sorter, claim=at_once), on_reply)
+            cut_through = self._store.begin(new, self._token(message.transfer))
+        if cut_through is None:
+            self._answer_later(self._keep(message, new, classifier, claim=at_once), on_reply)
             return
 
         def answer(outcome: bool | StoreError) -> None:
-            if self.sorter is not sorter:
-                self._on_late()
+            if self._configuration.classifier is not classifier:
+                self._context.reclassify()
             if isinstance(outcome, StoreError):
                 self._answer_later(self._refuse_for(outcome, message), on_reply)
                 return
-            self._counters.accepted += 1
-            self._counters.passed += outcome
+            self._context.counters.accepted += 1
+            self._context.counters.passed += outcome
             on_reply(self._reply(message, new, "queued as", new.entry.queue_id))
 
-        passage.on_answer, passage.answers_refusals = answer, message.stranger
+        cut_through.on_answer, cut_through.answers_refusals = answer, message.stranger
         if message.transfer is None:
-            self._observer.arrived(new.deliveries[0].class_id)
-        self._dispatcher.submit_soon(passage.claims[0])
+            self._context.observer.arrived(new.deliveries[0].class_id)
+        self._dispatcher.submit_soon(cut_through.claims[0])
 
     def _answer_later(self, work: Coroutine[None, None, Reply], on_reply: Callable[[Reply], None]) -> None:
         """Run work that waits for the disk in a task, and pass its reply to `on_reply`."""
@@ -183,7 +153,7 @@ class QueueAcceptor:
         self._answering.add(task)
         task.add_done_callback(answer)
 
-    async def _keep(self, message: ReceivedMessage, new: NewEntry, sorter: Classifier, *, claim: bool) -> Reply:
+    async def _keep(self, message: ReceivedMessage, new: NewEntry, classifier: Classifier, *, claim: bool) -> Reply:
         """Store a message before it is attempted."""
         try:
             closed = self._close_to_peers(message) if message.client.peer_id else None
@@ -193,25 +163,25 @@ class QueueAcceptor:
         except StoreError as error:
             return await self._refuse_for(error, message)
         finally:
-            if self.sorter is not sorter:
-                self._on_late()
+            if self._configuration.classifier is not classifier:
+                self._context.reclassify()
         if stored.duplicate_of:
-            await self._spool.discard(message.data)
-            self._counters.duplicates_dropped += 1
+            await self._context.spool.discard(message.data)
+            self._context.counters.duplicates_dropped += 1
             log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
             return self._reply(message, new, "already have it as", stored.duplicate_of)
-        self._counters.accepted += 1
+        self._context.counters.accepted += 1
         self._take_over(new, stored.claims, submitted=message.transfer is None)
         return self._reply(message, new, "queued as", new.entry.queue_id)
 
     async def _give_up(self, message: ReceivedMessage, refusal: Reply) -> Reply:
-        await self._spool.discard(message.data)
+        await self._context.spool.discard(message.data)
         return refusal
 
     async def _refuse_for(self, error: Exception, message: ReceivedMessage) -> Reply:
         """The message is not here. Its file is removed, unless the disk may have an entry that names it."""
         if not isinstance(error, StoreDoubt):
-            await self._spool.discard(message.data)
+            await self._context.spool.discard(message.data)
         return _explain(error)
 
     def _may_be_claimed(self, message: ReceivedMessage, groups: Groups) -> bool:
@@ -228,33 +198,31 @@ class QueueAcceptor:
 
     async def originate(self, mail: Mail, client: str) -> str:
         """Store a message that begins here; its queue id. StoreError: nothing was stored."""
-        dispatcher = self._dispatcher
-        assert dispatcher.originator is not None
         try:
-            new = await dispatcher.originator.make(mail, dispatcher.sinks, self._clock(), client)
+            new = await Originator(self._context).make(mail, self._configuration.sinks, self._context.clock(), client)
         except SinkFailure as failure:
             raise StoreError(str(failure)) from failure
         try:
-            at_once = dispatcher.has_room([delivery.class_id for delivery in new.deliveries])
+            at_once = self._dispatcher.has_room([delivery.class_id for delivery in new.deliveries])
             stored = await self._put(new, None, claim=at_once)
         except StoreError as error:
             if not isinstance(error, StoreDoubt):
-                await self._spool.discard(new.entry.data)
+                await self._context.spool.discard(new.entry.data)
             raise
-        self._counters.accepted += 1
+        self._context.counters.accepted += 1
         self._take_over(new, stored.claims, submitted=True)
         return new.entry.queue_id
 
     def _close_to_peers(self, message: ReceivedMessage) -> Reply | None:
         """The refusal of a peer's message while this relay drains or is full."""
-        return DRAINED if self.draining else self._refuse(message.data.size_bytes)
+        return DRAINED if self._draining else self._refuse(message.data.size_bytes)
 
     async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
         """True if the peer sent the message before: the answer keeps it from sending it elsewhere."""
         return transfer is not None and bool(await self._store.find_accepted(new, self._token(transfer)))
 
     def _token(self, transfer: Transfer | None) -> str:
-        return accept_token(transfer, self._node_id) if transfer else ""
+        return accept_token(transfer, self._context.node_id) if transfer else ""
 
     async def _put(self, new: NewEntry, transfer: Transfer | None, *, claim: bool) -> Stored:
         return await self._store.put(new, accept_token=self._token(transfer), claim=claim)
@@ -262,7 +230,7 @@ class QueueAcceptor:
     def _take_over(self, new: NewEntry, claims: Sequence[Claim], *, submitted: bool) -> None:
         for delivery in new.deliveries:
             if submitted:
-                self._observer.arrived(delivery.class_id)
+                self._context.observer.arrived(delivery.class_id)
         if claims:
             self._dispatcher.submit(claims)
         else:
@@ -293,15 +261,15 @@ class QueueAcceptor:
 
     def _build(self, message: ReceivedMessage, groups: Groups, *, claimed: bool) -> NewEntry:
         """`claimed`: store its deliveries as claimed."""
-        at = self._clock()
+        at = self._context.clock()
         return build_entry(
             message,
             groups,
-            queue_id=self._new_queue_id(at),
+            queue_id=self._context.new_queue_id(at),
             at=at,
-            node_id=self._node_id,
-            hostname=self._hostname,
-            lifetime=self._lifetime,
+            node_id=self._context.node_id,
+            hostname=self._configuration.hostname,
+            lifetime=self._configuration.lifetime,
             fresh=IS_CLAIMED if claimed else DeliveryState.QUEUED,
         )
 
@@ -310,10 +278,18 @@ class QueueAcceptor:
             gone = {item for item, _ in message.refused}
             left = tuple(item for item in message.envelope.recipients if item not in gone)
             message = replace(message, envelope=replace(message.envelope, recipients=left), refused=())
-        if self._dispatcher.sinks.expanders and not message.client.peer_id:
-            return group(self.sorter, self._dispatcher.sinks, message.envelope, message.data, message.client.user)
+        if self._configuration.sinks.expanders and not message.client.peer_id:
+            return group(
+                self._configuration.classifier,
+                self._configuration.sinks,
+                message.envelope,
+                message.data,
+                message.client.user,
+            )
         size_bytes = routed_bytes(message.data.size_bytes, bool(message.client.peer_id))
-        return self.sorter.group(message.envelope.recipients, size_bytes, message.envelope.sender, message.client.user)
+        return self._configuration.classifier.group(
+            message.envelope.recipients, size_bytes, message.envelope.sender, message.client.user
+        )
 
     def _reply(self, message: ReceivedMessage, new: NewEntry, words: str, queue_id: str) -> Reply:
         text = f"Ok: {words} {queue_id}"
@@ -323,7 +299,7 @@ class QueueAcceptor:
 
     def _told_backlogs(self, new: NewEntry) -> str:
         """Cached for an instant, in which many messages may come."""
-        now, own = self._now(), tuple([delivery.class_id for delivery in new.deliveries])
+        now, own = self._context.now(), tuple([delivery.class_id for delivery in new.deliveries])
         if now >= self._told_until:
             self._told_until, self._told = now + TOLD_KEPT_S, {}
         text = self._told.get(own)
@@ -332,14 +308,14 @@ class QueueAcceptor:
         return text
 
     def _describe_backlogs(self, own: Sequence[str]) -> str:
-        backlogs = self._backlogs()
+        backlogs = self._store.moving()
         others = [name for name in self._largest_backlogs(backlogs) if name not in own]
         named = [*own, *others][:BACKLOGS_TOLD_MAX]
         return " ".join(f"{name}={backlogs.get(name, 0)}" for name in named)
 
     def _largest_backlogs(self, backlogs: Mapping[str, int]) -> list[str]:
         """Classes with the most mail, cached for a moment: there may be thousands, and each peer's message needs it."""
-        now = self._now()
+        now = self._context.now()
         if now - self._largest_at >= LARGEST_KEPT_S:
             order = heapq.nsmallest(BACKLOGS_TOLD_MAX, backlogs, key=lambda name: (-backlogs[name], name))
             self._largest, self._largest_at = order, now

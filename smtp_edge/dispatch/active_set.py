@@ -15,7 +15,7 @@ from smtp_edge.queue.fair_share import FairShare
 class ActiveSet:
     """At most `limit` deliveries, apart from those that must be taken over at once."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: Callable[[], int]) -> None:
         self.limit = limit
         self._held: dict[Key, WaitingDelivery] = {}
         self._taken: dict[str, int] = {}
@@ -61,11 +61,11 @@ class ActiveSet:
     @property
     def free(self) -> int:
         """How many more deliveries may be added; negative if more than `limit` were taken over."""
-        return self.limit - len(self._held)
+        return self.limit() - len(self._held)
 
     def admits(self, class_ids: Iterable[str]) -> bool:
         """True if one more delivery of each class may be added, as `FairShare` divides the places."""
-        free = self.limit - len(self._held)
+        free = self.limit() - len(self._held)
         for class_id in class_ids:
             if self._taken.get(class_id, 0) >= free:
                 return False
@@ -81,7 +81,7 @@ class ActiveSet:
 
     def early_free(self) -> int:
         """How many more deliveries that are not due may be added: half of the places is for due mail."""
-        return self.limit // 2 - sum(waiting.early for waiting in self._held.values())
+        return self.limit() // 2 - sum(waiting.early for waiting in self._held.values())
 
     def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
         """True if an unwanted delivery is in memory, waiting or under way."""

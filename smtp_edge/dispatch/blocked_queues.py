@@ -5,64 +5,62 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection
 
-from smtp_edge.dispatch.class_queues import ClassQueue, ClassQueues, Line
-from smtp_edge.dispatch.tasks import Tasks
+from smtp_edge.dispatch.class_queues import ClassQueue, ClassQueues
+from smtp_edge.dispatch.context import Context
 
-FEW_LINES, PER_LINE_S = 20, 0.001
-"""Beyond so many waiting classes they are asked again so much later each."""
+FEW_QUEUES, PER_QUEUE_S = 20, 0.001
+"""With more than `FEW_QUEUES` blocked queues, passes over all of them are `PER_QUEUE_S` per queue apart."""
 
 
 class BlockedQueues:
-    """The queues whose mail waits for a change. `serve` is called with each of them."""
+    """Decides when the queues that wait for a free slot or a working link are served again."""
 
-    def __init__(
-        self, lines: ClassQueues, tasks: Tasks, now: Callable[[], float], serve: Callable[[Line, ClassQueue], None]
-    ) -> None:
-        self._lines = lines
-        self._tasks = tasks
-        self._now = now
+    def __init__(self, context: Context, queues: ClassQueues, serve: Callable[[ClassQueue], None]) -> None:
+        self._context = context
+        self._queues = queues
         self._serve = serve
-        self._news, self._back, self._asking, self._asked_until = False, set[str](), False, -math.inf
-        """What blocked mail is asked again for, whether that is to happen later, and when at the earliest."""
+        self._news, self._back = False, set[str]()
+        """The arguments of `ask_again`, collected for the next pass."""
+        self._pass_planned, self._next_pass_at = False, -math.inf
 
     def ask_again(self, *, news: bool = False, back: Collection[str] = ()) -> None:
-        """A slot or a link changed: try blocked deliveries again, the class with the most first.
+        """Serve all blocked queues again, the longest first.
 
-        With `news` (a link opened or closed) deliveries that back off are tried, too. Back-offs from hops that are
-        `back` end.
+        With `news` (a link opened or closed), deliveries that back off are tried, too. `back` names hops that are up
+        again; back-offs from them end.
         """
-        if not self._lines:
+        if not self._queues:
             return
         self._news |= news
         self._back.update(back)
-        wait_s = self._asked_until - self._now()
+        wait_s = self._next_pass_at - self._context.now()
         if wait_s <= 0:
-            self._ask_all()
-        elif not self._asking:
-            self._asking = True
-            self._tasks.spawn(self._ask_later(wait_s))
+            self._serve_all()
+        elif not self._pass_planned:
+            self._pass_planned = True
+            self._context.tasks.spawn(self._serve_all_later(wait_s))
 
     def ask_after_attempt(self, class_id: str) -> None:
-        """An attempt has ended, and its slot is free. If the others are asked later, its class is asked now."""
+        """Offer a freed slot to blocked mail. The class that freed it is served now even if the others have to wait."""
         self.ask_again()
-        if self._asking:
-            for line, queue in self._lines.of_class(class_id):
-                self._serve(line, queue)
+        if self._pass_planned:
+            for queue in self._queues.of_class(class_id):
+                self._serve(queue)
 
-    async def _ask_later(self, wait_s: float) -> None:
-        await self._tasks.pause(wait_s)
-        self._asking = False
-        if not self._tasks.stopping:
-            self._ask_all()
+    async def _serve_all_later(self, wait_s: float) -> None:
+        await self._context.tasks.pause(wait_s)
+        self._pass_planned = False
+        self._serve_all()
 
-    def _ask_all(self) -> None:
-        """The more classes wait, the rarer they are all asked: a slot of one hop matters to few of them."""
+    def _serve_all(self) -> None:
+        """Serve every queue. The more there are, the less often this is done: a free slot matters to few of them."""
         news, back, self._news, self._back = self._news, self._back, False, set()
-        if len(self._lines) > FEW_LINES:
-            self._asked_until = self._now() + PER_LINE_S * len(self._lines)
-        for line, queue in self._lines.in_order():
+        now = self._context.now()
+        if len(self._queues) > FEW_QUEUES:
+            self._next_pass_at = now + PER_QUEUE_S * len(self._queues)
+        for queue in self._queues.in_order():
             if back:
                 queue.clear_backoff(back)
             if news:
-                queue.end_rest(self._now(), everybody=True)
-            self._serve(line, queue)
+                queue.end_rest(now, everybody=True)
+            self._serve(queue)

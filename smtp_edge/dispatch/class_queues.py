@@ -7,18 +7,17 @@ attempted  a transaction with a next hop is under way
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import re
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from itertools import islice
 
 import msgspec
 
-from router.decision import Hop
-from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
+from router.decision import CANCELLED, Hop
+from smtp_edge.client.attempt import AttemptResult
+from smtp_edge.queue.classify import OWN_CLASSES
 from smtp_edge.queue.entry import Claim, HistoryNote, Key
 
 
@@ -33,12 +32,13 @@ class Turn(enum.IntEnum):
 
 
 TURNS, _FIRST = tuple(Turn), Turn.FIRST
-Line = tuple[str, Turn]
+QueueKey = tuple[str, Turn]
 """The class and turn of a queue: its deliveries must not block others."""
 DEFERRING = re.compile(r"4(?!21)\d\d ")
 """The last reply of a deferred message; 421 is about the session."""
 AVOID_FIRST_S = 1.0
 AVOID_MAX_S = 60.0
+ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
 
 
 class WaitingDelivery(msgspec.Struct, eq=False):
@@ -52,7 +52,9 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     tries: int = 0
     refused_by: dict[str, Hop] = msgspec.field(default_factory=dict)
     """Exits that refused it since it was claimed, by id: another one is asked before it bounces."""
-    failed: tuple[Hop, AttemptResult] | None = None
+    unable: tuple[str, ...] = ()
+    """Ids of the hops that turned out, since the claim, to lack something that the message needs."""
+    failed: Attempt | None = None
     """How the exchangers of its domain failed: it is deferred for this unless another relay takes it at once."""
     prefer_until: float = 0.0
     """Until then only the hop that may have the message is tried."""
@@ -67,10 +69,12 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     hop_since: float = 0.0
     deferred: bool = False
     """A host has deferred it before. This and the fields below are set from the claim."""
-    line: Line = ("", Turn.FIRST)
+    queue_key: QueueKey = ("", Turn.FIRST)
     """The queue in which it waits."""
     retry: bool = False
     """Other mail comes first."""
+    fresh: bool = False
+    """Ordinary mail that is due and has never been attempted. Its route depends only on its class and trace."""
     key: Key = ("", 0)
     """Queue id and copy."""
 
@@ -79,12 +83,14 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         self.key = delivery.queue_id, delivery.copy
         self.deferred = delivery.attempts > 0 and DEFERRING.match(delivery.last_reply) is not None
         turn = Turn.RETRY if self.deferred else _FIRST
-        self.line = delivery.class_id, Turn.EARLY if self.early else turn
+        self.queue_key = delivery.class_id, Turn.EARLY if self.early else turn
         self.retry = self.deferred and not self.early
+        tried = delivery.attempts or delivery.last_reply or delivery.in_doubt_hop
+        self.fresh = not (tried or self.early or delivery.class_id in OWN_CLASSES)
 
-    def come_first(self) -> None:
+    def promote(self) -> None:
         """It has waited long enough for others."""
-        self.line, self.retry = (self.line[0], Turn.FIRST), False
+        self.queue_key, self.retry = (self.queue_key[0], Turn.FIRST), False
 
     def hop_in_doubt(self, now: float) -> str:
         """The hop that may have the message, while only that one is tried; else empty."""
@@ -94,7 +100,7 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         """True if it backs off from a hop, or waits for a hop that may have the message."""
         return now < self.prefer_until or any(now < until for until, _ in self.avoid.values())
 
-    def ask_others(self, hop: Hop, now: float) -> None:
+    def note_refusal(self, hop: Hop, now: float) -> None:
         """The hop refused it for an unclear reason: try another exit."""
         self.refused_by[hop.id] = hop
         self.avoid[hop.id] = (now + AVOID_MAX_S, AVOID_MAX_S)
@@ -106,28 +112,37 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         self.avoid[hop] = (now + pause_s, pause_s)
 
 
+class Attempt(msgspec.Struct, eq=False):
+    """One transaction of a delivery with a next hop."""
+
+    waiting: WaitingDelivery
+    hop: Hop
+    began: float
+    result: AttemptResult = ABANDONED
+    """Set when the attempt ends, unless it ends with an `error`. `ABANDONED` does not count against the hop."""
+    error: Exception | None = None
+    """What our own code raised during the attempt."""
+
+
 @dataclass(slots=True, eq=False)
 class ClassQueue:
     """Waiting deliveries of one class and turn, oldest first."""
 
+    key: QueueKey
     progress_at: float
     """When an attempt was last started, or the class began to wait; monotonic seconds."""
     waiting: deque[WaitingDelivery] = field(default_factory=deque)
     resting: list[WaitingDelivery] = field(default_factory=list)
     """Deliveries set aside because they back off or wait for one hop: they must not block others."""
-    task: asyncio.Task[None] | None = None
-    again: bool = False
+    scanning: bool = False
+    """The scheduler is looking for next hops, and may be waiting for a route sink."""
+    changed: bool = False
+    """A slot, a link or the queue has changed during the scan, so the scan has to be repeated."""
     yields: bool = False
     """It waits for its turn among retries (`retry_lanes`)."""
-    last: tuple[WaitingDelivery, DeliveryTarget] | None = None
-    """The delivery that emptied the queue, and its hop: the task that served the queue attempts it."""
     held_because: str = ""
 
-    def heads(self, number: int) -> list[WaitingDelivery]:
-        """The first deliveries of the queue."""
-        return list(islice(self.waiting, number))
-
-    def back_off(self, waiting: WaitingDelivery) -> None:
+    def set_aside(self, waiting: WaitingDelivery) -> None:
         """Set it aside until its back-off ends."""
         self.waiting.remove(waiting)
         self.resting.append(waiting)
@@ -166,58 +181,50 @@ class ClassQueues:
     """The queues of each class, by turn. A queue exists while it has deliveries or is being served."""
 
     def __init__(self) -> None:
-        self._queues: dict[Line, ClassQueue] = {}
+        self._queues: dict[QueueKey, ClassQueue] = {}
 
     def __len__(self) -> int:
         return len(self._queues)
 
-    def get(self, line: Line) -> ClassQueue | None:
+    def get(self, key: QueueKey) -> ClassQueue | None:
         """The queue, if it exists."""
-        return self._queues.get(line)
+        return self._queues.get(key)
 
-    def open(self, line: Line, now: float) -> ClassQueue:
+    def open(self, key: QueueKey, now: float) -> ClassQueue:
         """The queue; it is created if necessary."""
-        queue = self._queues.get(line)
+        queue = self._queues.get(key)
         if queue is None:
-            queue = self._queues[line] = ClassQueue(now)
+            queue = self._queues[key] = ClassQueue(key, now)
         return queue
 
-    def close_if_empty(self, line: Line, queue: ClassQueue) -> None:
-        """The queue is no longer served: remove it if it is empty."""
-        if not (queue.waiting or queue.resting) and self._queues.get(line) is queue:
-            del self._queues[line]
+    def close_if_empty(self, queue: ClassQueue) -> None:
+        """Remove a queue if it is empty and not being scanned."""
+        if not (queue.waiting or queue.resting or queue.scanning) and self._queues.get(queue.key) is queue:
+            del self._queues[queue.key]
 
-    def all(self) -> list[tuple[Line, ClassQueue]]:
-        """A copy of the current queues."""
-        return list(self._queues.items())
+    def all(self) -> list[ClassQueue]:
+        """Return the current queues in a new list."""
+        return list(self._queues.values())
 
-    def of_class(self, class_id: str) -> list[tuple[Line, ClassQueue]]:
-        """The queues of a class, in the order of their turns."""
-        return [(line, self._queues[line]) for turn in TURNS if (line := (class_id, turn)) in self._queues]
+    def of_class(self, class_id: str) -> list[ClassQueue]:
+        """Return the queues of a class, in the order of their turns."""
+        return [self._queues[key] for turn in TURNS if (key := (class_id, turn)) in self._queues]
 
-    def in_order(self) -> list[tuple[Line, ClassQueue]]:
-        """All queues by turn, those with the most deliveries first."""
-        return sorted(self._queues.items(), key=lambda pair: (pair[0][1], -len(pair[1].waiting)))
+    def in_order(self) -> list[ClassQueue]:
+        """Return all queues by turn, and within a turn the longest first."""
+        return sorted(self._queues.values(), key=lambda queue: (queue.key[1], -len(queue.waiting)))
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
-        """Take out unwanted deliveries of all queues."""
+        """Remove and return the `unwanted` deliveries of all queues."""
         taken: list[WaitingDelivery] = []
-        for line, queue in self.all():
-            found = queue.take(unwanted)
-            if found and queue.task is None:
-                self.close_if_empty(line, queue)
-            taken += found
+        for queue in self.all():
+            taken += queue.take(unwanted)
+            self.close_if_empty(queue)
         return taken
 
     def take_early(self) -> list[WaitingDelivery]:
-        """Take out all deliveries that are not due."""
-        taken: list[WaitingDelivery] = []
-        for (_, turn), queue in self.all():
-            if turn is Turn.EARLY:
-                taken += [*queue.waiting, *queue.resting]
-                queue.waiting.clear()
-                queue.resting.clear()
-        return taken
+        """Remove and return all deliveries that are not due."""
+        return [waiting for queue in self.all() if queue.key[1] is Turn.EARLY for waiting in queue.take(lambda _: True)]
 
 
 @dataclass(frozen=True, slots=True)

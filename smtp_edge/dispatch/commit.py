@@ -1,27 +1,32 @@
-"""Writes the new state of a delivery to disk after an attempt or a wait, and tries again if the disk refuses."""
+"""Ends claims: writes the new state of each delivery to the store, and then frees its place in memory.
+
+Every delivery that leaves the scheduler ends here. If the disk refuses a write, the write is repeated, never the
+attempt. If our own code raises, the claim ends as `faults` describes.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 import structlog
 
 from router.choice.forwarding import NO_PATH
 from smtp_edge.dispatch.active_set import ActiveSet
-from smtp_edge.dispatch.attempts import AttemptObserver
-from smtp_edge.dispatch.class_queues import WaitingDelivery
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.dispatch.context import Context
+from smtp_edge.dispatch.faults import HeldMailWatch, describe_error, plan_fault
 from smtp_edge.dispatch.fetch import ClaimFetcher
-from smtp_edge.dispatch.settlement import UNTOLD, Reporting, plan_parking
-from smtp_edge.dispatch.tasks import Tasks
+from smtp_edge.dispatch.settlement import UNTOLD, plan_parking
 from smtp_edge.dsn import complete_bounces, is_report
+from smtp_edge.queue.classify import Classifier
 from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, NewEntry, Reclassification, Settlement
-from smtp_edge.queue.store import MessageStore, StoreError
-from smtp_edge.runtime.counters import Counters
-from smtp_edge.sinks.api import DeliveryOutcome
+from smtp_edge.queue.store import StoreError
+from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
 from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
 from smtp_edge.sinks.engine.reports import Reports
@@ -29,12 +34,16 @@ from smtp_edge.sinks.engine.reports import Reports
 log = structlog.get_logger()
 
 REPORTS_HELD_MAX = 1000
-"""Undeliverable reports are held for the operator, unless so many messages are held already: then they are dropped."""
+"""Undeliverable bounces are held for the operator. If this many messages are held already, they are dropped."""
 GATHER_S = 0.5
-"""Messages that a host defers again are written to disk together: each commit costs other mail some time. If the node
-is killed before, they are tried once more."""
+"""Retries that a host defers again within this time are written in one commit, because each commit delays other mail.
+If the node is killed before the commit, they are tried once more."""
 RETRY_S = 2.0
-"""If the store refuses a settlement (disk trouble), it is kept in memory and tried again after this time."""
+"""Pause before a write that the store has refused is repeated."""
+REFUSALS_MAX = 5
+"""If a store without disk trouble refuses a write this often, the fault is in what is written."""
+FAULT_SHOWN_S = 900.0
+"""How long `smtpmesh health` warns of an internal error."""
 
 
 class Gathered:
@@ -43,99 +52,166 @@ class Gathered:
     def __init__(self) -> None:
         self.settlements: list[Settlement] = []
         self.written = asyncio.Event()
-        self.error: StoreError | None = None
+        self.error: Exception | None = None
 
 
 class ClaimCommitter:
-    """Commits settlements. `reporting` and `park_retry_s` may be changed at any time; the next settlement uses them."""
+    """Ends the claims of deliveries in memory. Its plain methods never raise, and start a task if they must write."""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        places: ActiveSet,
-        refill: ClaimFetcher,
-        tasks: Tasks,
-        observer: AttemptObserver,
-        counters: Counters,
-        clock: Callable[[], datetime],
-        reporting: Reporting,
-        park_retry_s: float,
-    ) -> None:
-        self.reporting, self.park_retry_s = reporting, park_retry_s
-        self.on_late: Callable[[], None] = lambda: None
-        """Called if `reporting` was replaced while a report was being stored."""
-        self.reports: Reports | None = None
-        self.sinks: Callable[[], SinkChain] | None = None
-        self._store = store
-        self._places = places
-        self._refill = refill
-        self._tasks = tasks
-        self._observer = observer
-        self._counters = counters
-        self._clock = clock
+    def __init__(self, context: Context, active: ActiveSet, fetcher: ClaimFetcher, reports: Reports) -> None:
+        self.held_mail = HeldMailWatch(context)
+        self._context = context
+        self._active = active
+        self._fetcher = fetcher
+        self._reports = reports
         self._woken_at: dict[str, float] = {}
-        """Class id -> monotonic seconds."""
+        """When each class was last woken, in monotonic seconds."""
         self._gathered: Gathered | None = None
 
-    async def settle(self, waiting: WaitingDelivery, settlement: Settlement) -> None:
-        """Commit the end of a claim. Tries again if the disk refuses: the attempt must not be repeated."""
-        reporting = self.reporting
-        if settlement.reports and self.sinks is not None:
-            settlement = replace(settlement, reports=await _edit_reports(settlement.reports, self.sinks()))
-        notes = settlement.notes
-        untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows that of the attempt
-        if untold and not settlement.state.final and (await self._store.summary()).held >= REPORTS_HELD_MAX:
-            settlement = replace(settlement, state=DeliveryState.FAILED)
-        while True:
+    def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
+        """End claims after attempts. A message that was relayed by cut-through needs no write and no task."""
+        passed, classifier = [], self._context.configuration.classifier
+        for attempt, settlement in settled:
+            waiting = attempt.waiting
             try:
-                if waiting.retry and _may_wait(settlement):
-                    await self._settle_together(settlement)
+                if self._context.store.settle_relayed(settlement):
+                    passed.append((waiting, settlement))
                 else:
-                    await self._store.settle([settlement])
-                break
-            except StoreError as error:
-                log.error("queue.settle_failed", queue_id=settlement.queue_id, reason=str(error))
-                if self._tasks.stopping:
-                    return
-                await asyncio.sleep(RETRY_S)
-        self._note_settled(waiting, settlement)
+                    self.run_for(waiting, self.write(waiting, settlement, classifier), attempt)
+            except Exception as error:
+                self.fail(waiting, error, attempt)
+        if passed:
+            self._note_settled(passed)
+
+    def park(self, waiting: WaitingDelivery, answer: Unreachable) -> None:
+        """Move a delivery without a next hop to disk, or bounce it if the answer is `for_good`."""
+        self.run_for(waiting, self._park(waiting, answer, self._context.now()))
+
+    def give_back(self, waiting: WaitingDelivery) -> None:
+        """Move a delivery that is not due, and that no peer has taken, back to disk unchanged."""
+        self.run_for(waiting, self.write(waiting, _plan_unchanged(waiting)))
+
+    def drop(self, waiting: WaitingDelivery) -> None:
+        """Forget a delivery that another relay has taken over."""
+        self._active.leave(waiting)
+
+    def fail(self, waiting: WaitingDelivery, error: Exception, attempt: Attempt | None = None) -> None:
+        """End the claim of a delivery for which our own code has raised. `attempt` is the one being settled, if any."""
+        context, queue_id = self._context, waiting.key[0]
+        log.error("dispatcher.bug", queue_id=queue_id, exc_info=error)
+        text = f"internal error while delivering {queue_id} (see the log): {describe_error(error)}"
+        context.problems.report("delivery failed", text, critical=False, lasts_s=FAULT_SHOWN_S)
+        settlement = plan_fault(waiting, error, attempt, context.configuration.reporting.policy, context.clock())
+        context.tasks.spawn(self.write(waiting, settlement, insist=True))
+
+    def run_for(
+        self, waiting: WaitingDelivery, work: Coroutine[None, None, None], attempt: Attempt | None = None
+    ) -> None:
+        """Run work that ends the claim of a delivery in a task. If the work raises, `fail` ends the claim."""
+
+        async def run() -> None:
+            try:
+                await work
+            except Exception as error:
+                self.fail(waiting, error, attempt)
+
+        # A task that is cancelled before its first step would leave `work` unawaited.
+        self._context.tasks.spawn(run()).add_done_callback(lambda _: work.close())
+
+    async def write(
+        self,
+        waiting: WaitingDelivery,
+        ending: Settlement | Reclassification,
+        classifier: Classifier | None = None,
+        *,
+        insist: bool = False,
+    ) -> None:
+        """Commit the end of a claim. Call it through `run_for`, since it raises if the ending cannot be written.
+
+        `classifier` is the one that was in use when the ending was planned, if that was before this step of the event
+        loop. With `insist` the method does not raise, but tries until the node stops.
+        """
+        if isinstance(ending, Reclassification):
+            if await self._commit(waiting, ending, insist):
+                self._active.leave(waiting)
+                self._fetcher.note_unclaimed()
+            return
+        context, settlement = self._context, ending
+        classifier = classifier or context.configuration.classifier
+        if settlement.reports:
+            edited = await _edit_reports(settlement.reports, context.configuration.sinks)
+            settlement = replace(settlement, reports=edited)
+        notes = settlement.notes
+        untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
+        if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
+            settlement = replace(settlement, state=DeliveryState.FAILED)
+        if not await self._commit(waiting, settlement, insist):
+            return
+        self._note_settled([(waiting, settlement)])
         if untold:
             log.warning("dsn.nobody_told", queue_id=settlement.queue_id, reply=settlement.reply)
-        if settlement.reports and reporting is not self.reporting:
-            self.on_late()
+        if settlement.reports and classifier is not context.configuration.classifier:
+            context.reclassify()
 
-    def settle_relayed(self, alike: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
-        """The same for fresh deliveries of one class that were relayed; without a task for those never stored."""
-        reports = self.reports if self.reports is not None and self.reports.wanted("outcome") else None
-        for waiting, settlement in alike:
-            if not self._store.settle_relayed(settlement):
-                self._tasks.spawn(self.settle(waiting, settlement))
-                continue
-            self._places.leave(waiting)
-            self._counters.relayed += 1
-            if reports is not None:
-                reports.tell(_outcome(waiting, settlement))
-        self._refill.note_room(alike[0][0].line[0])
+    def note_wake(self, class_ids: Iterable[str]) -> None:
+        """Record that deferred mail of these classes is due now. That also applies to mail on its way to the disk."""
+        self._woken_at.update(dict.fromkeys(class_ids, self._context.now()))
 
-    def _note_settled(self, waiting: WaitingDelivery, settlement: Settlement) -> None:
-        self._places.leave(waiting)
-        if not settlement.in_doubt_hop and settlement.state is not DeliveryState.QUEUED:
-            self._places.forget_doubts([waiting.key])
-        if settlement.state is IS_RELAYED:
-            self._counters.relayed += 1
-        else:
-            self._count(settlement.state)
-        if self.reports is not None and self.reports.wanted("outcome"):
-            self.reports.tell(_outcome(waiting, settlement))
-        if settlement.reports:
-            self._refill.note_unclaimed()
-            return
-        if settlement.next_attempt_at is not None:
-            self._refill.note_deferred(settlement.next_attempt_at)
-        self._refill.note_room(waiting.claim.delivery.class_id)
+    async def _park(self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float) -> None:
+        await self.write(waiting, self._plan_parking(waiting, answer, asked_at))
+
+    def _plan_parking(
+        self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float
+    ) -> Settlement | Reclassification:
+        """Plan the end of a claim for which no hop was found at `asked_at`."""
+        if waiting.early:
+            return _plan_unchanged(waiting)
+        context, claim = self._context, waiting.claim
+        classifier, reporting, at = context.configuration.classifier, context.configuration.reporting, context.clock()
+        pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
+        if answer.reason == NO_PATH:  # its class is woken when a hop is up again
+            if classifier.table.find_class(claim.delivery.class_id) is None and (plan := classifier.plan(claim)):
+                return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
+            age_s = (at - claim.entry.received_at).total_seconds()
+            pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
+        if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
+            pause_s = 0.0
+        return plan_parking(
+            claim,
+            answer.reason or "no next hop",
+            for_good=answer.status if answer.for_good else "",
+            notes=waiting.notes,
+            next_attempt_at=at + timedelta(seconds=pause_s),
+            reporting=reporting,
+            at=at,
+        )
+
+    async def _commit(self, waiting: WaitingDelivery, ending: Settlement | Reclassification, insist: bool) -> bool:
+        """Write to the store, and repeat that while the disk refuses. Returns False if the node stops first."""
+        context, refusals = self._context, 0
+        for number in itertools.count():
+            try:
+                if isinstance(ending, Reclassification):
+                    await context.store.regroup([ending])
+                elif not number and waiting.retry and _may_wait(ending):
+                    await self._settle_together(ending)
+                else:
+                    await context.store.settle([ending])
+                break
+            except Exception as error:
+                refusals = refusals + 1 if context.store.trouble is None else 0
+                if not insist and (refusals >= REFUSALS_MAX or not isinstance(error, StoreError)):
+                    raise
+                log.error("queue.settle_failed", queue_id=ending.queue_id, reason=str(error))
+                text = f"the state of {ending.queue_id} cannot be written to the queue: {describe_error(error)}"
+                context.problems.report("settlement failed", text, lasts_s=2 * RETRY_S)
+                if context.tasks.stopping:
+                    return False
+                await asyncio.sleep(RETRY_S)
+        return True
 
     async def _settle_together(self, settlement: Settlement) -> None:
-        """Commit it with the others of the next `GATHER_S`. StoreError."""
+        """Commit a settlement with the others of the next `GATHER_S`. Raises StoreError if that commit fails."""
         group = self._gathered
         if group is not None:
             group.settlements.append(settlement)
@@ -143,85 +219,58 @@ class ClaimCommitter:
         else:
             group = self._gathered = Gathered()
             group.settlements.append(settlement)
-            await self._tasks.pause(GATHER_S)
+            await self._context.tasks.pause(GATHER_S)
             self._gathered = None
             try:
-                await self._store.settle(group.settlements)
-            except StoreError as error:
+                await self._context.store.settle(group.settlements)
+            except Exception as error:
                 group.error = error
             group.written.set()
         if group.error is not None:
-            raise group.error
+            raise StoreError(str(group.error)) from group.error
 
-    async def regroup(self, waiting: WaitingDelivery, regrouping: Reclassification) -> None:
-        """Move its recipients to other classes, which ends the claim."""
-        while True:
-            try:
-                await self._store.regroup([regrouping])
-                break
-            except StoreError as error:
-                log.error("queue.settle_failed", queue_id=regrouping.queue_id, reason=str(error))
-                if self._tasks.stopping:
-                    return
-                await asyncio.sleep(RETRY_S)
-        self._places.leave(waiting)
-        self._refill.note_unclaimed()
-
-    def note_wake(self, class_ids: Iterable[str], now: float) -> None:
-        """Deferred mail of these classes is due now, also deliveries that are just being written to disk."""
-        self._woken_at.update(dict.fromkeys(class_ids, now))
-
-    async def park(
-        self, waiting: WaitingDelivery, reason: str, asked_at: float, for_good: str = "", retry_s: float | None = None
-    ) -> None:
-        """Defer a delivery without a next hop, or bounce it with status `for_good`. One not due goes back unchanged.
-
-        `asked_at`: when no hop was found. If its class was woken after that, the delivery was not on disk yet and is
-        due at once.
-        """
-        if waiting.early:
-            await self.give_back(waiting)
-            return
-        at = self._clock()
-        pause = timedelta(seconds=retry_s if retry_s is not None else self.park_retry_s)
-        if reason == NO_PATH:  # its class is woken when a hop is up again
-            age_s = (at - waiting.claim.entry.received_at).total_seconds()
-            pause = timedelta(seconds=self.reporting.policy.pause_at_age_s(age_s, self._store.entries_count))
-        if self._woken_at.get(waiting.claim.delivery.class_id, -math.inf) >= asked_at:
-            pause = timedelta()
-        settlement = plan_parking(
-            waiting.claim,
-            reason or "no next hop",
-            for_good=for_good,
-            notes=waiting.notes,
-            next_attempt_at=at + pause,
-            reporting=self.reporting,
-            at=at,
-        )
-        await self.settle(waiting, settlement)
-
-    async def give_back(self, waiting: WaitingDelivery) -> None:
-        """No peer took a delivery that is not due: write it back to disk unchanged."""
-        token = waiting.claim.token
-        await self.settle(waiting, Settlement(*waiting.key, token, DeliveryState.QUEUED, notes=tuple(waiting.notes)))
+    def _note_settled(self, settled: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
+        """Free the places of settled deliveries, which are of one class, and count and report them."""
+        tell = self._reports.wanted("outcome")
+        for waiting, settlement in settled:
+            self._active.leave(waiting)
+            if waiting.prefer_until and not settlement.in_doubt_hop and settlement.state is not DeliveryState.QUEUED:
+                self._active.forget_doubts([waiting.key])
+            if settlement.state is IS_RELAYED:
+                self._context.counters.relayed += 1
+            else:
+                self._count(settlement.state)
+            if tell:
+                self._reports.tell(_describe_outcome(waiting, settlement))
+            if settlement.reports:
+                self._fetcher.note_unclaimed()
+            elif settlement.next_attempt_at is not None:
+                self._fetcher.note_deferred(settlement.next_attempt_at)
+        self._fetcher.note_room(settled[0][0].queue_key[0])
 
     def _count(self, state: DeliveryState) -> None:
         match state:
             case DeliveryState.DEFERRED:
-                self._counters.deferred += 1
+                self._context.counters.deferred += 1
             case DeliveryState.FAILED | DeliveryState.EXPIRED:
-                self._counters.failed += 1
+                self._context.counters.failed += 1
+            case DeliveryState.HELD:
+                self.held_mail.note_held()
             case _:
                 pass
 
 
+def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
+    return Settlement(*waiting.key, waiting.claim.token, DeliveryState.QUEUED, notes=tuple(waiting.notes))
+
+
 def _may_wait(settlement: Settlement) -> bool:
-    """A host has put the message off once more: nothing depends on it until the next attempt."""
+    """Return True if a host has only deferred the message once more, so that nothing depends on a quick write."""
     again = settlement.state is DeliveryState.DEFERRED and settlement.attempted
     return again and not (settlement.in_doubt_hop or settlement.reports)
 
 
-def _outcome(waiting: WaitingDelivery, settlement: Settlement) -> DeliveryOutcome:
+def _describe_outcome(waiting: WaitingDelivery, settlement: Settlement) -> DeliveryOutcome:
     entry, delivery = waiting.claim.entry, waiting.claim.delivery
     return DeliveryOutcome(
         settlement.queue_id,
@@ -235,7 +284,7 @@ def _outcome(waiting: WaitingDelivery, settlement: Settlement) -> DeliveryOutcom
 
 
 async def _edit_reports(reports: Sequence[NewEntry], chain: SinkChain) -> tuple[NewEntry, ...]:
-    """Delivery reports after the `originate` sinks. If a sink fails they are sent as they are."""
+    """Let the `originate` sinks edit delivery status notifications. If a sink fails, they are sent unedited."""
     edited = []
     for new in await complete_bounces(reports):
         entry = new.entry

@@ -1,272 +1,240 @@
-"""Delivers claimed mail: builds the parts that do so, and passes them what the rest of the node wants.
+"""Delivers claimed mail. This is the interface that the rest of the node uses.
 
     submit (fresh mail) ─┐
-    fetch (from disk) ───┴─> waiting, per class ──route sinks──> attempt ──> settle ──> store
-                                  ^       │ nothing allowed: hold                │
-                                  └───────┴── a slot, link, backlog changed ─────┘
+    fetch (from disk) ───┴─> waiting, per class ──route──> attempt ──> settle ──> store
+                                  ^       │ no hop may take it: wait       │
+                                  └───────┴── a slot or a link changed ────┘
 
-A draining relay also hands over deliveries that are not due (`submit_early`). They wait apart from the others, and only
-peers may take them. Those that no peer takes go back to disk with their time, attempts and last reply unchanged.
+A draining relay also hands over deliveries that are not due (`submit_early`). They wait in queues of their own, and
+only peers may take them. Those that no peer takes go back to disk with their time, attempts and last reply unchanged.
 
 What is in memory may be lost at any time: the store still holds every delivery, and the restarted node claims it again.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
-from datetime import datetime
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import structlog
 
 from router.decision import PEER
-from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.active_set import ActiveSet
-from smtp_edge.dispatch.attempts import Attempter, AttemptObserver, Attempts
 from smtp_edge.dispatch.class_queues import ClassQueues, QueuePosition, WaitingDelivery, explain_standing
 from smtp_edge.dispatch.commit import ClaimCommitter
+from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.fetch import ClaimFetcher
-from smtp_edge.dispatch.next_hop import make_request
-from smtp_edge.dispatch.originator import Originator
-from smtp_edge.dispatch.running_expansions import RunningExpansions
-from smtp_edge.dispatch.scheduler import Assigner
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dispatch.tasks import Tasks
-from smtp_edge.queue.entry import Claim, HistoryNote, utc_now
-from smtp_edge.queue.store import MessageStore, StoreError
-from smtp_edge.runtime.counters import Counters
+from smtp_edge.dispatch.next_hop import find_constraints, make_request
+from smtp_edge.dispatch.scheduler import Scheduler
+from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX
+from smtp_edge.queue.entry import Claim, HistoryNote, Reclassification
+from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.end_of_turn import Batch
 from smtp_edge.sinks.api import RouteRequest
-from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.reports import Reports
 from smtp_edge.sinks.engine.rules import MessageFacts
 
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True, slots=True)
-class DispatcherLimits:
-    """Bounds, from [queue] of the configuration."""
-
-    active_max: int
-    in_doubt_hold_s: float
-    park_retry_s: float
-
-
 class Dispatcher:
-    """Delivers claimed mail. Belongs to one event loop; `start` it once, `stop` it once."""
+    """Delivers claimed mail. It belongs to one event loop; `start` it once and `stop` it once."""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        sinks: SinkChain,
-        client: Attempter,
-        observer: AttemptObserver,
-        *,
-        node_id: str,
-        target_of: Callable[[str], DeliveryTarget | None],
-        reporting: Reporting,
-        limits: DispatcherLimits,
-        counters: Counters,
-        now: Callable[[], float],
-        rng: random.Random,
-        clock: Callable[[], datetime] = utc_now,
-        on_late: Callable[[], None] = lambda: None,
-    ) -> None:
-        """`on_late` is called if the routes changed while a report was being stored."""
-        self._store = store
-        self.sinks = sinks
-        """May be replaced at any time; the next question goes to the new sinks."""
-        self._in_doubt_hold_s = limits.in_doubt_hold_s
-        self._now = now
-        self._clock = clock
-        self.originator: Originator | None = None
-        """Makes entries of expansions; set before the start, where a sink expands."""
-        self._tasks = Tasks()
-        self._lines = ClassQueues()
-        self._places = ActiveSet(limits.active_max)
-        self._refill = ClaimFetcher(store, self._places, self.submit, clock)
-        self._attempts = Attempts(store, client, observer, node_id, now, clock)
-        self._endings = ClaimCommitter(
-            store, self._places, self._refill, self._tasks, observer, counters, clock, reporting, limits.park_retry_s
-        )
-        self._endings.on_late = on_late
-        self._expansions = RunningExpansions(self._endings, clock, rng)
-        self.reports = self._endings.reports = Reports(lambda: self.sinks)
-        """Reports results of deliveries and changes of links to sinks."""
-        self._endings.sinks = lambda: self.sinks
-        self._assigner = Assigner(
-            store,
-            client,
-            self._lines,
-            self._places,
-            self._tasks,
-            observer,
-            self._attempts,
-            self._endings,
-            sinks=lambda: self.sinks,
-            target_of=target_of,
-            begin_expansion=self._begin_expansion,
-            now=now,
-            clock=clock,
-            rng=rng,
-        )
-        self._arrived = Batch(self._assigner.append_all)
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.reports = Reports(lambda: context.configuration.sinks)
+        """Tells sinks about results of deliveries and changes of links."""
+        self._queues = ClassQueues()
+        self._active = ActiveSet(lambda: context.configuration.queue.active_max)
+        self._fetcher = ClaimFetcher(context, self._active, self.submit)
+        self._committer = ClaimCommitter(context, self._active, self._fetcher, self.reports)
+        self._scheduler = Scheduler(context, self._queues, self._committer)
+        self._arrived = Batch(self._scheduler.append)
+        self._check_class: Callable[[Claim], Reclassification | None] | None = None
 
-    def configure(self, reporting: Reporting, limits: DispatcherLimits) -> None:
-        """Use these settings from the next result of an attempt on."""
-        self._endings.reporting, self._endings.park_retry_s = reporting, limits.park_retry_s
-        self._places.limit, self._in_doubt_hold_s = limits.active_max, limits.in_doubt_hold_s
-
-    # -- from outside --------------------------------------------------------------------------------------------------
+    # -- starting and stopping -----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Begin to deliver the mail in the store."""
-        self._tasks.background.start("fetch", self._refill.run)
-        self._tasks.background.start("sweep", self._assigner.sweep)
-        self._tasks.background.start("outcome sinks", self.reports.run)
+        background = self._context.tasks.background
+        background.start("fetch", self._fetcher.run)
+        background.start("sweep", self._scheduler.sweep)
+        background.start("outcome sinks", self.reports.run)
+        background.start("held mail", self._committer.held_mail.run)
 
     async def finish(self, grace_s: float) -> None:
-        """Start nothing more, and let attempts in flight finish within `grace_s`. May be repeated before `stop`."""
-        self._assigner.quick.hand_over()
-        await self._tasks.finish(grace_s)
+        """Start no more attempts, and wait up to `grace_s` for the running ones. May be called again before `stop`."""
+        attempts, tasks = self._scheduler.attempts, self._context.tasks
+        attempts.flush()
+        tasks.begin_stop()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                await attempts.wait()
+                await tasks.wait()
 
     async def stop(self, grace_s: float) -> None:
-        """Start nothing more, let attempts in flight finish within `grace_s`, abandon the rest (they stay claimed)."""
-        self._assigner.quick.hand_over()
-        await self._tasks.stop(grace_s)
+        """Call `finish`, then abandon the remaining attempts. Their deliveries stay claimed."""
+        await self.finish(grace_s)
+        self.abandon()
+        await asyncio.gather(self._context.tasks.wait(), self._context.tasks.background.stop())
 
     def abandon(self) -> None:
-        """Drop everything at once, as a kill would: for simulations of one."""
-        self._tasks.abandon()
+        """Cancel all work at once, as killing the process would."""
+        self._scheduler.attempts.cancel()
+        self._context.tasks.cancel()
+
+    # -- taking mail in ------------------------------------------------------------------------------------------------
 
     def has_room(self, class_ids: Iterable[str]) -> bool:
-        """True if new mail of these classes may be stored as claimed; else it waits on disk until it is fetched."""
-        return not self._tasks.stopping and self._places.admits(class_ids)
+        """Return True if new mail of these classes may be stored as claimed. Otherwise it waits on disk."""
+        return not self._context.tasks.stopping and self._active.admits(class_ids)
 
     def early_room(self) -> int:
-        """How many more deliveries that are not due may be submitted."""
-        return 0 if self._tasks.stopping else self._places.early_free()
+        """Return how many more deliveries that are not due may be submitted."""
+        return 0 if self._context.tasks.stopping else self._active.early_free()
 
     def submit(self, claims: Iterable[Claim]) -> None:
-        """Take over claims."""
-        for claim in claims:
-            self._admit(WaitingDelivery(claim, self._now()))
+        """Queue stored deliveries, and start as many as possible."""
+        now = self._context.now()
+        self._admit([WaitingDelivery(claim, now) for claim in claims])
 
     def submit_soon(self, claim: Claim) -> None:
-        """Take over the claim of a new message, to be routed with the others of this turn of the event loop."""
-        waiting = WaitingDelivery(claim, self._now())
-        self._places.enter(waiting)
+        """Queue a new delivery. It is routed at the end of this event loop iteration."""
+        waiting = WaitingDelivery(claim, self._context.now())
+        self._active.enter(waiting)
         self._arrived.add(waiting)
 
     def submit_early(self, claims: Iterable[Claim]) -> None:
-        """Take over claims of deliveries that are not due, for peers only."""
-        for claim in claims:
-            self._admit(WaitingDelivery(claim, self._now(), early=True))
+        """Queue deliveries that are not due. Only peers may take them."""
+        now = self._context.now()
+        self._admit([WaitingDelivery(claim, now, early=True) for claim in claims])
 
     def hand_over(self, claims: Iterable[Claim], hop: str, note: HistoryNote) -> None:
-        """Take over claims that the operator moves to a peer; those that it does not take go back to disk unchanged."""
-        for claim in claims:
-            self._admit(WaitingDelivery(claim, self._now(), notes=[note], early=True, only=hop))
-
-    def return_early(self) -> None:
-        """The node no longer drains: deliveries that are not due and not under way go back to disk."""
-        for waiting in self._lines.take_early():
-            self._tasks.spawn(self._endings.give_back(waiting))
-
-    def take_out(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
-        """Give up unwanted deliveries that wait: the caller takes over their claims. Attempts under way continue."""
-        self._arrived.flush()
-        taken = self._lines.take(unwanted)
-        for waiting in taken:
-            self._places.leave(waiting)
-        return taken
-
-    def forget(self, lost: Callable[[Claim], bool]) -> None:
-        """Other relays have taken over these deliveries. Attempts under way send no final dot."""
-        self.forget_doubts(self.take_out(lost))
-        for waiting in self._places:
-            waiting.lost = lost(waiting.claim)
-        self._refill.note_unclaimed()
-
-    def take_back(self, taken: Iterable[WaitingDelivery]) -> None:
-        """Take back deliveries from `take_out` that could not be put elsewhere."""
-        for waiting in taken:
-            self._places.enter(waiting)
-            self._assigner.requeue(waiting)
-
-    def forget_doubts(self, taken: Iterable[WaitingDelivery]) -> None:
-        """Deliveries from `take_out` have ended: forget the hops that may have their messages."""
-        self._places.forget_doubts(waiting.key for waiting in taken)
-
-    def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
-        """True if an unwanted delivery is in memory, waiting or under way."""
-        return self._places.holds(unwanted)
+        """Queue deliveries that the operator moves to a peer. Those that it does not take go back to disk unchanged."""
+        now = self._context.now()
+        self._admit([WaitingDelivery(claim, now, notes=[note], early=True, only=hop) for claim in claims])
 
     def note_unclaimed(self) -> None:
-        """Mail was stored without being claimed."""
-        self._refill.note_unclaimed()
+        """Look for mail on disk soon, because some was stored without being claimed."""
+        self._fetcher.note_unclaimed()
+
+    @contextlib.contextmanager
+    def checking_classes(self, plan: Callable[[Claim], Reclassification | None]) -> Iterator[None]:
+        """Reclassify submitted deliveries instead of routing them, whenever `plan` returns a change."""
+        self._check_class = plan
+        try:
+            yield
+        finally:
+            self._check_class = None
+
+    async def wait_fetched(self) -> None:
+        """Wait until the deliveries that are being claimed from disk right now have been submitted."""
+        await self._fetcher.wait_submitted()
+
+    def _admit(self, deliveries: Sequence[WaitingDelivery]) -> None:
+        hold_s, ready = self._context.configuration.queue.in_doubt_hold_s, []
+        for waiting in deliveries:
+            if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
+                waiting.prefer_until = self._active.doubt(waiting.key, waiting.since + hold_s)
+            self._active.enter(waiting)
+            try:
+                plan = self._check_class(waiting.claim) if self._check_class and not waiting.early else None
+            except Exception as error:
+                self._committer.fail(waiting, error)
+                continue
+            if plan is None:
+                ready.append(waiting)
+            else:
+                self._committer.run_for(waiting, self._committer.write(waiting, plan))
+        self._scheduler.append(ready)
+
+    # -- taking mail out -----------------------------------------------------------------------------------------------
+
+    def return_early(self) -> None:
+        """Move waiting deliveries that are not due back to disk, because the node no longer drains."""
+        for waiting in self._queues.take_early():
+            self._committer.give_back(waiting)
+        for waiting in self._active:
+            if waiting.early:  # its running attempt is the last one
+                waiting.tries = MEMORY_ATTEMPTS_MAX
+
+    def take_out(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
+        """Remove and return the waiting deliveries that are `unwanted`. Running attempts continue.
+
+        The caller has to end their claims, or call `take_back`.
+        """
+        self._arrived.flush()
+        taken = self._queues.take(unwanted)
+        for waiting in taken:
+            self._active.leave(waiting)
+        return taken
+
+    def take_back(self, taken: Iterable[WaitingDelivery]) -> None:
+        """Queue deliveries from `take_out` again."""
+        for waiting in taken:
+            self._active.enter(waiting)
+            self._scheduler.requeue(waiting)
+
+    def forget(self, lost: Callable[[Claim], bool]) -> None:
+        """Drop the deliveries that other relays have taken over. Their running attempts send no final dot."""
+        self.forget_doubts(self.take_out(lost))
+        for waiting in self._active:
+            waiting.lost = lost(waiting.claim)
+        self._fetcher.note_unclaimed()
+
+    def forget_doubts(self, taken: Iterable[WaitingDelivery]) -> None:
+        """Stop tracking the in-doubt transfers of deliveries from `take_out` that have ended."""
+        self._active.forget_doubts(waiting.key for waiting in taken)
+
+    # -- changes of next hops ------------------------------------------------------------------------------------------
 
     def ask_again(self, *, news: bool = False, back: Collection[str] = ()) -> None:
-        """A slot or a link changed: try blocked deliveries again (`BlockedQueues.ask_again`)."""
-        self._assigner.blocked.ask_again(news=news, back=back)
+        """Try blocked deliveries again, because a slot or a link has changed. See `BlockedQueues.ask_again`."""
+        self._scheduler.blocked.ask_again(news=news, back=back)
 
     async def wake(self, class_ids: Sequence[str]) -> None:
-        """A hop that serves these classes is up again: their deferred mail is due now."""
-        self._endings.note_wake(class_ids, self._now())
+        """Make the deferred mail of these classes due now, because a hop that serves them is up again."""
+        self._committer.note_wake(class_ids)
         try:
-            woken = await self._store.wake(class_ids, self._clock())
-        except StoreError as error:  # it is due at its old time
+            woken = await self._context.store.wake(class_ids, self._context.clock())
+        except StoreError as error:  # the mail is still retried at its old time
             log.error("queue.wake_failed", classes=list(class_ids), reason=str(error))
             return
         if woken:
             log.info("queue.woken", classes=list(class_ids), deliveries=woken)
-        self._refill.note_unclaimed()
+        self._fetcher.note_unclaimed()
+
+    # -- questions -----------------------------------------------------------------------------------------------------
+
+    def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
+        """Return True if an `unwanted` delivery is in memory, waiting or under way."""
+        return self._active.holds(unwanted)
 
     def request_of(self, claim: Claim) -> RouteRequest:
-        """The question to route sinks about a delivery, whether or not it is in memory."""
-        now = self._now()
-        found = self._places.find((claim.delivery.queue_id, claim.delivery.copy))
-        return make_request(found if found is not None else WaitingDelivery(claim, now), now)
+        """Return what route sinks would be asked about a delivery, whether or not it is in memory."""
+        now = self._context.now()
+        waiting = self._active.find((claim.delivery.queue_id, claim.delivery.copy)) or WaitingDelivery(claim, now)
+        return make_request(waiting, find_constraints(waiting, now))
 
     def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
-        """Sinks that may replace the recipients of such a message."""
-        return self.sinks.names_of("expand", facts)
+        """Return the names of the sinks that may replace the recipients of a message with these facts."""
+        return self._context.configuration.sinks.names_of("expand", facts)
 
     def standing(self, queue_id: str, copy: int) -> QueuePosition | None:
-        """Where a delivery in memory is, and why; None for one that is not."""
-        waiting = self._places.find((queue_id, copy))
-        return explain_standing(waiting, self._lines.get(waiting.line), self._now()) if waiting else None
+        """Return where a delivery is and why it waits, or None if it is not in memory."""
+        waiting = self._active.find((queue_id, copy))
+        return explain_standing(waiting, self._queues.get(waiting.queue_key), self._context.now()) if waiting else None
 
     @property
     def active_count(self) -> int:
-        """Deliveries in memory."""
-        return len(self._places)
+        """Number of deliveries in memory."""
+        return len(self._active)
 
     def count_of(self, class_id: str) -> int:
-        """Deliveries of a class in memory."""
-        return self._places.count(class_id)
+        """Return the number of deliveries of a class in memory."""
+        return self._active.count(class_id)
 
     def inflight_count(self, hop_id: str) -> int:
-        """Transactions in flight on a hop."""
-        return self._attempts.inflight.get(hop_id, 0)
-
-    # -- inside --------------------------------------------------------------------------------------------------------
-
-    def _admit(self, waiting: WaitingDelivery) -> None:
-        if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
-            waiting.prefer_until = self._places.doubt(waiting.key, waiting.since + self._in_doubt_hold_s)
-        self._places.enter(waiting)
-        self._assigner.append(waiting)
-
-    def _begin_expansion(self, waiting: WaitingDelivery) -> bool:
-        if not self._expansions.take_place():
-            return False
-        self._tasks.spawn(self._expand(waiting))
-        return True
-
-    async def _expand(self, waiting: WaitingDelivery) -> None:
-        assert self.originator is not None
-        await self._expansions.run(waiting, self.sinks, self.originator)
-        self.ask_again()
+        """Return the number of transactions under way with a hop."""
+        return self._scheduler.attempts.inflight.get(hop_id, 0)

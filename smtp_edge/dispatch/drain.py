@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from datetime import datetime
-from typing import Protocol
 
 import structlog
 
 from router.choice.forwarding import NO_SLOT
 from router.decision import RouteQuery
 from router.engine import RoutingEngine
-from smtp_edge.queue.entry import Claim, EarlyMark, utc_now
-from smtp_edge.queue.store import MessageStore, StoreError
+from smtp_edge.dispatch.context import Context
+from smtp_edge.dispatch.dispatcher import Dispatcher
+from smtp_edge.queue.entry import EarlyMark
+from smtp_edge.queue.store import StoreError
 
 log = structlog.get_logger()
 
@@ -37,34 +37,12 @@ def may_leave(engine: RoutingEngine, class_id: str, now: float) -> bool:
     return hop is not None or rule == NO_SLOT
 
 
-class EarlyTaker(Protocol):
-    """The part of the dispatcher that is used here."""
-
-    def submit_early(self, claims: list[Claim]) -> None:
-        """Take over claims of deliveries that are not due, for peers only."""
-        ...
-
-    def early_room(self) -> int:
-        """How many more of them may be submitted."""
-        ...
-
-    def return_early(self) -> None:
-        """The relay no longer drains."""
-        ...
-
-
 class DrainHandover:
     """Hands deferred mail to peers while the node drains. `may_leave`: would a peer accept mail of this class now?"""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        dispatcher: EarlyTaker,
-        *,
-        may_leave: Callable[[str], bool],
-        clock: Callable[[], datetime] = utc_now,
-    ) -> None:
-        self._store, self._dispatcher, self._may_leave, self._clock = store, dispatcher, may_leave, clock
+    def __init__(self, context: Context, dispatcher: Dispatcher, *, may_leave: Callable[[str], bool]) -> None:
+        self._store, self._clock = context.store, context.clock
+        self._dispatcher, self._may_leave = dispatcher, may_leave
         self._wanted = asyncio.Event()
 
     def begin(self) -> None:

@@ -150,7 +150,7 @@ async def expand(
     content = await Content.load(claim.entry.data)
     expanded = await Expander(chain, claim, content).run()
     if not expanded.by:
-        return originator.sorter().regroup(claim)
+        return originator.context.configuration.classifier.regroup(claim)
     entries = await _build(expanded, claim, content, chain, originator, at)
     told = [item for item in reached(expanded) if wants_report(item.recipient, item.action)]
     report = build_dsn(reporter, claim.entry, told, at=at) if told and claim.entry.envelope.sender else None
@@ -179,7 +179,7 @@ async def _copy(content: Content, fields: tuple[Field, ...], originator: Origina
     """Inline mail data is shared, a file has one owner."""
     if content.data.path is None and fields is content.header.fields:
         return content.data
-    return await rewrite(content, fields, originator.spool.begin)
+    return await rewrite(content, fields, originator.context.spool.begin)
 
 
 def _address(envelope: Envelope, part: ExpandedPart) -> Envelope:

@@ -10,8 +10,9 @@ from datetime import UTC, datetime, timedelta
 import structlog
 
 from smtp_edge.dispatch.active_set import ActiveSet
+from smtp_edge.dispatch.context import Context
 from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.store import MessageStore, StoreError
+from smtp_edge.queue.store import StoreError
 
 log = structlog.get_logger()
 
@@ -33,17 +34,13 @@ RETRY_S = 2.0
 class ClaimFetcher:
     """Claims mail in the store. Run `run` in one task; `submit` takes over the claims."""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        places: ActiveSet,
-        submit: Callable[[Iterable[Claim]], None],
-        clock: Callable[[], datetime],
-    ) -> None:
-        self._store = store
-        self._places = places
+    def __init__(self, context: Context, active: ActiveSet, submit: Callable[[Iterable[Claim]], None]) -> None:
+        self._store = context.store
+        self._clock = context.clock
+        self._active = active
         self._submit = submit
-        self._clock = clock
+        self._claiming = asyncio.Lock()
+        """Held while deliveries are claimed in the store but not submitted yet."""
         self._unclaimed = True
         """There may be unclaimed mail on disk."""
         self._dry = False
@@ -65,8 +62,13 @@ class ClaimFetcher:
 
     def note_room(self, class_id: str) -> None:
         """A delivery of a class has left memory. The disk is checked only when several places are free."""
-        if self._unclaimed and self._places.shares().room(class_id) >= self._batch_min:
+        if self._unclaimed and self._active.shares().room(class_id) >= self._batch_min:
             self._wanted.set()
+
+    async def wait_submitted(self) -> None:
+        """Wait until the deliveries that are being claimed right now have been submitted."""
+        async with self._claiming:
+            pass
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -84,12 +86,13 @@ class ClaimFetcher:
     async def _claim_while_room(self) -> None:
         """Claim mail until there is none, or only of classes that have used their share."""
         self._dry = True
-        while (room := min(BATCH_MAX, self._places.free)) > 0:
-            claims = await self._store.claim(room, self._clock(), shares=self._places.shares())
-            if not claims:
-                break
-            self._dry = False
-            self._submit(claims)
+        while (room := min(BATCH_MAX, self._active.free)) > 0:
+            async with self._claiming:
+                claims = await self._store.claim(room, self._clock(), shares=self._active.shares())
+                if not claims:
+                    break
+                self._dry = False
+                self._submit(claims)
             if len(claims) < room * FEW and not self._store.queued_count:
                 break
         self._unclaimed = bool(self._store.queued_count)
@@ -108,4 +111,4 @@ class ClaimFetcher:
 
     @property
     def _batch_min(self) -> int:
-        return max(1, min(BATCH_MAX // 2, self._places.limit // 16))
+        return max(1, min(BATCH_MAX // 2, self._active.limit() // 16))

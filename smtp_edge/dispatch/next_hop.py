@@ -10,6 +10,12 @@ from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Unreachable
 
+WAITS_FOR_EXIT = "waits for an exit that can take it"
+"""Begins the last reply of a delivery whose exits so far all lacked an extension that the message needs."""
+
+Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
+"""What distinguishes the deliveries of a class for the router: `trace`, `avoid`, `refused_by` and `prefer`."""
+
 
 def build_facts(waiting: WaitingDelivery) -> MailFacts:
     """The properties of a delivery that may cause a refusal."""
@@ -24,37 +30,37 @@ def build_facts(waiting: WaitingDelivery) -> MailFacts:
     )
 
 
-def make_request(waiting: WaitingDelivery, now: float) -> RouteRequest:
-    """The question for the sinks.
+def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
+    """Return what restricts the choice of a next hop for a delivery.
 
-    A delivery that was deferred because it had visited every relay may visit them again: one of them may have an exit
-    by now. The trace in the message keeps growing, and its length bounds the number of rounds.
+    A delivery that was deferred because the relays it has not visited cannot take it may visit the others again: one of
+    them may have an exit by now. The trace in the message keeps growing, and its length bounds the number of rounds.
     """
     claim = waiting.claim
-    again = claim.delivery.last_reply == EVERY_WAY_BACK
+    if waiting.fresh:
+        return claim.entry.trace, (), (), ""
+    again = claim.delivery.last_reply.startswith((EVERY_WAY_BACK, WAITS_FOR_EXIT))
+    avoid = tuple([hop for hop, (until, _) in waiting.avoid.items() if now < until])
+    return () if again else claim.entry.trace, avoid, (*waiting.refused_by, *waiting.unable), waiting.hop_in_doubt(now)
+
+
+def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteRequest:
+    """Build the question that route sinks are asked about a delivery."""
+    entry, delivery = waiting.claim.entry, waiting.claim.delivery
+    trace, avoid, refused_by, prefer = constraints
     return RouteRequest(
-        queue_id=claim.delivery.queue_id,
-        sender=claim.entry.envelope.sender,
-        recipients=claim.delivery.recipients,
-        class_id=claim.delivery.class_id,
-        size_bytes=claim.entry.data.size_bytes,
-        trace=() if again else claim.entry.trace,
-        attempts=claim.delivery.attempts,
-        avoid=tuple([hop for hop, (until, _) in waiting.avoid.items() if now < until]) if waiting.avoid else (),
-        refused_by=tuple(waiting.refused_by),
-        prefer=waiting.hop_in_doubt(now),
+        queue_id=delivery.queue_id,
+        sender=entry.envelope.sender,
+        recipients=delivery.recipients,
+        class_id=delivery.class_id,
+        size_bytes=entry.data.size_bytes,
+        trace=trace,
+        attempts=delivery.attempts,
+        avoid=avoid,
+        refused_by=refused_by,
+        prefer=prefer,
         hand_over=waiting.early,
-        user=claim.entry.user,
-    )
-
-
-def is_like(request: RouteRequest, other: RouteRequest) -> bool:
-    """True if an answer to the other question that holds for the whole class answers this one of the same class."""
-    return (request.trace, request.avoid, request.refused_by, request.prefer) == (
-        other.trace,
-        other.avoid,
-        other.refused_by,
-        other.prefer,
+        user=entry.user,
     )
 
 

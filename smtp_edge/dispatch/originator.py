@@ -9,15 +9,15 @@ them is decided before the 250.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import islice
 
+from smtp_edge.dispatch.context import Context
 from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Recipient
 from smtp_edge.queue.classify import EXPANSION, Classifier, Groups, routed_bytes, split_token
 from smtp_edge.queue.entry import NewEntry, QueuedDelivery, QueueEntry
-from smtp_edge.queue.spool import Spool
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.originated import edit_inline
@@ -29,28 +29,24 @@ RECIPIENTS_MAX = 1000
 """Recipients of one delivery. A class with more of them gets several deliveries."""
 
 
-def group(sorter: Classifier, chain: SinkChain, envelope: Envelope, data: MailData, user: str = "") -> Groups:
+def group(classifier: Classifier, chain: SinkChain, envelope: Envelope, data: MailData, user: str = "") -> Groups:
     """Recipients of a client's message by class; those that a sink may expand are a class of their own."""
     size_bytes = routed_bytes(data.size_bytes, from_peer=False)
     facts = MessageFacts(None, envelope.sender, envelope.recipients, data.size_bytes, lambda name: read(data, name))
     claimed = chain.claimed("expand", facts)
     if not claimed:
-        return sorter.group(envelope.recipients, size_bytes, envelope.sender, user)
+        return classifier.group(envelope.recipients, size_bytes, envelope.sender, user)
     others = [item for item in envelope.recipients if item not in claimed]
-    groups = sorter.group(others, size_bytes, envelope.sender, user)
+    groups = classifier.group(others, size_bytes, envelope.sender, user)
     groups[EXPANSION] = (None, tuple(item for item in envelope.recipients if item in claimed))
     return groups
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Originator:
     """Makes the entries of messages that begin on this node."""
 
-    node_id: str
-    new_queue_id: Callable[[datetime], str]
-    sorter: Callable[[], Classifier]
-    spool: Spool
-    lifetime: timedelta
+    context: Context
 
     async def make(self, mail: Mail, chain: SinkChain, at: datetime, client: str) -> NewEntry:
         """The entry of a sink's message. `client`: who sends it, for people. StoreError, SinkFailure."""
@@ -66,23 +62,33 @@ class Originator:
         )
         data = await edit_inline(chain, envelope, _build_data(mail.content))
         entry = self._entry(envelope, data, at, at, client)
-        return NewEntry(entry, tuple(self._deliveries(entry, group(self.sorter(), chain, envelope, data))))
+        return NewEntry(
+            entry, tuple(self._deliveries(entry, group(self.context.configuration.classifier, chain, envelope, data)))
+        )
 
     def follow(self, entry: QueueEntry, envelope: Envelope, data: MailData, at: datetime) -> NewEntry:
         """An entry for other recipients of a message that is here already; it keeps its age and trace field."""
         new = self._entry(envelope, data, at, entry.received_at, f"expansion of {entry.queue_id}")
         new = replace(new, expires_at=entry.expires_at, received_field=entry.received_field, user=entry.user)
         size_bytes = routed_bytes(data.size_bytes, from_peer=False)
-        groups = self.sorter().group(envelope.recipients, size_bytes, envelope.sender, entry.user)
+        groups = self.context.configuration.classifier.group(
+            envelope.recipients, size_bytes, envelope.sender, entry.user
+        )
         return NewEntry(new, tuple(self._deliveries(new, groups)))
 
     def _entry(
         self, envelope: Envelope, data: MailData, at: datetime, received_at: datetime, client: str
     ) -> QueueEntry:
-        queue_id = self.new_queue_id(at)
-        origin = f"{self.node_id}/{queue_id}"
+        queue_id = self.context.new_queue_id(at)
+        origin = f"{self.context.node_id}/{queue_id}"
         return QueueEntry(
-            queue_id, received_at, received_at + self.lifetime, envelope, data, origin=origin, client=client
+            queue_id,
+            received_at,
+            received_at + self.context.configuration.lifetime,
+            envelope,
+            data,
+            origin=origin,
+            client=client,
         )
 
     @staticmethod

@@ -1,99 +1,125 @@
-"""Acts on the result of an attempt: settles the claim, or has another hop tried.
+"""Acts on the results of attempts: settles each claim, or sends the delivery to another hop.
 
 `second_opinion` and `settlement` decide. An unclear refusal may wait some seconds for what other mail shows.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable
-from datetime import datetime
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
-from router.decision import Hop, HopKind, OutcomeKind
-from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch.attempts import AttemptObserver
-from smtp_edge.dispatch.class_queues import WaitingDelivery
+import structlog
+
+from router.decision import CANCELLED, MX
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
+from smtp_edge.dispatch.context import Context
+from smtp_edge.dispatch.next_hop import WAITS_FOR_EXIT
 from smtp_edge.dispatch.second_opinion import VERDICT_S, Next, choose_next
 from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX, keep_schedule, note_of_attempt, plan_settlement
-from smtp_edge.dispatch.tasks import Tasks
+from smtp_edge.queue.entry import DeliveryState, Settlement
+from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.sinks.api import Unreachable
+
+log = structlog.get_logger()
 
 
-class AfterAttempt:
-    """What follows an attempt. `requeue` is called with a delivery that is to be tried elsewhere."""
+class Outcomes:
+    """Decides what follows each attempt. `requeue` is called with a delivery that is to be tried again now."""
 
-    def __init__(
-        self,
-        endings: ClaimCommitter,
-        observer: AttemptObserver,
-        tasks: Tasks,
-        requeue: Callable[[WaitingDelivery], None],
-        now: Callable[[], float],
-        clock: Callable[[], datetime],
-        rng: random.Random,
-    ) -> None:
-        self._endings = endings
-        self._observer = observer
-        self._tasks = tasks
+    def __init__(self, context: Context, committer: ClaimCommitter, requeue: Callable[[WaitingDelivery], None]) -> None:
+        self._context = context
+        self._committer = committer
         self._requeue = requeue
-        self._now = now
-        self._clock = clock
-        self._rng = rng
 
-    async def act(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult) -> None:
-        """Act on the result."""
-        if result.kind is OutcomeKind.CANCELLED:  # it waits until the store knows whose it is
+    def settle(self, attempts: Sequence[Attempt], *, last: bool = False, waited_since: float | None = None) -> None:
+        """Act on the results of attempts. If that raises for one delivery, the others are not affected.
+
+        With `last`, no other hop is tried now. `waited_since` is the time of an unclear refusal that has waited for
+        `VERDICT_S`.
+        """
+        settled = []
+        for attempt in attempts:
+            try:
+                settlement = self._decide(attempt, last, waited_since)
+            except MailDataLost as error:  # the next claim sets the message aside if it is damaged
+                log.error("queue.mail_data_lost", queue_id=attempt.waiting.key[0], reason=str(error))
+                self._committer.park(attempt.waiting, Unreachable(str(error)))
+            except Exception as error:
+                self._committer.fail(attempt.waiting, error, attempt)
+            else:
+                if settlement is not None:
+                    settled.append((attempt, settlement))
+        if settled:
+            self._committer.settle(settled)
+
+    def _decide(self, attempt: Attempt, last: bool, waited_since: float | None) -> Settlement | None:
+        """Return the settlement of the attempt's claim, or None if the delivery stays in memory."""
+        context, waiting, hop, result = self._context, attempt.waiting, attempt.hop, attempt.result
+        if attempt.error is not None:
+            raise attempt.error
+        if result.kind is CANCELLED:  # the delivery waits until the store knows who owns it
             self._requeue(waiting)
-        elif result.unclear:
-            await self._weigh_refusal(waiting, hop, result)
-        else:
-            await self.end(waiting, hop, result)
-
-    async def _weigh_refusal(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult) -> None:
-        """An exit refused the message for an unclear reason: see first what other exits and messages show."""
-        refused_at = self._now()
-        chosen = self._choose_next(waiting, hop, result, refused_at)
-        if chosen is Next.WAIT:
-            await self._tasks.pause(VERDICT_S)
-            chosen = self._choose_next(waiting, hop, result, refused_at, waited=True)
-        if chosen is Next.ELSEWHERE:
-            waiting.notes.append(note_of_attempt(hop, result, self._clock(), waiting.claim.delivery.recipients))
-            waiting.ask_others(hop, self._now())
-            self._requeue(waiting)
-        else:
-            await self.end(waiting, hop, result, spared=chosen is Next.KEEP)
-
-    def _choose_next(
-        self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, since: float, *, waited: bool = False
-    ) -> Next:
-        standing = self._observer.standing(waiting, hop, since)
-        alternative = waiting.tries < MEMORY_ATTEMPTS_MAX and self._observer.has_alternative(waiting, hop)
-        return choose_next(hop.kind, result, standing, alternative=alternative and not waiting.early, waited=waited)
-
-    async def end(
-        self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, *, spared: bool = False, last: bool = False
-    ) -> None:
-        """Settle a claim after an attempt, or ask for another hop at once, unless it was the `last`."""
-        at = self._clock()
+            return None
+        spared = awaits_exit = result.unable and hop.kind is not MX and self._has_untried_exit(waiting)
+        if result.unclear and not last:
+            chosen = self._weigh_refusal(attempt, waited_since)
+            if chosen in (Next.WAIT, Next.ELSEWHERE):
+                return None
+            spared = chosen is Next.KEEP
         settlement = plan_settlement(
             waiting.claim,
             hop,
             result,
             tries=MEMORY_ATTEMPTS_MAX if last else waiting.tries,
             notes=waiting.notes,
-            reporting=self._endings.reporting,
-            at=at,
-            rng=self._rng,
+            reporting=context.configuration.reporting,
+            at=context.clock(),
+            rng=context.rng,
             spared=spared,
         )
         if settlement is None:
-            if hop.kind is HopKind.MX and not waiting.early:
-                waiting.failed = hop, result
-            else:
-                waiting.notes.append(note_of_attempt(hop, result, at))
-            waiting.back_off_from(hop.id, self._now())
-            self._requeue(waiting)
+            self._try_elsewhere(attempt)
+            return None
+        if awaits_exit and settlement.state is DeliveryState.DEFERRED:
+            settlement = replace(settlement, reply=f"{WAITS_FOR_EXIT}: {settlement.reply}")
+        return keep_schedule(waiting.claim, settlement) if waiting.early else settlement
+
+    def _has_untried_exit(self, waiting: WaitingDelivery) -> bool:
+        """Return True if another exit may offer the extension that the message needs, now or when it is up again.
+
+        A relay cannot know what the exits of other relays offer. Mail that has waited and then comes back to this relay
+        has been offered to them, so it does not wait for them again.
+        """
+        claim = waiting.claim
+        returned = claim.delivery.attempts > 0 and self._context.node_id in claim.entry.trace
+        return self._context.observer.has_untried_exit(waiting, returned=returned)
+
+    def _try_elsewhere(self, attempt: Attempt) -> None:
+        waiting, hop = attempt.waiting, attempt.hop
+        if hop.kind is MX and not waiting.early:
+            waiting.failed = attempt
         else:
-            await self._endings.settle(
-                waiting, keep_schedule(waiting.claim, settlement) if waiting.early else settlement
-            )
+            waiting.notes.append(note_of_attempt(hop, attempt.result, self._context.clock()))
+        waiting.back_off_from(hop.id, self._context.now())
+        self._requeue(waiting)
+
+    def _weigh_refusal(self, attempt: Attempt, waited_since: float | None) -> Next:
+        """Choose the next step after an unclear refusal. Carries out `WAIT` and `ELSEWHERE`."""
+        context, waiting, hop, result = self._context, attempt.waiting, attempt.hop, attempt.result
+        waited = waited_since is not None
+        since = context.now() if waited_since is None else waited_since
+        standing = context.observer.standing(waiting, hop, since)
+        alternative = waiting.tries < MEMORY_ATTEMPTS_MAX and context.observer.has_alternative(waiting, hop)
+        chosen = choose_next(hop.kind, result, standing, alternative=alternative and not waiting.early, waited=waited)
+        if chosen is Next.WAIT:
+            context.tasks.spawn(self._settle_later(attempt, since))
+        elif chosen is Next.ELSEWHERE:
+            waiting.notes.append(note_of_attempt(hop, result, context.clock(), waiting.claim.delivery.recipients))
+            waiting.note_refusal(hop, context.now())
+            self._requeue(waiting)
+        return chosen
+
+    async def _settle_later(self, attempt: Attempt, since: float) -> None:
+        await self._context.tasks.pause(VERDICT_S)
+        self.settle([attempt], waited_since=since)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,10 +23,11 @@ import structlog
 
 from gossip.durable_file import replace_file
 from smtp_edge.dispatch.class_queues import WaitingDelivery
+from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.queue.classify import Classifier
 from smtp_edge.queue.entry import Claim, Reclassification
-from smtp_edge.queue.store import MessageStore, StoreError
+from smtp_edge.queue.store import StoreError
 
 log = structlog.get_logger()
 
@@ -39,20 +40,11 @@ FIRST = ("", -1)
 
 
 class Reclassifier:
-    """Gives waiting mail new classes after the routes changed. `sorter` returns the current routes."""
+    """Gives waiting mail new classes after the routes have changed, or after mail of another relay was added."""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        dispatcher: Dispatcher,
-        *,
-        sorter: Callable[[], Classifier],
-        path: Path,
-        doubt_s: Callable[[], float],
-        now: Callable[[], float],
-    ) -> None:
-        self._store, self._dispatcher, self._sorter = store, dispatcher, sorter
-        self._path, self._doubt_s, self._now = path, doubt_s, now
+    def __init__(self, context: Context, dispatcher: Dispatcher, path: Path) -> None:
+        """`path` is the file that records the routes by which the stored mail was classified."""
+        self._context, self._store, self._dispatcher, self._path = context, context.store, dispatcher, path
         self._wanted = asyncio.Event()
         self.busy = False
         """Some deliveries may still have outdated classes."""
@@ -63,59 +55,63 @@ class Reclassifier:
         self._wanted.set()
 
     async def begin_if_changed(self) -> None:
-        """Begin at the start of a node if the routes changed since it stopped."""
-        known = await asyncio.to_thread(_read, self._path)
-        if known == self._sorter().table.digest():
-            return
-        if self._store.entries_count:
+        """Call `begin` unless the stored mail is known to be classified by the current routes. Call it at the start."""
+        if await asyncio.to_thread(_read, self._path) != self._context.configuration.classifier.table.digest():
             self.begin()
-        else:
-            await self._note()
 
     async def run(self) -> None:
-        """Reclassify after each change of the routes; ends by cancellation."""
+        """Reclassify after each call of `begin`. Runs until cancelled."""
         while True:
-            await self._wanted.wait()
+            if not self.busy:
+                await self._wanted.wait()
             self._wanted.clear()
             await self._sort()
 
     async def _sort(self) -> None:
-        """Make rounds with the current routes. If they change meanwhile, the next call uses the new ones."""
-        sorter, began, moved = self._sorter(), self._now(), Counter[str]()
-        while not self._wanted.is_set():
-            left = await self._round(sorter, moved, parts_doubts=self._now() - began >= self._doubt_s())
-            if not left:
-                await self._note()
-                self.busy = False
-                break
-            await asyncio.sleep(ROUND_S)
+        """Make rounds until all mail has the right class, or until `begin` is called again."""
+        context = self._context
+        classifier, began, moved = context.configuration.classifier, context.now(), Counter[str]()
+        with self._dispatcher.checking_classes(lambda claim: _plan(context.configuration.classifier, claim, False)):
+            await self._note("")  # a node that stops half way begins again at its next start
+            while not self._wanted.is_set():
+                parts_doubts = context.now() - began >= context.configuration.queue.in_doubt_hold_s
+                if not await self._round(classifier, moved, parts_doubts=parts_doubts):
+                    await self._note(classifier.table.digest())
+                    self.busy = self._wanted.is_set()
+                    break
+                await asyncio.sleep(ROUND_S)
         if moved:
             log.info("queue.rerouted", deliveries=moved.total(), classes=dict(moved.most_common(10)))
 
-    async def _round(self, sorter: Classifier, moved: Counter[str], *, parts_doubts: bool) -> bool:
-        """Make one round; True if another one is needed."""
-        misplaced = False
+    async def _round(self, classifier: Classifier, moved: Counter[str], *, parts_doubts: bool) -> bool:
+        """Make one round. Returns True if another one is needed."""
+
+        def is_misplaced(claim: Claim) -> bool:
+            return classifier.plan(claim) is not None
+
         try:
-            misplaced = await self._sort_memory(sorter, moved, parts_doubts)
-            misplaced |= await self._sort_disk(sorter, moved, parts_doubts)
+            misplaced = await self._sort_memory(classifier, moved, parts_doubts)
+            misplaced |= self._dispatcher.holds(is_misplaced)  # it may reach the disk after its page was read
+            misplaced |= await self._sort_disk(classifier, moved, parts_doubts)
         except StoreError as error:
             log.error("queue.reroute_failed", reason=str(error))
             return True
-        return misplaced or self._dispatcher.holds(lambda claim: sorter.plan(claim) is not None)
+        await self._dispatcher.wait_fetched()  # mail that is being claimed is neither in a page nor in memory
+        return misplaced or self._dispatcher.holds(is_misplaced)
 
-    async def _sort_memory(self, sorter: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
-        taken = self._dispatcher.take_out(lambda claim: _plan(sorter, claim, parts_doubts) is not None)
-        items = [replace(_must(sorter.plan(waiting.claim)), notes=tuple(waiting.notes)) for waiting in taken]
+    async def _sort_memory(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
+        taken = self._dispatcher.take_out(lambda claim: _plan(classifier, claim, parts_doubts) is not None)
+        items = [replace(_must(classifier.plan(waiting.claim)), notes=tuple(waiting.notes)) for waiting in taken]
         await self._regroup(items, moved, taken)
         return bool(items)
 
-    async def _sort_disk(self, sorter: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
+    async def _sort_disk(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
         """True if a delivery was changed, or left unchanged because its transfer is in doubt."""
         after, misplaced = FIRST, False
         while claims := await self._store.page(after, PAGE_COUNT):
             after = (claims[-1].delivery.queue_id, claims[-1].delivery.copy)
-            misplaced |= any(sorter.plan(claim) is not None for claim in claims)
-            plans = [_plan(sorter, claim, parts_doubts) for claim in claims]
+            misplaced |= any(classifier.plan(claim) is not None for claim in claims)
+            plans = [_plan(classifier, claim, parts_doubts) for claim in claims]
             await self._regroup([plan for plan in plans if plan is not None], moved)
             await asyncio.sleep(0)
         return misplaced
@@ -133,17 +129,16 @@ class Reclassifier:
         moved.update(group.class_id for item in items for group in item.groups)
         self._dispatcher.note_unclaimed()
 
-    async def _note(self) -> None:
+    async def _note(self, digest: str) -> None:
         try:
-            digest = self._sorter().table.digest().encode("ascii")
-            await asyncio.to_thread(replace_file, self._path, digest, mode=0o644)
+            await asyncio.to_thread(replace_file, self._path, digest.encode("ascii"), mode=0o644)
         except OSError as error:  # the next start looks through the queue once more
             log.warning("queue.routes_not_noted", path=str(self._path), reason=error.strerror)
 
 
-def _plan(sorter: Classifier, claim: Claim, parts_doubts: bool) -> Reclassification | None:
+def _plan(classifier: Classifier, claim: Claim, parts_doubts: bool) -> Reclassification | None:
     """The change that a delivery needs now, if any."""
-    plan = sorter.plan(claim)
+    plan = classifier.plan(claim)
     if plan is not None and len(plan.groups) > 1 and claim.delivery.in_doubt_hop and not parts_doubts:
         return None
     return plan

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch.class_queues import ClassQueue, Line
+from smtp_edge.dispatch.class_queues import ClassQueue
 from smtp_edge.dispatch.tasks import Tasks
 
 WIDTH_MAX = 64
@@ -80,23 +80,26 @@ def is_deferral(result: AttemptResult) -> bool:
 class RetryTurns:
     """The classes whose retries wait for their turn."""
 
-    def __init__(self, tasks: Tasks, serve: Callable[[Line, ClassQueue], None]) -> None:
+    def __init__(self, tasks: Tasks, serve: Callable[[ClassQueue], None]) -> None:
         """`serve` is called with a class when its turn has come."""
         self._tasks, self._serve = tasks, serve
-        self._waiting: deque[tuple[Line, ClassQueue]] = deque()
+        self._waiting: deque[ClassQueue] = deque()
+        self._running = False
 
-    def wait(self, line: Line, queue: ClassQueue) -> None:
+    def wait(self, queue: ClassQueue) -> None:
         """Serve the class no more until its turn comes."""
         if queue.yields:
             return
         queue.yields, queue.held_because = True, YIELDS
-        self._waiting.append((line, queue))
-        if len(self._waiting) == 1:
+        self._waiting.append(queue)
+        if not self._running:
+            self._running = True
             self._tasks.spawn(self._give_turns())
 
     async def _give_turns(self) -> None:
         while self._waiting and not self._tasks.stopping:
             await self._tasks.pause(TURN_S)
-            line, queue = self._waiting.popleft()
+            queue = self._waiting.popleft()
             queue.yields = False
-            self._serve(line, queue)
+            self._serve(queue)
+        self._running = False

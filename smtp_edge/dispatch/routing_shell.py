@@ -35,8 +35,7 @@ from router.links.breaker import CLOSED
 from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.config.endpoints import Endpoint
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
-from smtp_edge.dispatch.attempts import Acceptance
-from smtp_edge.dispatch.class_queues import WaitingDelivery
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.next_hop import build_facts
 from smtp_edge.queue.entry import QueuedDelivery
@@ -52,7 +51,14 @@ PUBLISH_PER_LINK_S = 0.0005
 ANY_DOMAIN = DomainSettings(name="*")
 NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
 _SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
-_MEASURED = attrgetter("result.latency_s", "waiting.claim.entry.data.size_bytes", "began")
+_MEASURED = attrgetter(
+    "result.kind",
+    "result.recipients_max",
+    "waiting.refused_by",
+    "result.latency_s",
+    "waiting.claim.entry.data.size_bytes",
+    "began",
+)
 
 
 class Advertiser(Protocol):
@@ -185,12 +191,16 @@ class RoutingShell:
         classes_of: Callable[[Hop], Sequence[str]],
         now: Callable[[], float],
         record_attempt: Callable[[str, str, str, int], None] = lambda *_: None,
+        on_transition: Callable[[str, Transition], None] = lambda _name, _change: None,
+        on_limits: Callable[[], None] = lambda: None,
     ) -> None:
-        """`record_attempt`: class, hop id, outcome and number of attempts that have ended."""
-        self.on_transition: Callable[[str, Transition], None] = lambda _name, _change: None
-        """Called with the name of a next hop that changed its state, unless that is no news."""
-        self.on_limits: Callable[[], None] = lambda: None
-        """Called when a host has revealed a limit, or takes more than was known."""
+        """Set up the shell. The last three arguments are called when something has happened.
+
+        `record_attempt` receives the class, hop id, outcome and number of attempts that have ended. `on_transition`
+        receives the name of a next hop and a change of its state that operators should see. `on_limits` is called when
+        a host has revealed a limit, or takes more than was known.
+        """
+        self._on_transition, self._on_limits = on_transition, on_limits
         self._record_attempt = record_attempt
         self._engine = engine
         self._targets = targets
@@ -219,35 +229,39 @@ class RoutingShell:
 
     # -- AttemptObserver -----------------------------------------------------------------------------------------------
 
-    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None:
-        """Slots are taken."""
-        delivery, size_bytes = alike[0].claim.delivery, sum(map(_SIZE_BYTES, alike))
-        self._engine.begin(hop, delivery.class_id, self._now(), size_bytes, delivery.queue_id, len(alike))
+    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> None:
+        """Record that deliveries of one class have each taken a slot of the hop."""
+        delivery, size_bytes = deliveries[0].claim.delivery, sum(map(_SIZE_BYTES, deliveries))
+        self._engine.begin(hop, delivery.class_id, self._now(), size_bytes, delivery.queue_id, len(deliveries))
 
-    def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
-        """A slot is free, and the link has one more measurement."""
-        now, claim = self._now(), waiting.claim
-        delivery, size_bytes = claim.delivery, claim.entry.data.size_bytes
-        self._record_attempt(delivery.class_id, hop.id, result.kind, 1)
-        if hop.kind is PEER and result.peer_backlogs:
-            self._engine.hear_backlog(hop.name, result.peer_backlogs, now)
-        if result.kind is ACCEPTED and not (result.recipients_max or waiting.refused_by or self._engine.refusals):
-            outcome = AttemptOutcome(hop, ACCEPTED, began, result.latency_s, size_bytes, False, delivery.queue_id)
-        else:
-            outcome = _describe_outcome(waiting, hop, result, began)
-        self.act(self._engine.record(outcome, delivery.class_id, now))
-
-    def accepted(self, ends: Sequence[Acceptance]) -> None:
-        """The same for several, in one step if nothing follows from them."""
-        last, now = ends[-1], self._now()
-        latencies_s, sizes_bytes, begins = zip(*map(_MEASURED, ends), strict=True)
-        if not self._engine.record_accepted(last.hop, latencies_s, sum(sizes_bytes), min(begins), now):
-            for end in ends:
-                self.ended(end.waiting, end.hop, end.result, end.began)
+    def ended(self, attempts: Sequence[Attempt]) -> None:
+        """Record the results of attempts of one class at one hop: in one step, if they are all plain acceptances."""
+        last, now = attempts[-1], self._now()
+        hop, class_id = last.hop, last.waiting.queue_key[0]
+        if hop.kind is PEER and last.result.peer_backlogs:
+            self._engine.hear_backlog(hop.name, last.result.peer_backlogs, now)
+        kinds, limits, refusals, latencies_s, sizes_bytes, begins = zip(*map(_MEASURED, attempts), strict=True)
+        plain = kinds.count(ACCEPTED) == len(kinds) and not (any(limits) or any(refusals))
+        if plain and self._engine.record_accepted(hop, latencies_s, sum(sizes_bytes), min(begins), now):
+            self._record_attempt(class_id, hop.id, ACCEPTED, len(attempts))
             return
-        self._record_attempt(last.waiting.line[0], last.hop.id, ACCEPTED, len(ends))
-        if last.hop.kind is PEER and last.result.peer_backlogs:
-            self._engine.hear_backlog(last.hop.name, last.result.peer_backlogs, now)
+        changes = []  # every slot is freed before anything reacts to a change
+        for attempt in attempts:
+            changes.append(self._engine.record(self._describe(attempt), class_id, now))
+            self._record_attempt(class_id, hop.id, attempt.result.kind, 1)
+        for change in changes:
+            self.act(change)
+
+    def _describe(self, attempt: Attempt) -> AttemptOutcome:
+        """Describe an attempt for the engine. The details are left out if they teach nothing or cannot be built."""
+        waiting, hop, result = attempt.waiting, attempt.hop, attempt.result
+        if result.kind is not ACCEPTED or result.recipients_max or waiting.refused_by or self._engine.refusals:
+            try:
+                return _describe_outcome(waiting, hop, result, attempt.began)
+            except Exception:  # the engine must still get the slot back
+                log.exception("dispatcher.bug", queue_id=waiting.key[0])
+        size_bytes = waiting.claim.entry.data.size_bytes
+        return AttemptOutcome(hop, result.kind, attempt.began, result.latency_s, size_bytes, False, waiting.key[0])
 
     def free_slots(self, hop: Hop) -> int:
         """Further transactions that may begin with a hop now."""
@@ -258,6 +272,19 @@ class RoutingShell:
         tried = (hop, *waiting.refused_by.values())
         claim = waiting.claim
         return self._engine.has_alternative(claim.delivery.class_id, tried, self._now(), trace=claim.entry.trace)
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
+        """Return True if the delivery's route has an exit, up or down, that is not in `waiting.unable`.
+
+        With `returned`, the working exits of the relays that the message has visited count as tried.
+        """
+        view = self._engine.view(waiting.queue_key[0], self._now())
+        tried = {*map(Hop.parse, waiting.unable), *view.refused}
+        if any(edge.hop not in tried for edge in view.exits):
+            return True
+        if returned:
+            tried.update(*(view.beyond.get(relay, ()) for relay in waiting.claim.entry.trace))
+        return not tried.issuperset(map(Hop.parse, view.wanted.exits))
 
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
         """What a hop that refused the delivery at `since` did with the mail of others after it."""
@@ -381,7 +408,7 @@ class RoutingShell:
             name = self._engine.describe(change.hop)
             level("route.change", next_hop=name, before=change.before, after=change.after, reason=change.reason)
             if not change.quiet:
-                self.on_transition(name, change)
+                self._on_transition(name, change)
             if change.after in CLOSED:
                 self._client.forget(change.hop)
             if self._dispatcher is not None and not change.quiet and self._dispatcher.reports.wanted("link"):
@@ -390,7 +417,7 @@ class RoutingShell:
         for refusal in changes.refusals:
             _log_refusal(refusal)
         if changes.limits_changed:
-            self.on_limits()
+            self._on_limits()
         if not changes.is_news:
             self._rearm.set()
             return

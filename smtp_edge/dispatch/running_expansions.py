@@ -2,53 +2,54 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
-from datetime import datetime
 
 import structlog
 
 from smtp_edge.dispatch.class_queues import WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
+from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.expansion import expand, postpone
 from smtp_edge.dispatch.originator import Originator
-from smtp_edge.queue.entry import Settlement
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.queue.store import StoreError
-from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import SinkFailure
 
 log = structlog.get_logger()
 
 AT_ONCE_MAX = 8
+"""Most expansions that run at the same time, because each may look up thousands of recipients."""
 
 
 class RunningExpansions:
-    """Replaces the recipients of deliveries as sinks say, and ends their claims."""
+    """Runs expansions in tasks, and ends the claims of their deliveries."""
 
-    def __init__(self, endings: ClaimCommitter, clock: Callable[[], datetime], rng: random.Random) -> None:
-        self._endings, self._clock, self._rng = endings, clock, rng
+    def __init__(self, context: Context, committer: ClaimCommitter, on_room: Callable[[], None]) -> None:
+        """`on_room` is called when another expansion may start."""
+        self._context, self._committer, self._on_room = context, committer, on_room
+        self._originator = Originator(context)
         self._count = 0
 
-    def take_place(self) -> bool:
-        """Take a place for `run`; False if there is none now."""
+    def start(self, waiting: WaitingDelivery) -> bool:
+        """Start to expand a delivery. Returns False if `AT_ONCE_MAX` expansions are running."""
         if self._count >= AT_ONCE_MAX:
             return False
         self._count += 1
+        self._committer.run_for(waiting, self._run(waiting))
         return True
 
-    async def run(self, waiting: WaitingDelivery, sinks: SinkChain, originator: Originator) -> None:
-        """Expand a delivery in a place that was taken, and free it. If a sink fails, the delivery is deferred."""
-        claim, at, reporting = waiting.claim, self._clock(), self._endings.reporting
+    async def _run(self, waiting: WaitingDelivery) -> None:
+        context, claim = self._context, waiting.claim
+        sinks, reporting, at = context.configuration.sinks, context.configuration.reporting, context.clock()
+        classifier = context.configuration.classifier
         sinks.hold()
         try:
-            ending = await expand(claim, sinks, originator, reporting.reporter, at)
+            ending = await expand(claim, sinks, self._originator, reporting.reporter, at)
         except (SinkFailure, StoreError, MailDataLost) as error:
             log.error("queue.expansion_failed", queue_id=claim.entry.queue_id, reason=str(error))
-            ending = postpone(claim, str(error), reporting.policy, at, self._rng)
+            ending = postpone(claim, str(error), reporting.policy, at, context.rng)
         finally:
             sinks.release()
             self._count -= 1
-        if isinstance(ending, Settlement):
-            await self._endings.settle(waiting, ending)
-        else:
-            await self._endings.regroup(waiting, ending)
+            self._on_room()
+        await self._committer.write(waiting, ending, classifier)

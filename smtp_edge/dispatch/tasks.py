@@ -14,14 +14,15 @@ log = structlog.get_logger()
 
 
 class Tasks:
-    """Tasks of one event loop. An exception that ends one is a bug, and is logged."""
+    """Tasks of one event loop. An exception that ends a task is a bug, and is logged."""
 
     def __init__(self) -> None:
         self.stopping = False
-        self._stopped = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        """No new attempts may begin."""
         self.background = BackgroundTasks()
         """Work that goes on until the stop."""
+        self._stopped = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start work that ends by itself."""
@@ -31,29 +32,25 @@ class Tasks:
         return task
 
     async def pause(self, delay_s: float) -> None:
-        """Sleep, but not beyond the stop."""
+        """Sleep, but wake up early if the dispatcher stops."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay_s):
                 await self._stopped.wait()
 
-    async def finish(self, grace_s: float) -> None:
-        """End the loops, and wait up to `grace_s` for the rest."""
+    def begin_stop(self) -> None:
+        """Set `stopping`, end all pauses and cancel the background work."""
         self.stopping = True
         self._stopped.set()
         self.background.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=grace_s)
 
-    async def stop(self, grace_s: float) -> None:
-        """Call `finish`, then cancel the remaining tasks."""
-        await self.finish(grace_s)
-        self.abandon()
-        await asyncio.gather(*self._tasks, self.background.stop(), return_exceptions=True)
+    async def wait(self) -> None:
+        """Wait until all spawned tasks have ended, including those that start meanwhile."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
 
-    def abandon(self) -> None:
-        """Cancel everything, and wait for nothing."""
-        self.stopping = True
-        self.background.cancel()
+    def cancel(self) -> None:
+        """Cancel all tasks without waiting for them."""
+        self.begin_stop()
         for task in self._tasks:
             task.cancel()
 

@@ -25,7 +25,7 @@ from smtp_edge.client.outbound import Outbound
 from smtp_edge.config.endpoints import find_advertised
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_exits, build_router_settings, build_table, find_classes
-from smtp_edge.config.settings import QueueSettings, Settings
+from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.learned_limits import FILE as LIMITS_FILE
 from smtp_edge.control.learned_limits import LearnedLimitsFile
@@ -35,9 +35,9 @@ from smtp_edge.control.overrides_file import FILE as OVERRIDES_FILE
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.copies.record import CopiesRecord, load_record
 from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
+from smtp_edge.dispatch.context import Configuration, Context
+from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.drain import DrainHandover, may_leave
-from smtp_edge.dispatch.originator import Originator
 from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
 from smtp_edge.dispatch.reclassify import Reclassifier
 from smtp_edge.dispatch.routing_shell import DeliveryTargets, RoutingShell
@@ -147,12 +147,12 @@ class NodeParts:
             classes_of=lambda hop: find_classes(self.table, hop, self.store.backlog_counts()),
             now=time.monotonic,
             record_attempt=self.counters.record_attempt,
+            on_transition=self._publish_transition,
+            on_limits=lambda: self.limits.note_change(),
         )
-        self.routing.on_transition = self._publish_transition
         self.limits = LearnedLimitsFile(
             settings.node.data_dir / LIMITS_FILE, self.engine, self.targets.limit_recipients, time.monotonic
         )
-        self.routing.on_limits = self.limits.note_change
         self.overrides = Overrides(
             settings.node.data_dir / OVERRIDES_FILE,
             self.engine,
@@ -193,50 +193,30 @@ class NodeParts:
         self._mesh_router = MeshRouter(self.engine, time.monotonic)
         self.sinks = blame("sink", lambda: self.build_sinks(settings))
         reporting = self.build_reporting()
-        self.dispatcher = Dispatcher(
-            self.store,
-            self.sinks,
-            self.outbound.client,
-            self.routing,
-            node_id=self.identity.node_id,
-            target_of=self.targets.find,
-            reporting=reporting,
-            limits=build_dispatcher_limits(queue),
-            counters=self.counters,
-            now=time.monotonic,
-            rng=random.Random(),
-            on_late=self._reclassify,
+        self.configuration = Configuration(
+            self.table, self.sinks, hostname=self.hostname, queue=queue, reporting=reporting
         )
+        context = Context(
+            node_id=self.identity.node_id,
+            configuration=self.configuration,
+            store=self.store,
+            spool=self.spool,
+            client=self.outbound.client,
+            observer=self.routing,
+            target_of=self.targets.find,
+            new_queue_id=self.queue_ids.new,
+            counters=self.counters,
+            problems=self.problems,
+            reclassify=self._reclassify,
+        )
+        self.dispatcher = Dispatcher(context)
         self.queue_commands = QueueCommands(self.store, self.dispatcher, reporting, on_late=self._reclassify)
         self.routing.connect(self.dispatcher, self.gossip)
         self.handover = DrainHandover(
-            self.store, self.dispatcher, may_leave=lambda class_id: may_leave(self.engine, class_id, time.monotonic())
+            context, self.dispatcher, may_leave=lambda class_id: may_leave(self.engine, class_id, time.monotonic())
         )
-        self.dispatcher.originator = self.build_originator()
-        self.acceptor = QueueAcceptor(
-            self.store,
-            self.spool,
-            self.table,
-            self.dispatcher,
-            self.routing,
-            node_id=self.identity.node_id,
-            hostname=self.hostname,
-            settings=queue,
-            counters=self.counters,
-            backlogs=self.store.moving,
-            new_queue_id=self.queue_ids.new,
-            refuse=self.overload.refuse,
-            now=time.monotonic,
-            on_late=self._reclassify,
-        )
-        self.reclassifier = Reclassifier(
-            self.store,
-            self.dispatcher,
-            sorter=lambda: self.acceptor.sorter,
-            path=settings.node.data_dir / ROUTES_FILE,
-            doubt_s=lambda: self.settings.queue.in_doubt_hold_s,
-            now=time.monotonic,
-        )
+        self.acceptor = QueueAcceptor(context, self.dispatcher, self.overload.refuse)
+        self.reclassifier = Reclassifier(context, self.dispatcher, settings.node.data_dir / ROUTES_FILE)
         self.inbound = Inbound(
             settings,
             self.acceptor,
@@ -266,17 +246,6 @@ class NodeParts:
                 read=lambda data: read_whole(data, settings.dsn.return_bytes_max),
                 double_bounces_to=settings.dsn.double_bounces_to,
             ),
-        )
-
-    def build_originator(self) -> Originator:
-        """Makes queue entries of messages that this node writes itself."""
-        queue = self.settings.queue
-        return Originator(
-            node_id=self.identity.node_id,
-            new_queue_id=self.queue_ids.new,
-            sorter=lambda: self.acceptor.sorter,
-            spool=self.spool,
-            lifetime=timedelta(seconds=queue.lifetime_s),
         )
 
     def build_sinks(self, settings: Settings) -> SinkChain:
@@ -329,11 +298,6 @@ class NodeParts:
     def publish_order(self, text: str) -> None:
         """Show what an operator ordered to everybody who watches events."""
         self.events.publish(GossipEvent(EventKind.ORDER, self.identity.node_id, text))
-
-
-def build_dispatcher_limits(queue: QueueSettings) -> DispatcherLimits:
-    """The dispatcher's limits from [queue] of the configuration."""
-    return DispatcherLimits(queue.active_max, queue.in_doubt_hold_s, queue.retry_first_s)
 
 
 def cluster_files(settings: Settings) -> tuple[Path, Path, Path]:

@@ -13,7 +13,7 @@ from smtp_edge.config.routes import build_exits, build_table, find_other_machine
 from smtp_edge.config.settings import Settings
 from smtp_edge.lifecycle.reload import ReloadError
 from smtp_edge.node.errors import START_ERRORS, describe
-from smtp_edge.node.parts import NodeParts, build_dispatcher_limits, cluster_files
+from smtp_edge.node.parts import NodeParts, cluster_files
 from smtp_edge.runtime.logs import configure_logs
 from smtp_edge.sinks.engine.chain import SinkChain
 
@@ -86,7 +86,8 @@ class Reconfiguration:
         parts = self._parts
         if sinks is parts.sinks:
             return
-        before, parts.sinks, parts.dispatcher.sinks = parts.sinks, sinks, sinks
+        before, parts.sinks = parts.sinks, sinks
+        parts.configuration.replace_sinks(sinks)
         parts.dispatcher.ask_again(news=True)
         task = asyncio.create_task(before.retire())
         self._retiring.add(task)
@@ -103,9 +104,7 @@ class Reconfiguration:
         parts.store.configure(queue)
         parts.overload.configure(queue)
         parts.queue_commands.reporting = reporting = parts.build_reporting()
-        parts.dispatcher.configure(reporting, build_dispatcher_limits(queue))
-        parts.dispatcher.originator = parts.build_originator()
-        parts.acceptor.configure(parts.table, hostname=hostname, settings=queue)
+        parts.configuration.update(parts.table, hostname=hostname, queue=queue, reporting=reporting)
         if rerouted:
             self._reroute(before)
         return rerouted

@@ -220,7 +220,8 @@ class Node:
     async def _on_drain(self, draining: bool) -> None:
         """Refuse new mail, hand over what is here, and inform peers and health checks; or the reverse."""
         parts = self._parts
-        parts.engine.draining = parts.acceptor.draining = draining
+        parts.engine.draining = draining
+        parts.acceptor.set_draining(draining)
         parts.inbound.drain(draining)
         parts.advertise_load()
         if draining:

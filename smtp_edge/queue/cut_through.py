@@ -33,8 +33,8 @@ import msgspec
 import structlog
 
 from router.value import value
-from smtp_edge.queue.entry import Claim, DeliveryState, Key, NewEntry, Settlement, claim_fresh
-from smtp_edge.queue.errors import NextHopRefusal, StoreError
+from smtp_edge.queue.entry import IS_RELAYED, Claim, DeliveryState, Key, NewEntry, Settlement, claim_fresh
+from smtp_edge.queue.errors import NextHopRefusal, StoreDoubt, StoreError
 
 log = structlog.get_logger()
 
@@ -232,7 +232,7 @@ class CutThrough:
     def settle_relayed(self, settlement: Settlement) -> bool:
         """Settle a message that is passing and was relayed; False if it is another one: call `settle`."""
         message = self._open.get(settlement.queue_id)
-        if message is None or message.stage is not _PASSING or settlement.reports:
+        if message is None or message.stage is not _PASSING or settlement.state is not IS_RELAYED or settlement.reports:
             return False
         self._relay(message, settlement)
         return True
@@ -369,11 +369,14 @@ class CutThrough:
             await self._put(message.new, message.accept_token)
         except StoreError as error:
             message.stage, message.error = CutThroughStage.REFUSED, error
-        else:
+        except Exception as error:  # a bug: the client must still get a reply
+            log.exception("queue.put_failed", queue_id=message.new.entry.queue_id)
+            message.stage, message.error = CutThroughStage.REFUSED, StoreDoubt(f"internal error: {error!r}")
+        message.kept.set_result(None)
+        if message.error is None:
             self._end(message, CutThroughStage.STORED)
             self.transfers.discard(message.accept_token)
             message.tell(False)
-        message.kept.set_result(None)
 
     def _begin_writing(self) -> None:
         if self._history_timer is not None:

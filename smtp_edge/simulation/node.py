@@ -31,7 +31,8 @@ from smtp_edge.control.restored_queue import begin_run
 from smtp_edge.copies.record import CopiesRecord, load_record
 from smtp_edge.copies.second_copies import SecondCopies
 from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
+from smtp_edge.dispatch.context import Configuration, Context
+from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.drain import DrainHandover, may_leave
 from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
 from smtp_edge.dispatch.reclassify import Reclassifier
@@ -183,54 +184,33 @@ class SimulatedNode:
             sink = strategy(self.engine, self._now, self._derive_rng())
             self.engine.planning.relays_max = 0
         reporting = self._build_reporting()
-        self.dispatcher = Dispatcher(
-            self.store,
-            SinkChain([Binding("mesh", sink)]),
-            self._client,
-            self._shell,
+        sinks, hostname = SinkChain([Binding("mesh", sink)]), f"{machine.name}.test"
+        self._in_use = Configuration(
+            self._configuration.table, sinks, hostname=hostname, queue=queue, reporting=reporting
+        )
+        context = Context(
             node_id=machine.node_id,
+            configuration=self._in_use,
+            store=self.store,
+            spool=Spool(self.store.directory),
+            client=self._client,
+            observer=self._shell,
             target_of=self._targets.find,
-            reporting=reporting,
-            limits=DispatcherLimits(queue.active_max, queue.in_doubt_hold_s, queue.retry_first_s),
+            new_queue_id=self._ids.new,
             counters=machine.counters,
             now=self._now,
             clock=machine.wall,
             rng=self._derive_rng(),
-            on_late=self._reclassify,
+            reclassify=self._reclassify,
         )
+        self.dispatcher = Dispatcher(context)
         self._shell.connect(self.dispatcher, self.gossip)
         self.commands = QueueCommands(self.store, self.dispatcher, reporting, self._reclassify, clock=machine.wall)
         self._handover = DrainHandover(
-            self.store,
-            self.dispatcher,
-            may_leave=lambda class_id: may_leave(self.engine, class_id, self._now()),
-            clock=machine.wall,
+            context, self.dispatcher, may_leave=lambda class_id: may_leave(self.engine, class_id, self._now())
         )
-        self.acceptor = QueueAcceptor(
-            self.store,
-            Spool(self.store.directory),
-            self._configuration.table,
-            self.dispatcher,
-            self._shell,
-            node_id=machine.node_id,
-            hostname=f"{machine.name}.test",
-            settings=queue,
-            counters=machine.counters,
-            backlogs=self.store.moving,
-            new_queue_id=self._ids.new,
-            refuse=lambda _: None,
-            now=self._now,
-            clock=machine.wall,
-            on_late=self._reclassify,
-        )
-        self._reclassifier = Reclassifier(
-            self.store,
-            self.dispatcher,
-            sorter=lambda: self.acceptor.sorter,
-            path=self._folder / ROUTES_FILE,
-            doubt_s=lambda: queue.in_doubt_hold_s,
-            now=self._now,
-        )
+        self.acceptor = QueueAcceptor(context, self.dispatcher, lambda _: None)
+        self._reclassifier = Reclassifier(context, self.dispatcher, self._folder / ROUTES_FILE)
 
     def _build_reporting(self) -> Reporting:
         queue = self._configuration.queue
@@ -324,7 +304,8 @@ class SimulatedNode:
     def apply_drain(self) -> None:
         """Begin or end a drain, as the machine says, and advertise that."""
         machine = self._machine
-        self.engine.draining = self.acceptor.draining = machine.draining
+        self.engine.draining = machine.draining
+        self.acceptor.set_draining(machine.draining)
         (self._handover.begin if machine.draining else self._handover.end)()
         current = self.gossip.find_info(machine.node_id)
         assert current is not None
@@ -348,10 +329,7 @@ class SimulatedNode:
         self._configuration = configuration = machine.configuration
         self.commands.reporting = reporting = self._build_reporting()
         queue = configuration.queue
-        self.dispatcher.configure(
-            reporting, DispatcherLimits(queue.active_max, queue.in_doubt_hold_s, queue.retry_first_s)
-        )
-        self.acceptor.configure(configuration.table, hostname=f"{machine.name}.test", settings=queue)
+        self._in_use.update(configuration.table, hostname=f"{machine.name}.test", queue=queue, reporting=reporting)
         exits = [configuration.exit_hops[host] for host in machine.exits]
         self._shell.act(self.engine.reconfigure(configuration.table.rules, exits, self._now(), tags=machine.tags))
         self._reclassify()

@@ -17,7 +17,6 @@ import itertools
 import random
 import socket
 import sys
-import time
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -32,13 +31,13 @@ from msgspec.structs import replace
 from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind, Standing
 from router.policy import RouteRule, RouteTable
-from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import ListenerSettings, QueueSettings
 from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.attempts import Acceptance
-from smtp_edge.dispatch.class_queues import WaitingDelivery
-from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.dispatch.context import Configuration, Context
+from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import Reporter
 from smtp_edge.queue import cut_through as cut_through_module
@@ -104,14 +103,16 @@ class SilentObserver:
     """Ignores the results of attempts."""
 
     def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None: ...
-    def accepted(self, ends: Sequence[Acceptance]) -> None: ...
     def arrived(self, class_id: str) -> None: ...
     def note_backlog(self, class_id: str) -> None: ...
-    def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None: ...
+    def ended(self, attempts: Sequence[Attempt]) -> None: ...
     def free_slots(self, hop: Hop) -> int:
         return 1
 
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        return False
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         return False
 
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
@@ -134,43 +135,34 @@ class Relay:
         self._client = DeliveryClient(
             hostname="relay.test", identity=identity, connect_timeout_s=5, attempt_timeout_s=10
         )
-        self.dispatcher = Dispatcher(
-            self.store,
-            SinkChain([Binding("one", OneHop(target.hop))]),
-            self._client,
-            observer,
-            node_id=node_id,
-            target_of=lambda hop: target,
-            reporting=Reporting(
-                policy=RetryPolicy.from_settings(QUEUE),
-                reporter=Reporter(
-                    hostname="relay.test",
-                    node_id=node_id,
-                    new_queue_id=ids.new,
-                    class_of=lambda recipient: "default",
-                    lifetime=timedelta(days=5),
-                ),
+        reporting = Reporting(
+            policy=RetryPolicy.from_settings(QUEUE),
+            reporter=Reporter(
+                hostname="relay.test",
+                node_id=node_id,
+                new_queue_id=ids.new,
+                class_of=lambda recipient: "default",
+                lifetime=timedelta(days=5),
             ),
-            limits=DispatcherLimits(active_max=100, in_doubt_hold_s=1, park_retry_s=0.05),
+        )
+        sinks, limits = (
+            SinkChain([Binding("one", OneHop(target.hop))]),
+            replace(QUEUE, active_max=100, in_doubt_hold_s=1),
+        )
+        context = Context(
+            node_id=node_id,
+            configuration=Configuration(table, sinks, hostname="relay.test", queue=limits, reporting=reporting),
+            store=self.store,
+            spool=Spool(directory),
+            client=self._client,
+            observer=observer,
+            target_of=lambda hop: target,
+            new_queue_id=ids.new,
             counters=counters,
-            now=time.monotonic,
             rng=random.Random(1),
         )
-        self._acceptor = QueueAcceptor(
-            self.store,
-            Spool(directory),
-            table,
-            self.dispatcher,
-            observer,
-            node_id=node_id,
-            hostname="relay.test",
-            settings=QUEUE,
-            counters=counters,
-            backlogs=self.store.backlog_counts,
-            new_queue_id=ids.new,
-            refuse=lambda size_bytes: None,
-            now=time.monotonic,
-        )
+        self.dispatcher = Dispatcher(context)
+        self._acceptor = QueueAcceptor(context, self.dispatcher, lambda size_bytes: None)
         settings = ListenerSettings(listen="127.0.0.1:0", allow_networks=(ip_network("127.0.0.0/8"),))
         surroundings = SharedListenerOptions(hostname="relay.test", queue=queue)
         self._listener = Listener(settings, self._acceptor, surroundings)

@@ -49,23 +49,22 @@ class MeshRouter(Sink):
 
     async def route(self, delivery: RouteRequest) -> Route | Unreachable:
         """One next hop with a free connection, or `Unreachable` until something changes."""
-        by_sender = bool(self._engine.refusals)
-        hop, rule = self._engine.pick(build_query(delivery, with_mail=by_sender), self._now())
+        return self.choose(delivery)[0]
+
+    def choose(self, delivery: RouteRequest, count: int = 1) -> tuple[Route | Unreachable, int]:
+        """Answer as `route` does, but without a coroutine.
+
+        `count` deliveries with the same class and trace are waiting. The number that is returned with the answer says
+        how many of them may follow it together.
+        """
+        engine, now = self._engine, self._now()
+        by_sender = bool(engine.refusals)
+        hop, rule = engine.pick(build_query(delivery, with_mail=by_sender), now)
         if hop is not None:
-            return _route_to(hop.id)
-        if self._engine.is_too_large(delivery.class_id):
-            return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS)
-        return _hold(rule, whole_class=not by_sender)
-
-    def pick(self, class_id: str, trace: tuple[str, ...]) -> tuple[Hop | None, str]:
-        """The next hop that `route` would name for fresh mail, and the rule; without a hop `route` may know more."""
-        if self._engine.refusals:
-            return None, ""
-        return self._engine.pick(RouteQuery(class_id, trace), self._now())
-
-    def burst(self, hop: Hop, rule: str) -> int:
-        """For how many messages that have come together such an answer holds."""
-        return self._engine.burst(hop, rule, self._now())
+            return _route_to(hop.id), min(count, engine.burst(hop, rule, now)) if count > 1 and not by_sender else 1
+        if engine.is_too_large(delivery.class_id):
+            return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS), 1
+        return _hold(rule, whole_class=not by_sender), 1
 
     def graph(self, delivery: RouteRequest) -> MeshGraph:
         """Return the read-only routing graph of a delivery's class."""

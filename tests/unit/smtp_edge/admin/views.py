@@ -35,20 +35,21 @@ from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from smtp_edge.admin.events import EventFeed
 from smtp_edge.admin.server import AdminServer
-from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.client.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.copies.status import CopiesStatus
-from smtp_edge.dispatch.attempts import Acceptance
-from smtp_edge.dispatch.class_queues import QueuePosition, WaitingDelivery
-from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
+from smtp_edge.dispatch.class_queues import Attempt, QueuePosition, WaitingDelivery
+from smtp_edge.dispatch.context import Configuration, Context
+from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import Reporter
 from smtp_edge.lifecycle.reload import ActiveConfiguration, ReloadReport
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.retry_schedule import RetryPolicy
+from smtp_edge.queue.spool import Spool
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.runtime.overload_monitor import OverloadMonitor
@@ -110,21 +111,22 @@ def make_identity(folder: Path, name: str = "relay-a", authority: Authority | No
 class Nobody:
     """A client that never comes to an end."""
 
-    async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        await asyncio.Event().wait()
-        raise AssertionError
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        return asyncio.get_running_loop().create_future()
 
 
 class Deaf:
     def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None: ...
-    def accepted(self, ends: Sequence[Acceptance]) -> None: ...
     def arrived(self, class_id: str) -> None: ...
     def note_backlog(self, class_id: str) -> None: ...
-    def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None: ...
+    def ended(self, attempts: Sequence[Attempt]) -> None: ...
     def free_slots(self, hop: Hop) -> int:
         return 1
 
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        return False
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
         return False
 
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
@@ -193,19 +195,23 @@ class FakeView:
                 lifetime=timedelta(days=5),
             ),
         )
-        self.dispatcher = Dispatcher(
-            self.store,
-            SinkChain([Binding("mesh", MeshRouter(self.engine, self.now))]),
-            Nobody(),
-            Deaf(),
+        sinks = SinkChain([Binding("mesh", MeshRouter(self.engine, self.now))])
+        context = Context(
             node_id=identity.node_id,
+            configuration=Configuration(
+                self.table, sinks, hostname="relay-a.example", queue=self.settings.queue, reporting=reporting
+            ),
+            store=self.store,
+            spool=Spool(folder / "queue"),
+            client=Nobody(),
+            observer=Deaf(),
             target_of=lambda hop: DeliveryTarget(Hop.parse(hop), "127.0.0.1", 1),
-            reporting=reporting,
-            limits=DispatcherLimits(100, 30, 10),
+            new_queue_id=reporting.reporter.new_queue_id,
             counters=self.counters,
             now=self.now,
             rng=random.Random(1),
         )
+        self.dispatcher = Dispatcher(context)
         """Not started: nothing is claimed from disk, and what is submitted by hand waits."""
         self.queue_commands = QueueCommands(self.store, self.dispatcher, reporting)
         self.overrides = Overrides(

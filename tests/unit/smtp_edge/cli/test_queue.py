@@ -20,6 +20,8 @@ from smtp_edge.cli import cli
 from smtp_edge.cli.mail import queue as queue_commands
 from smtp_edge.queue.entry import DeliveryState, NewEntry
 from smtp_edge.queue.errors import StoreError
+from smtp_edge.sinks.api import Message, Sink
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from tests.e2e import reflection_client
 from tests.unit.smtp_edge.admin.views import OTHER, PEER, FakeView, Served, make_identity
 from tests.unit.smtp_edge.cli.test_commands import ask, cells, show
@@ -56,7 +58,7 @@ def take_in(served: Served, new: NewEntry) -> None:
         served.view.dispatcher.submit([claim])
         await asyncio.sleep(0.05)
 
-    served.view.dispatcher._tasks.stopping = False
+    served.view.dispatcher._context.tasks.stopping = False
     served.run(submit())
 
 
@@ -245,6 +247,11 @@ def test_why_tells_of_mail_to_a_list_which_sink_is_to_say_who_gets_it(served: Se
 
 
 def test_why_tells_of_mail_to_a_list_that_its_sink_is_being_asked_or_is_gone(served: Served) -> None:
+    class Slow(Sink):
+        async def expand(self, message: Message) -> None:
+            await asyncio.Event().wait()
+
+    served.view.dispatcher._context.configuration.replace_sinks(SinkChain([Binding("lists", Slow())]))
     new = put(served, "expand:", addresses=("talk@lists.test",))
     take_in(served, new)
     assert because(served, new.entry.queue_id).startswith(

@@ -34,7 +34,7 @@ class Nowhere(Sink):
 
 
 def postmaster(bench: Bench) -> QueueCommands:
-    return QueueCommands(bench.store, bench.dispatcher, bench.dispatcher._endings.reporting)
+    return QueueCommands(bench.store, bench.dispatcher, bench.reporting)
 
 
 async def order(

@@ -14,9 +14,9 @@ from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.attempts import Acceptance, Attempter
-from smtp_edge.dispatch.class_queues import WaitingDelivery
-from smtp_edge.dispatch.dispatcher import Dispatcher, DispatcherLimits
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.dispatch.context import Attempter, Configuration, Context
+from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import Reporter
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
@@ -25,6 +25,7 @@ from smtp_edge.queue.spool import Spool
 from smtp_edge.queue.sqlite.store import SQLiteStore
 from smtp_edge.reply import Reply
 from smtp_edge.runtime.counters import Counters
+from smtp_edge.runtime.problems import Problems
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 
@@ -83,13 +84,13 @@ class Observer:
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
         return self.stands
 
-    def ended(self, waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> None:
-        self.busy[hop.id] -= 1
-        self.ends.append((hop.id, result.kind))
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
+        return False
 
-    def accepted(self, ends: Sequence[Acceptance]) -> None:
-        for end in ends:
-            self.ended(end.waiting, end.hop, end.result, end.began)
+    def ended(self, attempts: Sequence[Attempt]) -> None:
+        for attempt in attempts:
+            self.busy[attempt.hop.id] -= 1
+            self.ends.append((attempt.hop.id, attempt.result.kind))
 
     def arrived(self, class_id: str) -> None:
         pass
@@ -131,7 +132,9 @@ class Bench:
         self.client = ScriptedClient()
         self.observer = Observer(connections_max)
         self.counters = Counters()
-        self.settings = QueueSettings(free_bytes_min=0, cut_through=cut_through)
+        self.settings = QueueSettings(
+            free_bytes_min=0, cut_through=cut_through, active_max=active_max, in_doubt_hold_s=30
+        )
         self.table = RouteTable(
             [RouteRule("default", ("example.org",), ("h",)), RouteRule("other", ("o.test",), ("h",))]
         )
@@ -154,36 +157,33 @@ class Bench:
             ),
         )
         self.on_late: Callable[[], None] = lambda: None
-        self.dispatcher = Dispatcher(
-            self.store,
-            SinkChain([Binding("test", sink)]),
-            client or self.client,
-            self.observer,
+        self.problems = Problems()
+        sinks = SinkChain([Binding("test", sink)])
+        self.configuration = Configuration(
+            self.table, sinks, hostname="relay.test", queue=self.settings, reporting=self.reporting
+        )
+        self.context = Context(
             node_id=NODE,
+            configuration=self.configuration,
+            store=self.store,
+            spool=self.spool,
+            client=client or self.client,
+            observer=self.observer,
             target_of=self.target_of,
-            reporting=self.reporting,
-            limits=DispatcherLimits(active_max=active_max, in_doubt_hold_s=30, park_retry_s=10),
+            new_queue_id=lambda at: self.new_queue_id(at),
             counters=self.counters,
+            problems=self.problems,
             now=self.now,
             rng=random.Random(1),
-            on_late=lambda: self.on_late(),
+            reclassify=lambda: self.on_late(),
         )
-        self.acceptor = QueueAcceptor(
-            self.store,
-            self.spool,
-            self.table,
-            self.dispatcher,
-            self.observer,
-            node_id=NODE,
-            hostname="relay.test",
-            settings=self.settings,
-            counters=self.counters,
-            backlogs=self.store.moving,
-            new_queue_id=self.new_queue_id,
-            refuse=lambda size_bytes: self.refusal,
-            now=self.now,
-            on_late=lambda: self.on_late(),
-        )
+        self.dispatcher = Dispatcher(self.context)
+        self.acceptor = QueueAcceptor(self.context, self.dispatcher, lambda size_bytes: self.refusal)
+
+    def reload(self, table: RouteTable | None = None) -> None:
+        """Use these routes, and `settings` and `reporting` as they are now."""
+        self.table = table or self.table
+        self.configuration.update(self.table, hostname="relay.test", queue=self.settings, reporting=self.reporting)
 
     def now(self) -> float:
         return asyncio.get_running_loop().time()

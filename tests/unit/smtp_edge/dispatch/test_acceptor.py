@@ -196,7 +196,7 @@ def limited(bench: Bench, limit_bytes: int = 100_000) -> None:
     table = RouteTable(
         [RouteRule("small", ("small.test",), ("a",), RoutePolicy(), terms), RouteRule("rest", ("*",), ("b",))]
     )
-    bench.acceptor.configure(table, hostname="relay.test", settings=bench.settings)
+    bench.reload(table)
 
 
 def body_of(size_bytes: int) -> bytes:
@@ -282,7 +282,7 @@ async def test_a_relay_that_drains_takes_no_mail_of_peers_but_answers_for_what_i
     async with Bench(tmp_path, Ordered()) as bench:
         sent = message(transfer=Transfer(TOKEN, (PEER,)), peer=PEER)
         assert (await bench.acceptor.accept(sent)).code == 250
-        bench.acceptor.draining = True
+        bench.acceptor.set_draining(True)
         assert "already have it as Q00000000001" in (await bench.acceptor.accept(sent)).text
         other = message(transfer=Transfer(TOKEN.replace("/0", "/1"), (PEER,)), peer=PEER)
         assert str(await bench.acceptor.accept(other)) == "451 4.3.2 this relay is being drained"

@@ -19,9 +19,9 @@ class Counting(MeshRouter):
 
     asked = 0
 
-    async def route(self, delivery: RouteRequest) -> Route | Unreachable:
+    def choose(self, delivery: RouteRequest, count: int = 1) -> tuple[Route | Unreachable, int]:
         Counting.asked += 1
-        return await super().route(delivery)
+        return super().choose(delivery, count)
 
 
 def build(engine: RoutingEngine, now: Callable[[], float], _rng: random.Random) -> Sink:
@@ -71,7 +71,7 @@ async def test_an_answer_for_the_whole_class_is_asked_for_once(tmp_path: Path) -
 
 async def test_another_sink_is_asked_about_each_message(tmp_path: Path) -> None:
     async with Bench(tmp_path, Full()) as bench:
-        bench.dispatcher.sinks = SinkChain([Binding("eve", OfEve()), Binding("full", Full())])
+        bench.configuration.replace_sinks(SinkChain([Binding("eve", OfEve()), Binding("full", Full())]))
         for sender in ("ann@example.net", "bob@example.net", "eve@example.net"):
             await bench.acceptor.accept(message(sender=sender))
         await until(lambda: bench.counters.relayed == 1)

@@ -16,8 +16,7 @@ from router.engine import RoutingEngine
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
-from smtp_edge.dispatch import class_queues
-from smtp_edge.dispatch import scheduler as assignment
+from smtp_edge.dispatch import class_queues, scheduler
 from smtp_edge.envelope import Recipient, Transfer
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.reply import Reply
@@ -316,8 +315,8 @@ class NoWay(Sink):
 async def test_mail_that_comes_from_disk_too_early_is_looked_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(assignment, "SWEEP_S", 0.01)
-    monkeypatch.setattr(assignment, "PARK_AFTER_S", 0.05)
+    monkeypatch.setattr(scheduler, "SWEEP_S", 0.01)
+    monkeypatch.setattr(scheduler, "PARK_AFTER_S", 0.05)
     sink = NoWay()
     async with Bench(tmp_path, sink) as bench:
         await bench.acceptor.accept(message())

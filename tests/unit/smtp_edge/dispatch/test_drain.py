@@ -56,7 +56,7 @@ async def deliveries(bench: Bench) -> list[QueuedDelivery]:
 async def draining(bench: Bench, *classes: str) -> AsyncIterator[DrainHandover]:
     """While mail of these classes may leave."""
     handover = DrainHandover(
-        bench.store, bench.dispatcher, may_leave=lambda class_id: class_id in (classes or ("default",))
+        bench.context, bench.dispatcher, may_leave=lambda class_id: class_id in (classes or ("default",))
     )
     task = asyncio.create_task(handover.run())
     handover.begin()
@@ -168,14 +168,14 @@ async def test_a_doubt_ends_in_its_time_however_often_the_mail_goes_back_to_disk
         await bench.store.put(replace(new, deliveries=(doubtful,)), claim=False)
         async with draining(bench):
             await until(lambda: bench.dispatcher.active_count == 1)
-            ends, (before,) = dict(bench.dispatcher._places._doubts), bench.dispatcher._places
+            ends, (before,) = dict(bench.dispatcher._active._doubts), bench.dispatcher._active
             bench.dispatcher.return_early()
-            await until(lambda: before not in bench.dispatcher._places and bench.dispatcher.active_count == 1)
-            assert bench.dispatcher._places._doubts == ends
+            await until(lambda: before not in bench.dispatcher._active and bench.dispatcher.active_count == 1)
+            assert bench.dispatcher._active._doubts == ends
             sink.hops = [PEER]
             bench.dispatcher.ask_again(news=True)
             await until(lambda: bench.counters.relayed == 1)
-        assert bench.dispatcher._places._doubts == {}
+        assert bench.dispatcher._active._doubts == {}
 
 
 async def test_a_class_that_no_peer_takes_stays_on_disk(tmp_path: Path) -> None:

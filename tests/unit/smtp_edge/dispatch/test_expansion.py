@@ -7,7 +7,6 @@ import itertools
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -15,8 +14,6 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.dispatch import expansion
-from smtp_edge.dispatch.dispatcher import DispatcherLimits
-from smtp_edge.dispatch.originator import Originator
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.queue.classify import EXPANSION
 from smtp_edge.queue.entry import DeliveryState
@@ -24,7 +21,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import BindingRule, parse_rule
-from tests.unit.smtp_edge.dispatch.fakes import NODE, Bench, Ordered, accepted, message, until
+from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, accepted, message, until
 
 LIST, ANN, BOB, EVE = "list@example.org", "ann@example.org", "bob@o.test", "eve@example.org"
 BOUNCES = "list-bounces@example.org"
@@ -51,10 +48,7 @@ def bench_of(directory: Path, sink: Sink, rule: str = "rcpt to=*@example.org") -
     route = Ordered("host:a")
     bench = Bench(directory, route, connections_max=100, active_max=1000)
     bound: BindingRule = parse_rule(rule, events=["expand"])
-    bench.dispatcher.sinks = SinkChain([Binding("lists", sink, bound), Binding("route", route)])
-    bench.dispatcher.originator = Originator(
-        NODE, bench.new_queue_id, lambda: bench.acceptor.sorter, bench.spool, timedelta(days=5)
-    )
+    bench.configuration.replace_sinks(SinkChain([Binding("lists", sink, bound), Binding("route", route)]))
     return bench
 
 
@@ -146,8 +140,8 @@ async def test_mail_that_begins_here_is_signed_and_an_alias_is_not(tmp_path: Pat
     note = Mail("owner@example.org", to(EVE), b"Subject: note\r\n\r\n.\r\n")
     table = Table({LIST: Expansion(to(BOB), sender=BOUNCES, also=(note,)), ANN: Expansion(to("ann@o.test"))})
     async with bench_of(tmp_path, table) as bench:
-        bindings = [*bench.dispatcher.sinks.bindings, Binding("signer", Signer())]
-        bench.dispatcher.sinks = SinkChain(bindings)
+        bindings = [*bench.configuration.sinks.bindings, Binding("signer", Signer())]
+        bench.configuration.replace_sinks(SinkChain(bindings))
         no = Reply(550, "no")
         bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (no,), no)
         await bench.acceptor.accept(message("x@o.test"))
@@ -231,8 +225,7 @@ async def test_a_crash_between_the_answer_and_its_commit_expands_once_more_and_n
     go_on.set()
     again = bench_of(tmp_path, table)
     numbers = itertools.count(100)
-    assert again.dispatcher.originator is not None
-    again.dispatcher.originator.new_queue_id = lambda at: f"Q{next(numbers):011d}"
+    again.new_queue_id = lambda at: f"Q{next(numbers):011d}"
     async with again as bench:
         await idle(bench)
         assert sent(bench) == {("sue@example.net", BOB): 1, ("sue@example.net", "sam@o.test"): 1}
@@ -271,7 +264,7 @@ async def test_a_report_to_a_list_is_for_the_list_to_read(tmp_path: Path) -> Non
         bench.reporting = replace(
             bench.reporting, reporter=replace(bench.reporting.reporter, class_of=bench.acceptor.class_of)
         )
-        bench.dispatcher.configure(bench.reporting, DispatcherLimits(100, 30, 10))
+        bench.reload()
         no = Reply(550, "no such user", "5.1.1")
         bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (no,), no)
         await bench.acceptor.accept(message(LIST))

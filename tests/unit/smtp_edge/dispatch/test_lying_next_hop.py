@@ -20,8 +20,7 @@ import structlog.testing
 from router.decision import Hop
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
-from smtp_edge.dispatch import class_queues, settlement
-from smtp_edge.dispatch import scheduler as assignment
+from smtp_edge.dispatch import class_queues, scheduler, settlement
 from smtp_edge.queue.entry import DeliveryState
 from tests.unit.smtp_edge.client.servers import (
     DROP,
@@ -93,7 +92,7 @@ def build_liar(step: str, lie: str, times: int, keywords: tuple[str, ...]) -> Li
 def haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pauses of hundredths, so that only what the liar does takes time."""
     monkeypatch.setattr(class_queues, "AVOID_FIRST_S", 0.02)
-    monkeypatch.setattr(assignment, "SWEEP_S", 0.02)
+    monkeypatch.setattr(scheduler, "SWEEP_S", 0.02)
     monkeypatch.setattr(settlement, "IN_DOUBT_RETRY_S", 0.02)
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from router.decision import OutcomeKind
 from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch.dispatcher import DispatcherLimits
 from smtp_edge.dispatch.reclassify import FILE, Reclassifier
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.classify import Classifier, split_token
@@ -44,21 +44,14 @@ class Routes:
     """A table that can be exchanged."""
 
     def __init__(self, bench: Bench, path: Path, *, doubt_s: float = 0.0) -> None:
-        self.bench, self.table = bench, BEFORE
-        self.rerouter = Reclassifier(
-            bench.store,
-            bench.dispatcher,
-            sorter=lambda: Classifier(self.table, "relay.test"),
-            path=path / FILE,
-            doubt_s=lambda: doubt_s,
-            now=bench.now,
-        )
+        self.bench = bench
+        bench.settings = structs.replace(bench.settings, in_doubt_hold_s=doubt_s)
+        self.rerouter = Reclassifier(bench.context, bench.dispatcher, path / FILE)
         bench.on_late = self.rerouter.begin
         self.set(BEFORE)
 
     def set(self, table: RouteTable) -> None:
-        self.table = table
-        self.bench.acceptor.configure(table, hostname="relay.test", settings=self.bench.settings)
+        self.bench.reload(table)
 
     def change(self) -> None:
         self.set(AFTER)
@@ -144,10 +137,11 @@ async def test_what_is_being_stored_while_the_routes_change_follows_them(tmp_pat
 
 async def test_a_report_that_is_being_stored_while_the_routes_change_follows_them(tmp_path: Path) -> None:
     async with opened(tmp_path, ByClass("default", "new")) as (bench, routes):
-        committed, settle = asyncio.Event(), bench.store.settle
+        writing, committed, settle = asyncio.Event(), asyncio.Event(), bench.store.settle
 
         async def settle_slowly(settlements: Sequence[Settlement]) -> None:
             if any(settlement.reports for settlement in settlements):
+                writing.set()
                 await committed.wait()
             await settle(settlements)
 
@@ -155,9 +149,8 @@ async def test_a_report_that_is_being_stored_while_the_routes_change_follows_the
         answers = [AttemptResult(OutcomeKind.ACCEPTED, (Reply(550, "no such user", "5.1.1"),))]
         bench.client.answer = lambda hop, job: answers.pop() if answers else accepted(hop, job)
         await bench.acceptor.accept(message("ann@example.org"))
-        await until(lambda: len(bench.client.attempts) == 1)
+        await writing.wait()
         routes.set(RouteTable([RouteRule("new", ("*",), ("h",))]))
-        bench.dispatcher.configure(replace(bench.reporting), DispatcherLimits(100, 30, 10))
         committed.set()
         await until(lambda: bench.counters.relayed == 1)
         assert sent_to(bench) == ["ann@example.org", "sue@example.net"]
@@ -228,6 +221,7 @@ async def test_what_a_peer_may_have_is_parted_only_after_its_doubt(
 async def test_a_start_with_other_routes_looks_through_the_queue(tmp_path: Path) -> None:
     async with opened(tmp_path, Ordered()) as (bench, routes):
         await routes.rerouter.begin_if_changed()
+        await routes.done()
         assert (tmp_path / FILE).read_text() == BEFORE.digest()
         await bench.acceptor.accept(message("ann@example.org"))
     async with opened(tmp_path, ByClass("org")) as (bench, routes):

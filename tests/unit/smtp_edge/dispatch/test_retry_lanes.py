@@ -11,15 +11,14 @@ import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.dispatch import retry_lanes
-from smtp_edge.dispatch import scheduler as assignment
-from smtp_edge.dispatch.class_queues import ClassQueue, Line, Turn
+from smtp_edge.dispatch import retry_lanes, scheduler
+from smtp_edge.dispatch.class_queues import ClassQueue, Turn
 from smtp_edge.dispatch.retry_lanes import WIDTH_MAX, RetryLanes, RetryTurns
 from smtp_edge.dispatch.tasks import Tasks
 from smtp_edge.queue.entry import DeliveryState, Settlement
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, accepted, message, until
+from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, ScriptedClient, accepted, message, until
 from tests.unit.smtp_edge.queue.builders import build_end, build_new
 
 LATER = Reply(451, "later", "4.7.1")
@@ -48,16 +47,16 @@ async def test_classes_whose_mail_is_deferred_again_have_turns(monkeypatch: pyte
     monkeypatch.setattr(retry_lanes, "TURN_S", 0.01)
     served: list[str] = []
 
-    def serve(line: Line, queue: ClassQueue) -> None:
-        served.append(line[0])
+    def serve(queue: ClassQueue) -> None:
+        served.append(queue.key[0])
         if len(served) < 6:
-            turns.wait(line, queue)
+            turns.wait(queue)
 
     turns = RetryTurns(Tasks(), serve)
     for class_id in "abc":
-        queue = ClassQueue(0.0)
-        turns.wait((class_id, Turn.RETRY), queue)
-        turns.wait((class_id, Turn.RETRY), queue)
+        queue = ClassQueue((class_id, Turn.RETRY), 0.0)
+        turns.wait(queue)
+        turns.wait(queue)
     await until(lambda: len(served) == 8)
     assert served == ["a", "b", "c", "a", "b", "c", "a", "b"]
 
@@ -71,7 +70,7 @@ async def put_deferred(bench: Bench, count: int) -> None:
         await bench.store.settle([end])
 
 
-class SlowToDefer:
+class SlowToDefer(ScriptedClient):
     """Defers the first retry at once, and never replies to the others; takes other mail."""
 
     def __init__(self) -> None:
@@ -134,8 +133,8 @@ def test_mail_without_a_way_waits_as_if_it_had_been_attempted() -> None:
 
 
 async def test_a_retry_does_not_wait_for_ever_for_other_mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(assignment, "SWEEP_S", 0.02)
-    monkeypatch.setattr(assignment, "PARK_AFTER_S", 0.1)
+    monkeypatch.setattr(scheduler, "SWEEP_S", 0.02)
+    monkeypatch.setattr(scheduler, "PARK_AFTER_S", 0.1)
     client = SlowToDefer()
     async with Bench(tmp_path, Ordered("host:a"), client=client, connections_max=2) as bench:
         await put_deferred(bench, 3)
@@ -167,8 +166,8 @@ async def test_a_retry_that_waits_long_for_its_turn_is_attempted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retry_lanes, "TURN_S", 0.2)
-    monkeypatch.setattr(assignment, "SWEEP_S", 0.01)
-    monkeypatch.setattr(assignment, "PARK_AFTER_S", 0.05)
+    monkeypatch.setattr(scheduler, "SWEEP_S", 0.01)
+    monkeypatch.setattr(scheduler, "PARK_AFTER_S", 0.05)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bench.client.answer = lambda hop, job: DEFERRED
         await bench.acceptor.accept(message())

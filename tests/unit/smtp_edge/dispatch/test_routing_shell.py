@@ -12,7 +12,7 @@ from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch.attempts import Acceptance
+from smtp_edge.dispatch.class_queues import Attempt
 from smtp_edge.dispatch.routing_shell import RoutingShell
 from smtp_edge.runtime.counters import Counters
 from tests.unit.router.example_meshes import CLASS, build_engine, host
@@ -43,7 +43,7 @@ async def test_a_burst_between_two_ticks_is_not_advertised_for_ever() -> None:
 def build_waiting(size_bytes: int) -> SimpleNamespace:
     entry = SimpleNamespace(data=SimpleNamespace(size_bytes=size_bytes))
     claim = SimpleNamespace(entry=entry, delivery=SimpleNamespace(class_id=CLASS, queue_id="Q"))
-    return SimpleNamespace(claim=claim, line=(CLASS, None), refused_by={})
+    return SimpleNamespace(claim=claim, key=("Q", 0), queue_key=(CLASS, None), refused_by={})
 
 
 @pytest.mark.parametrize("bursts_count", [1, 2], ids=["news", "no news"])
@@ -62,7 +62,7 @@ async def test_each_acceptance_of_a_burst_is_counted_and_frees_its_slot(bursts_c
     result = AttemptResult(OutcomeKind.ACCEPTED, latency_s=0.01)
     for _ in range(bursts_count):
         shell.began([slow, *quick], hop)
-        shell.accepted([Acceptance(waiting, hop, result, 0.9) for waiting in quick])
+        shell.ended([Attempt(waiting, hop, 0.9, result) for waiting in quick])
     (edge,) = engine.edges()
     assert (edge.breaker.state, edge.latency.peak) == (HopState.UP, 0.01)
     assert (edge.inflight, edge.inflight_bytes) == (bursts_count, 1000 * bursts_count)

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from router.choice.forwarding import NO_SLOT, PLANNED
+from router.choice.forwarding import NO_SLOT
 from router.decision import Hop
 from smtp_edge.queue import cut_through
-from smtp_edge.sinks.api import Unreachable
+from smtp_edge.sinks.api import NextHop, Route, Unreachable
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
-from tests.unit.smtp_edge.dispatch.fakes import Bench, ScriptedClient, accepted, message
+from tests.unit.smtp_edge.dispatch.fakes import Bench, ScriptedClient, accepted, message, until
 
 SLOTS = 2
 
@@ -23,15 +23,12 @@ class FirstFree(MeshRouter):
         self.hops, self.observer = [Hop.parse("host:a")], None
         self.asked: list[str] = []
 
-    def pick(self, class_id, trace):
-        self.asked.append(class_id)
-        return next(((hop, PLANNED) for hop in self.hops if self.observer.free_slots(hop)), (None, NO_SLOT))
-
-    def burst(self, hop, rule):
-        return self.observer.free_slots(hop)
-
-    async def route(self, delivery):
-        return Unreachable(NO_SLOT)
+    def choose(self, delivery, count=1):
+        self.asked.append(delivery.class_id)
+        for hop in self.hops:
+            if free := self.observer.free_slots(hop):
+                return Route((NextHop(hop.id),)), min(count, free)
+        return Unreachable(NO_SLOT, whole_class=True), 1
 
 
 class QuickClient(ScriptedClient):
@@ -39,18 +36,12 @@ class QuickClient(ScriptedClient):
 
     def __init__(self) -> None:
         super().__init__()
-        self.open, self.handed_over = {}, []
+        self.open = {}
 
-    def begin(self, target, job, on_end):
+    def send(self, target, job, on_result):
         self.attempts.append((target.hop.id, job))
-        self.open[job.queue_id] = lambda: on_end(accepted(target.hop.id, job))
-        return True
-
-    async def go_on(self, target, job, begun):
-        raise AssertionError("no attempt needs a task")
-
-    def hand_over(self):
-        self.handed_over += self.open
+        self.open[job.queue_id] = lambda: on_result(accepted(target.hop.id, job))
+        return asyncio.get_running_loop().create_future()
 
 
 class Lane(Bench):
@@ -109,7 +100,7 @@ async def test_the_router_is_asked_once_for_messages_that_are_alike(lane: Lane) 
     await asyncio.sleep(0)
     assert lane.replies == ["1", "3", "4", "5", "2"]
     assert (lane.counters.relayed, lane.dispatcher.active_count, set(lane.observer.busy.values())) == (5, 0, {0})
-    assert not any(lane.dispatcher._attempts.inflight.values())
+    assert not any(lane.dispatcher._scheduler.attempts.inflight.values())
 
 
 async def test_a_burst_takes_no_more_connections_than_the_hop_may_have(lane: Lane) -> None:
@@ -141,8 +132,14 @@ async def test_a_stop_waits_for_the_attempt_that_took_the_last_freed_slot(lane: 
     lane.receive(SLOTS + 1)
     await asyncio.sleep(0)
     lane.accept(1)
-    await lane.dispatcher.finish(0)
-    assert lane.quick.handed_over == list(lane.quick.open) == ["Q00000000002", "Q00000000003"]
+    finishing = asyncio.create_task(lane.dispatcher.finish(60))
+    await until(lambda: lane.sent == ["a1", "a2", "a3"])
+    lane.accept(2)
+    await until(lambda: lane.replies == ["1", "2"])
+    assert not finishing.done()
+    lane.accept(3)
+    await finishing
+    assert lane.replies == ["1", "2", "3"]
 
 
 async def test_a_message_that_has_just_come_can_be_taken_out(lane: Lane) -> None:

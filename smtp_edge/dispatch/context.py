@@ -1,0 +1,115 @@
+"""What all parts of the dispatcher share: the store, the client, the clocks and the current configuration."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Protocol
+
+from router.decision import Hop, Standing
+from router.policy import RouteTable
+from smtp_edge.client.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.dispatch.settlement import Reporting
+from smtp_edge.dispatch.tasks import Tasks
+from smtp_edge.queue.classify import Classifier
+from smtp_edge.queue.entry import utc_now
+from smtp_edge.queue.spool import Spool
+from smtp_edge.queue.store import MessageStore
+from smtp_edge.runtime.counters import Counters
+from smtp_edge.runtime.problems import Problems
+from smtp_edge.sinks.engine.chain import SinkChain
+
+
+class Attempter(Protocol):
+    """The outbound client."""
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        """Start one attempt. `on_result` is called once, and never from inside this call."""
+        ...
+
+
+class AttemptObserver(Protocol):
+    """Follows all attempts and answers questions about next hops. A node uses `RoutingShell`."""
+
+    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> None:
+        """Record that deliveries of one class have each taken a slot of the hop."""
+        ...
+
+    def ended(self, attempts: Sequence[Attempt]) -> None:
+        """Record the results of attempts of one class at one hop. Their slots are free again."""
+        ...
+
+    def free_slots(self, hop: Hop) -> int:
+        """Return how many more transactions may begin with the hop now."""
+        ...
+
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        """Return True if an exit other than `hop` is up and has not refused the delivery."""
+        ...
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
+        """Return True if the delivery's route has an exit, up or down, that is not in `waiting.unable`.
+
+        With `returned`, the working exits of the relays that the message has visited count as tried.
+        """
+        ...
+
+    def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
+        """Return how the hop has treated other mail after it refused the delivery at `since`."""
+        ...
+
+    def arrived(self, class_id: str) -> None:
+        """Count a message that a client (not a peer) has submitted."""
+        ...
+
+    def note_backlog(self, class_id: str) -> None:
+        """Update the backlog of a class, because a next hop is about to be chosen for its mail."""
+        ...
+
+
+class Configuration:
+    """The routes, settings and sinks in use. A reload replaces them, so read them each time they are needed."""
+
+    def __init__(
+        self, table: RouteTable, sinks: SinkChain, *, hostname: str, queue: QueueSettings, reporting: Reporting
+    ) -> None:
+        self.sinks = sinks
+        self.update(table, hostname=hostname, queue=queue, reporting=reporting)
+
+    def update(self, table: RouteTable, *, hostname: str, queue: QueueSettings, reporting: Reporting) -> None:
+        """Replace the routes and settings."""
+        self.classifier = Classifier(table, hostname)
+        self.hostname, self.queue, self.reporting = hostname, queue, reporting
+        self.lifetime = timedelta(seconds=queue.lifetime_s)
+
+    def replace_sinks(self, sinks: SinkChain) -> None:
+        """Send further questions to these sinks. The old sinks answer the questions that are under way."""
+        self.sinks = sinks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """Everything that the acceptor, the dispatcher and their parts need from the rest of the node."""
+
+    node_id: str
+    configuration: Configuration
+    store: MessageStore
+    spool: Spool
+    client: Attempter
+    observer: AttemptObserver
+    target_of: Callable[[str], DeliveryTarget | None]
+    """Finds the address of a hop id; returns None if the hop is not known here."""
+    new_queue_id: Callable[[datetime], str]
+    counters: Counters
+    problems: Problems = field(default_factory=Problems)
+    now: Callable[[], float] = time.monotonic
+    clock: Callable[[], datetime] = utc_now
+    rng: random.Random = field(default_factory=random.Random)
+    reclassify: Callable[[], None] = lambda: None
+    """Called when mail was stored under routes that have been replaced in the meantime."""
+    tasks: Tasks = field(default_factory=Tasks)

@@ -1,0 +1,141 @@
+"""What happens to a delivery when this node's own code raises an exception while handling it.
+
+The delivery gives up its claim and is deferred. After `FAILURES_MAX` failures in a row it is held for the operator,
+with the exception as the reason. It never bounces, because the fault is ours. Recipients that the next hop has already
+accepted are not sent to again. The count is part of the delivery's last reply, so it survives a restart.
+
+`smtpmesh health` is critical while such mail is held.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+import structlog
+
+from router.decision import PEER, OutcomeKind
+from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.dispatch.context import Context
+from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote, Settlement
+from smtp_edge.queue.retry_schedule import RetryPolicy
+from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.queue.store import StoreError
+
+log = structlog.get_logger()
+
+FAILURES_MAX = 4
+FIRST_PAUSE_S = 1.0
+"""Pause after the first failure. Later pauses follow the retry schedule, which lets a passing shortage end."""
+REASON_CHARACTERS_MAX = 200
+CHECK_S = 2.0
+"""Time between two checks of the number of held deliveries."""
+PAGE_COUNT = 500
+HELD_PROBLEM = "held after failures"
+_FAILED_BEFORE = re.compile(r"internal error (\d+) of \d+: ")
+_HELD_AFTER_FAILURES = re.compile(r", in \d+ attempts$")
+"""The end of the reason of a delivery that is held after failures of this node or of a sink."""
+
+
+def plan_fault(
+    waiting: WaitingDelivery, error: Exception, attempt: Attempt | None, policy: RetryPolicy, at: datetime
+) -> Settlement:
+    """Plan the end of a claim whose handling raised `error`. `attempt` is the attempt that was being settled, if any.
+
+    This uses as little of the message as it can, since the message may be what caused the error.
+    """
+    delivery, reason = waiting.claim.delivery, describe_error(error)
+    before = _FAILED_BEFORE.match(delivery.last_reply)
+    count = int(before[1]) + 1 if before else 1
+    held = count >= FAILURES_MAX
+    pause = timedelta(seconds=min(FIRST_PAUSE_S, policy.first_s) if count == 1 else policy.pause_s(count - 1))
+    settlement = Settlement(
+        *waiting.key,
+        waiting.claim.token,
+        DeliveryState.HELD if held else DeliveryState.DEFERRED,
+        next_attempt_at=None if held else at + pause,
+        # The last reply of deferred mail may be quoted in a bounce, so it does not include the exception's text.
+        reply=f"internal error: {reason}, in {count} attempts"
+        if held
+        else f"internal error {count} of {FAILURES_MAX}: {type(error).__name__}",
+        in_doubt_hop=delivery.in_doubt_hop,
+        delay_notified=delivery.delay_notified,
+        notes=(*waiting.notes, HistoryNote(at, "held" if held else "attempt", detail=f"internal error: {reason}")),
+    )
+    return settlement if attempt is None else _keep_result(settlement, attempt, reason, at)
+
+
+def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: datetime) -> Settlement:
+    """Add to a settlement what the hop has accepted or may have accepted, so that nobody gets the message twice."""
+    hop, result, recipients = attempt.hop, attempt.result, attempt.waiting.claim.delivery.recipients
+    if result.kind is OutcomeKind.IN_DOUBT or (attempt.error is not None and hop.kind is PEER):
+        settlement = replace(settlement, in_doubt_hop=hop.id)
+    accepted = {index for index, reply in enumerate(result.replies) if reply is not None and reply.positive}
+    left = tuple(recipient for index, recipient in enumerate(recipients) if index not in accepted)
+    if left:
+        return replace(settlement, hop=hop.id, recipients=left if accepted else None)
+    reply = str(result.reply)
+    note = HistoryNote(at, "relayed", hop.id, reply, f"followed by an internal error: {reason}")
+    return replace(
+        settlement,
+        state=DeliveryState.RELAYED,
+        next_attempt_at=None,
+        hop=hop.id,
+        reply=reply,
+        in_doubt_hop="",
+        notes=(*attempt.waiting.notes, note),
+    )
+
+
+def describe_error(error: Exception) -> str:
+    """Return the type and text of an exception as one short line of ASCII."""
+    text = " ".join(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS_MAX].split())
+    return text.removesuffix(":").encode("ascii", "backslashreplace").decode()
+
+
+class HeldMailWatch:
+    """Shows mail that is held after failures in `smtpmesh health`, until the operator releases or removes it."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._held_count: int | None = 0
+        """Number of held deliveries at the last search, or None if the next check has to search in any case."""
+
+    def note_held(self) -> None:
+        """Search at the next check, because the dispatcher has held a delivery."""
+        self._held_count = None
+
+    async def run(self) -> None:
+        """Search the held mail whenever its amount has changed. Runs until cancelled."""
+        while True:
+            try:
+                held_count = (await self._context.store.summary()).held
+                if held_count != self._held_count:
+                    self._held_count = held_count
+                    await self._search()
+            except StoreError as error:
+                log.error("queue.search_failed", reason=str(error))
+                self._held_count = None
+            await asyncio.sleep(CHECK_S)
+
+    async def _search(self) -> None:
+        store, problems = self._context.store, self._context.problems
+        count, first = 0, None
+        after: SearchPosition | None = FIRST
+        while after is not None:
+            page = await store.find(Selection(states=(DeliveryState.HELD,)), PAGE_COUNT, after=after)
+            found = list(filter(_is_held_after_failures, page.found))
+            count, first, after = count + len(found), first or next(iter(found), None), page.after
+        if first is None:
+            problems.clear(HELD_PROBLEM)
+            return
+        example = f"such as {first.delivery.queue_id}: {first.delivery.last_reply}"
+        problems.report(
+            HELD_PROBLEM, f"{count} held after repeated failures (`smtpmesh queue --state held`), {example}"
+        )
+
+
+def _is_held_after_failures(claim: Claim) -> bool:
+    return _HELD_AFTER_FAILURES.search(claim.delivery.last_reply) is not None
