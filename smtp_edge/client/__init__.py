@@ -1,1 +1,1 @@
-"""SMTP out: targets, connections, pools, MX resolution, TLS policy."""
+"""The outbound SMTP client: connections, pools, MX lookups and TLS policies."""

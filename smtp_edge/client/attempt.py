@@ -1,4 +1,4 @@
-"""Values of an outbound attempt: where it goes and how it ended."""
+"""The input and the result of an outbound attempt, and the handle that cancels one."""
 
 from __future__ import annotations
 
@@ -23,25 +23,27 @@ class DeliveryTarget:
     host: str
     port: int
     tls: Literal["none", "opportunistic", "encrypted", "starttls", "dane", "implicit", "mesh"] = "opportunistic"
-    """`mesh`: implicit TLS with the cluster's certificates; the certificate must name `hop.name` as node id.
+    """How the session is secured.
 
-    For an MX hop the `[[tls]]` table counts instead."""
+    `mesh` is implicit TLS with the cluster's certificates, and the certificate must have `hop.name` as its node id. For
+    an MX hop the `[[tls]]` table applies instead of this field.
+    """
     protocol: Literal["smtp", "lmtp"] = "smtp"
     socket: Path | None = None
-    """A Unix socket instead of host and port."""
+    """The path of a Unix socket to connect to instead of `host` and `port`."""
     sink: str = ""
-    """Name of a binding on `deliver` instead of all that."""
+    """The name of a sink on `deliver` that receives the mail instead of an SMTP server."""
     tls_ca: Path | None = None
     user: str = ""
     password_file: Path | None = None
     oauth: OAuthSettings | None = None
     source: tuple[str, ...] = ()
-    """Local addresses; empty = the system's choice."""
+    """Local addresses to connect from. If empty, the system chooses."""
     helo: str = ""
-    """Name in EHLO; empty = the node's."""
+    """The name to give in EHLO. If empty, the node's host name is used."""
     connections_max: int = 20
     recipients_max: int = 0
-    """Of a transaction; 0 = as the host says."""
+    """Most recipients in one transaction. With 0, only the limit that the host announces applies."""
     messages_per_connection_max: int = 1000
 
 
@@ -51,18 +53,18 @@ class DeliveryJob:
 
     queue_id: str
     envelope: Envelope
-    """With just the recipients of this delivery."""
+    """The message's envelope, with only the recipients of this delivery."""
     data: MailData
     prefix: bytes = b""
     """Trace fields to send before the mail data, CRLF-terminated, dot-stuffed."""
     transfer: Transfer | None = None
-    """Sent to peers only."""
+    """The token, trace and age that a peer gets with the message. None for other hops."""
     last_resort: bool = False
-    """No other hop takes the message as it is: it may be converted for this one."""
+    """No other hop takes the message unchanged, so it may be converted for this one."""
     converted: str = ""
-    """Not empty for a converted message; says so, and what that breaks."""
+    """For a converted message, a note that names the signatures that the conversion breaks. Otherwise empty."""
     is_own: Callable[[], bool] = lambda: True
-    """Asked before the end of the message is sent. False: another relay may have taken it over meanwhile."""
+    """Called right before the final dot is sent. Returns False if another relay may have taken the message over."""
 
 
 @value
@@ -70,46 +72,48 @@ class AttemptResult:
     """How an attempt ended. Refusals and lost connections are results, not exceptions."""
 
     kind: OutcomeKind
-    """For the whole attempt; ACCEPTED if at least one recipient was."""
+    """The outcome of the whole attempt. It is ACCEPTED if at least one recipient was accepted."""
     replies: tuple[Reply | None, ...] = ()
-    """One for each recipient, in order: the RCPT reply if that was negative, else the final reply; None = no answer.
+    """The reply for each recipient, in order, or None where there was none.
 
-    LMTP has a final reply for each recipient."""
+    This is the RCPT reply if that was negative, and otherwise the final reply. LMTP has a final reply for each
+    recipient.
+    """
     reply: Reply | None = None
     """The reply that ended the attempt, if one came."""
     reason: str = ""
-    """For people: error or reply text, with the stage (`connect`, `EHLO`, `MAIL`, ...)."""
+    """The error or reply as text for people, with the stage (`connect`, `EHLO`, `MAIL`, ...)."""
     latency_s: float = 0.0
-    """MAIL to final reply."""
+    """The time from MAIL to the final reply."""
     remote: str = ""
-    """`host[address]:port` that was used."""
+    """The server that was used, as `host[address]:port`."""
     tls: str = ""
-    """`TLSv1.3 TLS_AES_256_GCM_SHA384 verified`: version, cipher, and how the certificate was checked, if it was."""
+    """TLS version, cipher and the kind of certificate check, such as `TLSv1.3 TLS_AES_256_GCM_SHA384 verified`."""
     new_connection: bool = False
     peer_backlogs: Mapping[str, int] = NOTHING
-    """Class -> stored messages, from the acknowledgement of a peer."""
+    """The number of messages that a peer has stored in each class, as its final reply reports them."""
     left_out: tuple[int, ...] = ()
-    """Recipients (by index) that the remote's limits left for another transaction."""
+    """The indexes of the recipients that need another transaction because of the remote's limits."""
     recipients_max: int = 0
-    """The remote took so many recipients of the transaction, and said that the others are too many; 0 = it did not."""
+    """How many recipients the remote accepted before it refused the rest as too many. 0 if it did not do that."""
     takes_reports: bool = False
-    """The hop offers DSN: from its 250 on it is the one that reports."""
+    """The hop offers DSN, so it is responsible for delivery notifications once it has accepted the message."""
     delivered: bool = False
-    """Acceptance was final delivery (LMTP)."""
+    """The hop is a mail store (LMTP), so acceptance means final delivery."""
     own_reply: bool = False
     """`reply` and `replies` are from this node, not from a remote."""
     held: tuple[tuple[Recipient, str], ...] = ()
     """Recipients whose mail is now held for the operator, and why."""
     converted: str = ""
-    """How the message was converted for this hop; empty if it went as it is."""
+    """How the message was converted for this hop. Empty if it was sent unchanged."""
     unable: bool = False
     """Nothing was sent: this hop does not offer what the message needs. Another one may."""
     unclear: bool = False
     """No recipient was accepted, and a reply leaves open whether it is about the message, its sender or this node."""
     after_dot: bool = False
-    """The refusal came after the final dot: the host has read the message."""
+    """The reply came after the final dot, so the host has read the message."""
     own_trouble: bool = False
-    """The host reports a problem of its own: another exchanger of its domain may work."""
+    """The host reported a problem of its own, so another MX host of the domain may work."""
 
 
 OnResult = Callable[[AttemptResult | Exception], None]

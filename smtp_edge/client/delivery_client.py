@@ -1,15 +1,17 @@
-"""The outbound client: attempts with pooled connections, and probes.
+"""The outbound client, which makes delivery attempts and probes next hops.
 
-A connection goes back to the pool only if no reply is outstanding. One that was used before is replaced once, silently,
-if it fails before the remote has answered anything, or with 421 before the remote has the message. Every other failure
-is an `AttemptResult`.
+`DeliveryClient.send` starts a transaction on a pooled connection, or writes a frame to a peer's stream. If the message
+is accepted there, the attempt needs no task. Everything else continues in a task.
 
-    an attempt that ends so                        is followed, within the attempt, by
-    no session with an address                     the next address, the next exchanger (addresses.py)
-    a session with an exchanger that breaks, or    the next exchanger, unless something is in doubt
-    in which it reports its own fault (421, 4yz)
-    an exchanger that cannot take the message      the next exchanger
-    recipients beyond the remote's limits          another transaction for these
+A connection returns to the pool only if no reply is outstanding. A pooled connection is silently replaced by a new one
+if it fails before the remote has answered anything, or gets 421 before the final dot. Every other failure is an
+`AttemptResult`.
+
+    if                                                       then the same attempt continues with
+    no session can be opened with an address                 the next address or MX host (addresses.py)
+    an MX host fails or reports its own fault (421, 4yz)     the next MX host, unless the message is in doubt
+    an MX host lacks an extension that the message needs     the next MX host
+    there are more recipients than the remote takes          another transaction for the rest
 """
 
 from __future__ import annotations
@@ -47,14 +49,14 @@ from smtp_edge.smtp.conversion import CannotConvert
 log = structlog.get_logger()
 
 ROUNDS_MAX = 1000
-"""Transactions for one message in one attempt; each takes at least one recipient."""
+"""Most transactions for one message in one attempt. Each of them takes at least one recipient."""
 REASON_MAX = 1000
 Unfinished = OutboundTransaction
 TICK_S = 0.1
 """Interval of the one timer that checks all timeouts. A timer for each message would cost more than its dialogue."""
 Fault = tuple[ServerAddress | Unresolved, AttemptResult]
 NEXT_EXCHANGER = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.TIMEOUT})
-"""Results of a transaction after which another exchanger may take the message."""
+"""The results of a transaction after which the next MX host is tried."""
 
 
 class _Attempt(msgspec.Struct, eq=False):
@@ -105,7 +107,11 @@ class DeliveryClient:
         address_finder: AddressFinder | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """See [queue] for the timeouts; of the last two, the larger one of each and the one before it counts."""
+        """Create a client with the timeouts of `[queue]`.
+
+        `greeting_timeout_s` counts as at least `connect_timeout_s`, and `final_timeout_s` as at least
+        `attempt_timeout_s`.
+        """
         self._identity = identity
         self._pool = ConnectionPool(idle_s)
         self._streams = PeerStreams()
@@ -135,7 +141,7 @@ class DeliveryClient:
         settings: OutboundSettings | None,
         address_finder: AddressFinder,
     ) -> None:
-        """Use these settings from the next connection on. Open connections get no new messages, unless to peers."""
+        """Use these settings for new connections. Open connections get no further messages, except those to peers."""
         self._connector = Connector(
             hostname=hostname,
             identity=self._identity,
@@ -209,7 +215,7 @@ class DeliveryClient:
         return result
 
     async def _attempt_rest(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> AttemptResult:
-        """Further transactions for recipients that the target's limits left out of the first one."""
+        """Run further transactions for the recipients that `result` left out, and merge the results."""
         indexes, rounds = result.left_out, 1
         while indexes and _goes_on(result) and rounds < ROUNDS_MAX:
             recipients = tuple(job.envelope.recipients[index] for index in indexes)
@@ -222,7 +228,7 @@ class DeliveryClient:
         return result
 
     async def probe(self, target: DeliveryTarget) -> AttemptResult:
-        """See whether the target takes a session: connect, EHLO, TLS, AUTH, NOOP."""
+        """Check that the target accepts a session: connect, EHLO, TLS, AUTH and NOOP."""
         began = time.monotonic()
         faults: list[Fault] = []
         try:
@@ -237,10 +243,10 @@ class DeliveryClient:
         return _sum_up(faults)
 
     def forget(self, hop: Hop) -> None:
-        """The hop is down: close its idle connections, and end the transactions there that are not in doubt.
+        """Close the idle connections to a hop that is down, and end its transactions that are not in doubt.
 
-        Transactions in doubt keep waiting for their reply: sending the message elsewhere could duplicate it. A transfer
-        to a peer may be repeated (the peer recognises its token), so it ends, too.
+        Transactions in doubt keep waiting for their reply, because sending the message elsewhere could duplicate it.
+        Transactions with a peer always end: the peer recognises a repeated transfer by its token.
         """
         self._pool.drop(hop)
         self._streams.break_off("the next hop is down", hop)
@@ -254,13 +260,13 @@ class DeliveryClient:
         return self._streams.awaits_replies or any(transaction.progress.dot_sent for transaction in self._transactions)
 
     def give_up_verdicts(self, reason: str) -> None:
-        """End the transactions that wait for a final reply: their messages are in doubt."""
+        """End the transactions that are waiting for a final reply. Their messages are then in doubt."""
         self._streams.break_off(reason)
         for transaction in [item for item in self._transactions if item.progress.dot_sent]:
             transaction.break_off(reason)
 
     async def close(self) -> None:
-        """Close all idle connections; attempts in flight end by themselves."""
+        """Close all idle connections. Attempts that are under way continue until they end."""
         self._pool.close()
         self._streams.close()
 
@@ -280,14 +286,14 @@ class DeliveryClient:
         return await self._attempt_anew(target, job)
 
     async def _attempt_anew(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        """Try the addresses on new connections until one takes the message; else the most serious fault."""
+        """Try the target's addresses on new connections until one takes the message, or return the worst failure."""
         wish = wish_of(job.envelope, job.data.header)
         faults: list[Fault] = []
         host = ""
         try:
             async with aclosing(self._address_finder.find(target, wish)) as servers:
                 async for server in servers:
-                    if server.host == host:  # its session broke or it could not take the message: the next host
+                    if server.host == host:  # this host has failed already, so skip its other addresses
                         continue
                     connector = self._connector
                     found = await self._reach(target, server)
@@ -310,7 +316,7 @@ class DeliveryClient:
     async def _reach(
         self, target: DeliveryTarget, server: ServerAddress | Unresolved
     ) -> SmtpConnection | AttemptResult:
-        """A session with an address, or why there is none."""
+        """Open a session with a server, or return the failure as a result."""
         if isinstance(server, Unresolved):
             if server.by_policy:
                 reply = Reply(454, server.reason, "4.7.5")
@@ -384,24 +390,24 @@ class DeliveryClient:
 
 
 def _goes_on(result: AttemptResult) -> bool:
-    """True after a result that allows another transaction with the same hop."""
+    """Return True if another transaction with the same hop may follow this result."""
     return result.kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED)
 
 
 def _ends_session(result: AttemptResult) -> bool:
-    """The remote wants no more on this connection, which may be old or have carried many messages."""
+    """Return True if the remote closed the session with 421 before it had the message."""
     return result.reply is not None and result.reply.code == 421 and not result.after_dot
 
 
 def _may_go_elsewhere(target: DeliveryTarget, result: AttemptResult) -> bool:
-    """True if another exchanger may take what this one did not."""
+    """Return True if the next MX host should be tried after this result."""
     return target.hop.kind is HopKind.MX and (result.unable or result.own_trouble or result.kind in NEXT_EXCHANGER)
 
 
 def _sum_up(faults: Sequence[Fault]) -> AttemptResult:
-    """The failure that is reported for the attempt; with the reasons of all, if there are several.
+    """Choose the failure that represents the attempt, and give it the reasons of all failures.
 
-    Temporary failures take precedence over permanent ones, and replies of a remote over missing ones.
+    Temporary failures take precedence over permanent ones, and failures with a reply over those without.
     """
     if not faults:
         return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="there is no address to try")
@@ -426,7 +432,7 @@ def _no_exchanger(error: NoExchanger, job: DeliveryJob) -> AttemptResult:
 
 
 def _refused(reply: Reply, job: DeliveryJob, reason: str) -> AttemptResult:
-    """A permanent refusal by this node: no hop can take the message."""
+    """Build a permanent refusal by this node, for a message that no hop can take."""
     replies = (reply,) * len(job.envelope.recipients)
     return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, reply, reason, own_reply=True)
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Outbound:
-    """`client` is what the dispatcher uses. `start` it once, `close` it once."""
+    """Owns the `DeliveryClient` that the dispatcher uses. Call `start` once and `close` once."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Outbound:
         )
 
     async def prepare(self, settings: Settings) -> MtaStsCache | None:
-        """Read stored MTA-STS policies before `configure` enables them."""
+        """Load the stored MTA-STS policies if `settings` enable MTA-STS. Pass the result to `configure`."""
         if self._mta_sts_cache is not None or not _heeds_policies(settings):
             return self._mta_sts_cache
         await import_late("aiohttp")
@@ -64,9 +64,9 @@ class Outbound:
         return cache
 
     def configure(self, settings: Settings, *, hostname: str, cache: MtaStsCache | None) -> None:
-        """Use these settings from the next connection on; files of certificate authorities are read again.
+        """Use these settings for new connections, and read the files of certificate authorities again.
 
-        `cache`: the result of `prepare`. Connections that were opened before get no new mail.
+        `cache` is the result of `prepare`. Connections that are already open get no further mail.
         """
         resolver = self._resolver(settings)
         if self._mta_sts_cache is not None and not _heeds_policies(settings):
@@ -123,13 +123,13 @@ class Outbound:
         )
 
     async def start(self) -> None:
-        """Read the policies of the last run."""
+        """Load the MTA-STS policies that the previous run stored."""
         self._running = True
         if self._mta_sts_cache is not None:
             await self._mta_sts_cache.start()
 
     async def close(self) -> None:
-        """Close idle connections and write the policies down; attempts in flight end by themselves."""
+        """Close idle connections and save the MTA-STS policies. Attempts that are under way continue."""
         await self.client.close()
         await asyncio.gather(*self._closing_tasks, return_exceptions=True)
         if self._mta_sts_cache is not None:
@@ -148,6 +148,6 @@ def _fetcher(settings: Settings, resolver: Resolver) -> PolicyFetcher:
 
 
 def find_floor(table: RouteTable, domain: str) -> Level:
-    """`tls_min` of the route for mail to the exchangers of a domain."""
+    """Return the `tls_min` of the route that delivers directly to a domain's MX hosts, or NONE without one."""
     rule = table.find_rule(domain)
     return Level[rule.policy.tls_min.name] if rule is not None and rule.direct else Level.NONE

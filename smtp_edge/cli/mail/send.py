@@ -43,14 +43,16 @@ POLL_S = 0.25
 @click.option("--subject", default="smtpmesh test", show_default=True)
 @click.option("--file", "file", type=click.File("rb"), help="Send this message instead; - is standard input.")
 @click.option(
-    "--size", type=click.IntRange(0, 1 << 30), default=0, metavar="BYTES", help="Fill the message up to this size."
+    "--size", type=click.IntRange(0, 1 << 30), default=0, metavar="BYTES", help="Pad the message to this size."
 )
-@click.option("--server", metavar="HOST:PORT", help="Submit there. [default: the first listener of --config]")
+@click.option("--server", metavar="HOST:PORT", help="Submit to this server. [default: the first listener of --config]")
 @click.option(
     "--tls", type=click.Choice(["none", "starttls", "implicit"]), help="[default: as the listener is configured]"
 )
 @click.option("--user", help="Log in with this name; needs TLS.")
-@click.option("--password-file", type=click.Path(path_type=Path, dir_okay=False, exists=True), help="Its password.")
+@click.option(
+    "--password-file", type=click.Path(path_type=Path, dir_okay=False, exists=True), help="A file with the password."
+)
 @click.option("--wait", is_flag=True, help="Wait for the delivery, and show how it ends.")
 @click.option("--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: the longest wait.")
 @CONFIG
@@ -99,7 +101,7 @@ def send(
 
 
 def _follow(queue_id: str, config: Path, admin: str | None, timeout_s: float) -> dict[str, Any]:
-    """Wait until every delivery of the message has ended, or the time is over."""
+    """Wait until every delivery of the message has ended or the timeout expires, and return their states."""
     from smtp_edge.admin.client import CallError, UnreachableError
 
     deadline = time.monotonic() + timeout_s
@@ -120,7 +122,7 @@ def _follow(queue_id: str, config: Path, admin: str | None, timeout_s: float) ->
 
 
 def _finish(done: TestMail, outcome: dict[str, Any] | None, *, as_json: bool) -> None:
-    """Print the outcome, and end with the exit code for it."""
+    """Print the outcome, and exit with the matching code."""
     if as_json:
         import json
 

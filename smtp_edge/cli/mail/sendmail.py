@@ -36,7 +36,7 @@ _FIELD = re.compile(rb"[!-9;-~]+[ \t]*:")
 
 
 class UsageFault(ValueError):
-    """The arguments make no sense; `str()` says why."""
+    """The arguments are invalid. The message gives the reason."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class SendmailOptions:
 
 
 def parse_arguments(words: Sequence[str]) -> SendmailOptions:
-    """Read sendmail's arguments. UsageFault."""
+    """Parse sendmail's command line. Raises UsageFault."""
     options, left = SendmailOptions(), list(words)
     while left:
         word = left.pop(0)
@@ -74,7 +74,7 @@ def _read_option(options: SendmailOptions, word: str, left: list[str]) -> None:
         if value != "m":
             raise UsageFault(f"{word} is not supported; `smtpmesh queue` shows waiting mail")
         return
-    if letter in ("i", "t"):  # may stand together: -ti
+    if letter in ("i", "t"):  # they may be combined, as in -ti
         options.from_header |= "t" in word
         options.dot_ends &= "i" not in word
         return
@@ -97,7 +97,10 @@ def _take(left: list[str], word: str) -> str:
 
 
 def complete_message(given: bytes, options: SendmailOptions, user: str, hostname: str) -> tuple[bytes, list[str]]:
-    """The message as it is submitted, with missing fields, and its recipients. UsageFault if there are none."""
+    """Add missing header fields and remove Bcc. Return the message and its recipients.
+
+    Raises UsageFault if there are no recipients, or if an address contains a control character.
+    """
     if options.dot_ends:
         given = _LONE_DOT.sub(b"", given, count=1)
     given = re.sub(rb"\r?\n", b"\n", given)

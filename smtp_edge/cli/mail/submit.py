@@ -26,16 +26,16 @@ _QUEUED = re.compile(r"queued as (\S+)")
 
 
 class EndpointError(ValueError):
-    """There is no server to submit to; `str()` says which option names one."""
+    """No server to submit to is known. The message says which option names one."""
 
 
 class SubmitError(Exception):
-    """The transaction could not begin or was cut off; `str()` says why."""
+    """The transaction could not begin or was cut off. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubmissionEndpoint:
-    """Where to submit."""
+    """The server to submit to, and how to secure the connection."""
 
     host: str
     port: int
@@ -45,17 +45,17 @@ class SubmissionEndpoint:
 
 @dataclass(slots=True)
 class TestMail:
-    """The replies to a transaction."""
+    """A submitted message and the replies that it got."""
 
     server: str
     message_id: str
     replies: list[tuple[str, int, str]] = field(default_factory=list)
-    """Step or recipient, code, text."""
+    """For each command: its description, the reply code and the reply text."""
     queue_id: str = ""
 
     @property
     def code(self) -> int:
-        """The worst reply: a permanent refusal before a transient one."""
+        """The worst reply code. A permanent refusal is worse than a transient one."""
         codes = [code for _, code, _ in self.replies]
         return next((code for code in codes if code >= 500), next((code for code in codes if code >= 400), codes[-1]))
 
@@ -122,7 +122,7 @@ async def _record(step: str, command: Awaitable[aiosmtplib.SMTPResponse]) -> tup
 
 
 def find_submission_endpoint(settings: Any, server: str | None, tls: str | None) -> SubmissionEndpoint:
-    """The server that is named, else the first listener of the settings. EndpointError."""
+    """Return the endpoint of `server`, or else of the first listener in the settings. Raises EndpointError."""
     if server is not None:
         try:
             named = Endpoint.parse(server)
@@ -137,7 +137,7 @@ def find_submission_endpoint(settings: Any, server: str | None, tls: str | None)
 
 
 def _trust(certificate: Path | None) -> ssl.SSLContext | None:
-    """Trusts exactly the certificate that the node's configuration names; its issuer and name do not matter."""
+    """Build a TLS context that trusts only the given certificate, whatever its issuer and name."""
     if certificate is None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -150,7 +150,7 @@ def _trust(certificate: Path | None) -> ssl.SSLContext | None:
 def build_message(
     given: bytes, sender: str, recipients: Sequence[str], subject: str, size: int, hostname: str
 ) -> tuple[bytes, str]:
-    """A message and its Message-ID."""
+    """Return a test message and its Message-ID, or `given` with CRLF line ends and no id if it is not empty."""
     if given:
         return _LINE_END.sub(b"\r\n", given), ""
     message = EmailMessage()

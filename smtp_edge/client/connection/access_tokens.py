@@ -4,9 +4,10 @@
     refresh token         client_id and refresh_token_file, with or without a secret (section 6)
     command               a program that prints a token
 
-A token is renewed before it expires; if that fails, the old one is used to its end. This process measures its age, so a
-wrong clock does not matter. A token that the smart host refuses (revoked) is replaced once. Tokens and secrets are
-never logged. A new refresh token that the endpoint sends replaces the one in the file.
+A token is renewed before it expires. If that fails, the old token is used until it expires. Its age is measured by the
+monotonic clock, so a wrong system time does not matter. A token that the smart host refuses is replaced once, because
+it may have been revoked. Tokens and secrets are never logged. If the endpoint sends a new refresh token, that replaces
+the one in the file.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ log = structlog.get_logger()
 TIMEOUT_S = 20.0
 RESPONSE_BYTES_MAX = 64 * 1024
 TOKEN_CHARACTERS_MAX = 8000
-"""With its frame and in base64 it fits into the 12288 octets of RFC 4954 section 4."""
+"""Longest token. Encoded as an AUTH response, it fits into the 12288 octets of RFC 4954 section 4."""
 LIFETIME_S = 300.0
 """Assumed lifetime of a token that comes without one."""
 RENEW_AHEAD = 0.2
-"""Part of the lifetime that is left when a new token is fetched."""
+"""The fraction of a token's lifetime that is left when a new one is fetched."""
 RETRY_S = 10.0
 """Shortest pause after a failure: some providers lock accounts that ask more often."""
 
 
 class TokenFault(Exception):
-    """There is no token; `str()` says why, without secrets."""
+    """No token could be obtained. The message gives the reason and contains no secrets."""
 
 
 @dataclass(slots=True)
@@ -58,14 +59,14 @@ class _Source:
 
 
 class AccessTokens:
-    """The tokens of a node. `now` is monotonic."""
+    """Fetches and caches the access tokens of a node. `now` is a monotonic clock."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._sources: dict[OAuthSettings, _Source] = {}
 
     async def get(self, settings: OAuthSettings, *, refused: str = "") -> str:
-        """A token that is valid now, and not the `refused` one. TokenFault."""
+        """Return a valid token. If the cached one equals `refused`, fetch a new one. Raises TokenFault."""
         source = self._sources.setdefault(settings, _Source())
         async with source.lock:
             now = self._now()
@@ -100,7 +101,7 @@ def _check_token(token: str) -> None:
 
 
 async def _run_command(settings: OAuthSettings) -> tuple[str, float]:
-    """The first line that the command prints."""
+    """Run the token command. Return the first line of its output, and the assumed lifetime in seconds."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         *settings.command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
@@ -145,7 +146,7 @@ async def _ask_endpoint(settings: OAuthSettings) -> tuple[str, float]:
 
 
 async def _post_form(url: str, form: dict[str, str]) -> tuple[int, bytes]:
-    """The status and the beginning of the answer. OSError or TimeoutError if there is none."""
+    """Post a form and return the HTTP status and the beginning of the body. Raises OSError or TimeoutError."""
     await import_late("aiohttp")  # it is large, so it is imported for the first token
     import aiohttp
 

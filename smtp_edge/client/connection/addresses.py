@@ -2,13 +2,13 @@
 
     hop                  hosts                      addresses                         TLS
     peer                 its mesh address           system_resolver.py                the cluster's own
-    smart host           the configured one         system_resolver.py (1)            its `tls` word
-    exchangers (MX)      mx.py                      resolver.py, without hosts file   [[tls]], route, DANE, MTA-STS
+    smart host           the configured one         system_resolver.py (1)            its `tls` setting
+    domain (MX)          mx.py                      resolver.py, without hosts file   [[tls]], route, DANE, MTA-STS
 
-(1) resolver.py for `tls = "dane"`, because only that knows DNSSEC.
+(1) resolver.py for `tls = "dane"`, because only that resolver supports DNSSEC.
 
-Every address of a host is tried before the next host; addresses that failed recently come last. A host that a policy
-excludes is named with the reason, so that people see why mail waits.
+All addresses of a host are tried before the next host, and those that failed recently come last. A host that a policy
+excludes is reported with the reason, so that operators can see why mail waits.
 """
 
 from __future__ import annotations
@@ -41,39 +41,42 @@ LEVELS = {
     "verified": Level.VERIFIED,
     "dane": Level.DANE,
 }
-"""Words of the configuration."""
+"""The TLS level for each value of `tls` and `level` in the configuration."""
 REFUSED = "mail may not go to its addresses"
 SHUN_S = 60.0
 ADDRESSES_MAX = 10_000
-"""Remembered addresses; beyond it the list starts again, so that remotes cannot make it grow."""
+"""Most failed addresses that are remembered. The table is cleared when full."""
 
 
 class FailedAddresses:
-    """The addresses that failed within `SHUN_S`."""
+    """The addresses that failed within the last `SHUN_S` seconds.
+
+    They are tried last, so that a dead address does not cost every session a timeout. No address is ever skipped.
+    """
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
 
     def note_failure(self, address: str, now: float) -> None:
-        """No session came about there."""
+        """Record that no session could be opened with an address."""
         if len(self._until) >= ADDRESSES_MAX:
             self._until.clear()
         self._until[address] = now + SHUN_S
 
     def note_session(self, address: str) -> None:
-        """A session with the address was opened."""
+        """Record that a session with an address was opened."""
         self._until.pop(address, None)
 
     def order(self, addresses: Sequence[str], now: float) -> list[str]:
-        """The same addresses, with recently failed ones last."""
+        """Return the addresses with the recently failed ones last."""
         return sorted(addresses, key=lambda address: self._until.get(address, 0.0) > now)
 
 
 class Policies(Protocol):
-    """MTA-STS policies (`smtp_edge.client.tls.mta_sts_cache.MtaStsCache`)."""
+    """A source of MTA-STS policies, such as `MtaStsCache`."""
 
     async def find(self, domain: str) -> MtaStsPolicy | None:
-        """The current policy of a domain; None if there is none."""
+        """Return the current policy of a domain, or None if it has none."""
         ...
 
 
@@ -84,9 +87,9 @@ class Unresolved:
     host: str
     reason: str
     by_policy: bool = False
-    """TLS policies exclude it."""
+    """A TLS policy excludes the host."""
     for_good: bool = False
-    """DNS is sure that it has no address."""
+    """DNS is certain that the host has no address that mail may go to."""
 
 
 class AddressFinder:
@@ -104,7 +107,7 @@ class AddressFinder:
         now: Callable[[], float],
         rng: random.Random,
     ) -> None:
-        """`route_floor`: the lowest TLS level that the route of a domain allows for its exchangers."""
+        """Create a finder. `route_floor` returns the lowest TLS level that a domain's route allows for MX hosts."""
         self._resolver, self._settings = resolver, settings or MxSettings()
         self._floor_table, self._route_floor = FloorTable(tls), route_floor
         self._policies = policies
@@ -116,9 +119,9 @@ class AddressFinder:
     async def find(
         self, target: DeliveryTarget, wish: RequestedTls
     ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
-        """Addresses and excluded hosts, as they are found. NoExchanger where a domain has none.
+        """Yield the target's addresses and unusable hosts as they are found, best first.
 
-        After the last one, NoExchanger also if every host of a domain certainly has no address.
+        Raises NoExchanger if a domain has no MX host, or at the end if none of its hosts can ever have an address.
         """
         if target.hop.kind is HopKind.MX:
             async for found in self._find_exchangers(target, wish):
@@ -161,7 +164,7 @@ class AddressFinder:
             return Unresolved(host, f"it has no address: {error.strerror}")
         return ResolvedAddresses(host, host, tuple(addresses))
 
-    # -- exchangers ----------------------------------------------------------------------------------------------------
+    # -- MX hosts ------------------------------------------------------------------------------------------------------
 
     async def _find_exchangers(
         self, target: DeliveryTarget, wish: RequestedTls
@@ -236,7 +239,7 @@ class AddressFinder:
     # -- DANE ----------------------------------------------------------------------------------------------------------
 
     async def _judge(self, host: str, found: ResolvedAddresses, port: int, *, list_secure: bool) -> DanePlan:
-        """Look up TLSA records where they would matter, and evaluate them."""
+        """Look up the host's TLSA records if DANE can apply, and return what they require."""
         if not list_secure:
             return NOT_APPLICABLE
         bases = [found.canonical, host] if found.secure else []
@@ -273,7 +276,7 @@ class FloorTable:
         self._tables = [(table.domains, RequiredTls(LEVELS[table.level], table.names, table.ca)) for table in tables]
 
     def find(self, domain: str) -> RequiredTls:
-        """The lowest TLS level for a lower-case domain."""
+        """Return the lowest TLS level that is allowed for a domain, which must be in lower case."""
         for domains, floor in self._tables:
             if any(_names(pattern, domain) for pattern in domains):
                 return floor

@@ -1,14 +1,14 @@
 """Opens connections that are ready for MAIL: connect, greeting, EHLO, TLS, AUTH.
 
-Each failure becomes a `ConnectFailed` that names the fault. The TLS demand of the address is enforced: mail never goes
-out in the clear where TLS was demanded, and a password never does.
+Each failure is raised as a `ConnectFailed` that names the cause. Mail is never sent unencrypted where TLS is required,
+and a password is never sent unencrypted at all.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import encodings.idna  # noqa: F401  # or the first connection imports it, which needs a free descriptor
+import encodings.idna  # noqa: F401  # a later import would fail when no file descriptor is free
 import os
 import socket
 import ssl
@@ -36,25 +36,26 @@ from smtp_edge.reply import Reply, clean_text
 INSECURE_STATUS = "4.7.5"
 CONNECT, GREETING = "connect", "greeting"
 SIZE_DIGITS_MAX = 20
-"""RFC 1870 section 4."""
+"""Most digits in the argument of SIZE (RFC 1870 section 4)."""
 PROBED_GREETING_MAX_S = 60.0
 """Longest wait for the greeting of a smart host."""
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 127}
-"""A host that was restarted resets a connection only when it hears of it, and nothing is sent after a final dot.
+"""TCP keepalive settings, which detect a host that restarted while we wait for its reply to the final dot.
 
-So many probes may go unanswered that the timeouts of the transaction come first."""
+The count is so high that the timeouts of the transaction expire first.
+"""
 ALLOWED_MIN_S = 1.0
 USUAL_FACTOR = 4.0
 USUAL_WEIGHT = 0.2
-"""Of a faster session than usual; a slower one counts at once."""
+"""How much a faster session lowers the usual duration. A slower session replaces it at once."""
 ENDPOINTS_MAX = 10_000
-"""Remembered; past it the memory starts again: strangers' exchangers cannot grow it."""
+"""Most addresses whose usual duration is tracked. The table is cleared when full."""
 
 Endpoint = tuple[str, int]
 
 
 class ConnectFailed(Exception):
-    """No usable session. `kind` says whose fault; `reply` is from the remote, or from this node if `own`."""
+    """No session could be opened. `reply` is from the remote, or from this node if `own` is true."""
 
     def __init__(self, kind: OutcomeKind, reason: str, reply: Reply | None = None, *, own: bool = False) -> None:
         super().__init__(reason)
@@ -66,11 +67,11 @@ class ServerAddress:
     """An address at which a session is tried."""
 
     host: str
-    """Name for people and for TLS."""
+    """The host name, used in logs and for TLS."""
     address: str
     """IP address; empty for a Unix socket."""
     demands: tuple[TlsDemand, ...] = (CLEAR,)
-    """In order; the next only after TLS has failed, on a new connection."""
+    """The TLS requirements to try, in order. If TLS fails, the next one is tried on a new connection."""
 
 
 @dataclass(slots=True, eq=False)
@@ -80,28 +81,28 @@ class SmtpConnection:
     target: DeliveryTarget
     stream: ReplyStream
     extensions: dict[str, str]
-    """Keywords of the answer to EHLO in lower case, with their arguments."""
+    """The keywords of the reply to EHLO in lower case, with their arguments."""
     remote: str
     tls: str
     verified: bool = False
-    """The certificate was verified: by an authority, by DANE, or as a peer's."""
+    """The server's certificate was verified by an authority, by DANE, or as that of a peer."""
     pooled: bool = True
-    """May be used for other messages."""
+    """The connection may be used for further messages."""
     limits: PeerLimits = NO_LIMITS
     domains: set[str] = field(default_factory=set)
-    """Domains of recipients named in the session; kept only where the remote limits them."""
+    """The recipient domains that were named in this session. Tracked only if the remote limits them."""
     idle_since: float = 0.0
     used_count: int = 0
     needs_reset: bool = False
     size_max: int = field(init=False)
-    """The largest message that the remote accepts, as advertised; 0 = not advertised."""
+    """The size of the largest message that the remote accepts, or 0 if it announced none."""
 
     def __post_init__(self) -> None:
         size = self.extensions.get("size", "").strip()
         self.size_max = int(size) if size.isascii() and size.isdigit() and len(size) <= SIZE_DIGITS_MAX else 0
 
     def close(self) -> None:
-        """Say QUIT without waiting for the answer, and close."""
+        """Send QUIT without waiting for the reply, and close the connection."""
         with contextlib.suppress(ConnectionLost):
             self.stream.write(b"QUIT\r\n")
         self.stream.close()
@@ -120,19 +121,19 @@ class ConnectTimeouts:
         self._usual_s: dict[Endpoint, float] = {}
 
     def allow(self, endpoint: Endpoint) -> float:
-        """Seconds for each step."""
+        """Return the seconds allowed for each step with this address."""
         usual_s = self._usual_s.get(endpoint)
         if usual_s is None:
             return self.first_s
         return min(self.most_s, max(ALLOWED_MIN_S, USUAL_FACTOR * usual_s))
 
     def note_session(self, endpoint: Endpoint, took_s: float) -> None:
-        """A session came about."""
+        """Record how long it took to open a session."""
         usual_s = self._usual_s.get(endpoint, took_s)
         self._note(endpoint, max(took_s, usual_s + USUAL_WEIGHT * (took_s - usual_s)))
 
     def note_timeout(self, endpoint: Endpoint, *, accepted: bool = False) -> None:
-        """None came about in the time that was allowed. `accepted`: the connection was, and then nothing came."""
+        """Record that no session was opened in time. `accepted` is true if the TCP connection was established."""
         allowed_s = self.allow(endpoint)
         if accepted or (endpoint in self._usual_s and allowed_s < self.first_s):
             most_s = self.most_s if accepted else self.first_s
@@ -165,7 +166,7 @@ class Connector:
         self._sessions = TlsSessions()
 
     async def open(self, target: DeliveryTarget, server: ServerAddress) -> SmtpConnection:
-        """Connect to an address. ConnectFailed if that fails for every demand that may be tried."""
+        """Open a session with a server, trying its TLS requirements in order. Raises ConnectFailed."""
         for demand in server.demands[:-1]:
             try:
                 return await self._open_resuming(target, server, demand)
@@ -177,7 +178,7 @@ class Connector:
         return await self._open_resuming(target, server, server.demands[-1])
 
     async def _open_resuming(self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand) -> SmtpConnection:
-        """A server that fails to resume a session gets a full handshake, before mail waits or goes in the clear."""
+        """Open a session with TLS resumption. If that fails, try a full handshake before giving up on TLS."""
         endpoint = TlsEndpoint(server.address or str(target.socket), target.port, demand)
         session = self._sessions.find(endpoint, time.monotonic())
         try:
@@ -209,7 +210,11 @@ class Connector:
         return connection
 
     def _most_s(self, target: DeliveryTarget) -> float:
-        """Probes of smart hosts and relays find out when they are back: one that hangs must not delay the next."""
+        """Return the longest time allowed for one step.
+
+        It is short for smart hosts and peers, because a probe that hangs would delay the probe that finds them working
+        again.
+        """
         match target.hop.kind:
             case HopKind.MX:
                 return self._timeouts.most_s
@@ -221,7 +226,7 @@ class Connector:
     async def _open(
         self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
     ) -> SmtpConnection:
-        """`stage` holds what is being done."""
+        """Open a session and translate errors into ConnectFailed. `stage[0]` is kept set to the current step."""
         handshake = None
         try:
             handshake = await self._greet(target, server, demand, allowed_s, stage)
@@ -237,7 +242,7 @@ class Connector:
     async def _greet(
         self, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand, allowed_s: float, stage: list[str]
     ) -> Handshake:
-        """TCP (and TLS, where it is implicit) up to the greeting."""
+        """Connect, start TLS if it is implicit, and read the greeting."""
         context, connected = None, None
         if target.tls == "mesh":
             context = self._contexts.mesh()
@@ -267,7 +272,7 @@ class Connector:
     async def _prepare(
         self, handshake: Handshake, target: DeliveryTarget, server: ServerAddress, demand: TlsDemand, stage: list[str]
     ) -> SmtpConnection:
-        """EHLO, STARTTLS, AUTH; `stage` holds what is being done."""
+        """Send EHLO, STARTTLS and AUTH as needed. `stage[0]` is kept set to the current step."""
         stream, checked, lmtp = handshake.stream, "", target.protocol == "lmtp"
         if target.tls == "mesh":
             self._contexts.check_peer(stream.info("ssl_object"), target.hop.name)
@@ -312,15 +317,15 @@ class Connector:
             except HandshakeRefused as error:
                 if refused or error.own or not error.reply.permanent:
                     raise
-                refused = token  # it may have been revoked: once, a new one is tried
+                refused = token  # the token may have been revoked, so try once with a new one
             else:
                 return
 
 
 def choose_name(name: str, local: object, remote: object) -> str:
-    """The name in EHLO. For servers on the internet, a machine without a full name has its address instead.
+    """Choose the name to give in EHLO. `local` and `remote` are the socket's addresses.
 
-    `local` and `remote` are the socket's addresses.
+    A machine without a fully qualified name gives its address literal to servers on the internet.
     """
     if "." in name and not name.endswith((".localdomain", ".localhost")):
         return name
@@ -332,7 +337,7 @@ def choose_name(name: str, local: object, remote: object) -> str:
 
 
 async def _connect_socket(address: str, port: int, source: Sequence[str] = ()) -> socket.socket:
-    """A connected socket. `source` has local addresses. OSError."""
+    """Return a socket that is connected from one of the local addresses in `source`, if any. Raises OSError."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     own = next((local for local in source if (":" in local) == (":" in address)), "")
     if source and not own:
@@ -382,7 +387,7 @@ def _adopt(
 
 
 def _translate(error: BaseException, stage: str) -> BaseException:
-    """An error of the connection as `ConnectFailed`; errors that are not about the remote are returned unchanged."""
+    """Convert a connection error into ConnectFailed. Return errors that are not about the remote unchanged."""
     match error:
         case ConnectFailed():
             return error
@@ -419,7 +424,7 @@ def _insecure(stage: str, reason: str) -> ConnectFailed:
 
 
 def _describe(error: BaseException) -> str:
-    """The operating system's word where there is one (`Connection refused`), else the library's."""
+    """Describe an error in the operating system's words (`Connection refused`) if possible, else in the library's."""
     for cause in (error, error.__cause__):
         if isinstance(cause, ssl.SSLCertVerificationError):
             return clean_text(f"certificate: {cause.verify_message or cause.reason}")

@@ -1,10 +1,10 @@
-"""LIMITS of a next hop (RFC 9422), and how a message is cut to fit them. Pure.
+"""Reads the LIMITS extension of a next hop (RFC 9422), and splits a message's recipients to fit it.
 
     MAILMAX          transactions in one session: then a new connection
     RCPTMAX          recipients in one transaction: the rest follows in another one, at once
     RCPTDOMAINMAX    different domains of recipients in one session: the rest follows in another session
 
-A limit that makes no sense is no limit (section 3.7 of the RFC); unknown ones are skipped.
+Malformed limits (section 3.7 of the RFC) and unknown limits are ignored.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _LIMIT = re.compile(r"(MAILMAX|RCPTMAX|RCPTDOMAINMAX)=([1-9]\d{0,5})", re.IGNORE
 
 @dataclass(frozen=True, slots=True)
 class PeerLimits:
-    """What a remote announced; 0 = no limit."""
+    """The limits that a remote announced. 0 means no limit."""
 
     mail_max: int = 0
     rcpt_max: int = 0
@@ -31,14 +31,14 @@ NO_LIMITS = PeerLimits()
 
 
 def parse_limits(argument: str) -> PeerLimits:
-    """The argument of the LIMITS keyword."""
+    """Parse the argument of the LIMITS keyword."""
     found = [_LIMIT.fullmatch(word) for word in argument.split()]
     values = {match[1].upper(): int(match[2]) for match in found if match is not None}
     return PeerLimits(values.get("MAILMAX", 0), values.get("RCPTMAX", 0), values.get("RCPTDOMAINMAX", 0))
 
 
 def read_limits(extensions: Mapping[str, str], recipients_max: int) -> PeerLimits:
-    """What a remote announced, and the operator knows of its recipients (0 = nothing)."""
+    """Combine the limits that a remote announced with the configured `recipients_max` (0 if there is none)."""
     announced = parse_limits(extensions["limits"]) if "limits" in extensions else NO_LIMITS
     if not recipients_max:
         return announced
@@ -46,9 +46,10 @@ def read_limits(extensions: Mapping[str, str], recipients_max: int) -> PeerLimit
 
 
 def choose_recipients(limits: PeerLimits, domains: set[str], recipients: Sequence[Recipient]) -> list[int]:
-    """Recipients (by index, in order) that fit into one transaction of a session that has named `domains`.
+    """Return the indexes of the recipients that fit into one transaction, in order.
 
-    The domains of those chosen are added. Empty if the session can take none of them: a new one can.
+    `domains` are the domains that the session has named so far. The domains of the chosen recipients are added to it.
+    The result is empty if only a new session can take any of the recipients.
     """
     chosen: list[int] = []
     for index, recipient in enumerate(recipients):

@@ -1,4 +1,4 @@
-"""Idle connections, for each hop: taken by the next message that they suit, closed after a while."""
+"""Keeps idle connections for the next message to the same hop, and closes them after a while."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ SWEEP_S = 5.0
 
 
 class ConnectionPool:
-    """Idle connections by hop. Put in only those on which every command has its reply."""
+    """Idle connections by hop. Only connections on which every command has its reply are kept."""
 
     def __init__(self, idle_s: float = IDLE_S) -> None:
         self._idle_s = idle_s
         self._idle: dict[str, list[SmtpConnection]] = {}
-        """By hop id."""
+        """The idle connections by hop id, the most recently used one last."""
         self._sweeper: asyncio.TimerHandle | None = None
         self._closed = False
 
     def take(self, target: DeliveryTarget, job: DeliveryJob) -> SmtpConnection | None:
-        """A connection of the hop that may carry the message, the one used last."""
+        """Remove and return the most recently used connection that can carry the message, or None."""
         idle = self._idle.get(target.hop.id)
         while idle:
             connection = idle.pop()
@@ -38,7 +38,7 @@ class ConnectionPool:
         return None
 
     def give_back(self, connection: SmtpConnection) -> None:
-        """Keep a connection that is in step and not used up."""
+        """Keep a connection for later use. Close it if it is unusable or used up, or if the pool is full."""
         target = connection.target
         kept = self._idle.setdefault(target.hop.id, [])
         count = connection.used_count
@@ -53,16 +53,16 @@ class ConnectionPool:
             self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def hops(self) -> list[Hop]:
-        """That have idle connections."""
+        """Return the hops that the pool has entries for."""
         return [Hop.parse(hop_id) for hop_id in self._idle]
 
     def drop(self, hop: Hop) -> None:
-        """Close what is idle on a hop."""
+        """Close the idle connections to a hop."""
         for connection in self._idle.pop(hop.id, ()):
             connection.close()
 
     def close(self) -> None:
-        """Close everything; nothing is kept from now on."""
+        """Close all idle connections, and keep none from now on."""
         self._closed = True
         if self._sweeper is not None:
             self._sweeper.cancel()
@@ -70,7 +70,7 @@ class ConnectionPool:
             self.drop(hop)
 
     def _sweep(self) -> None:
-        """Close what has been idle for long."""
+        """Close the connections that have been idle for too long or are no longer usable."""
         self._sweeper = None
         oldest = time.monotonic() - self._idle_s
         for hop, connections in list(self._idle.items()):
@@ -89,7 +89,7 @@ class ConnectionPool:
 
 
 def suits(connection: SmtpConnection, job: DeliveryJob) -> bool:
-    """True if a message may use a connection that was opened for another one."""
+    """Return True if a message may use a connection that was opened for another message."""
     envelope = job.envelope
     if envelope.requiretls and envelope.sender and not (connection.verified and "requiretls" in connection.extensions):
         return False

@@ -1,8 +1,8 @@
-"""The stream of replies on an open connection.
+"""Reads the replies on an open connection, and writes to it.
 
-aiosmtplib connects and reads the greeting; then this protocol takes over the transport, because a pipelined group has
-several replies under way and aiosmtplib drops those that no task awaits yet. Replies are bounded and control characters
-removed, because their texts go into logs and reports.
+After aiosmtplib has read the greeting, this protocol takes over the transport: a pipelined group has several replies
+under way, and aiosmtplib drops those that no task is waiting for. Replies are limited in size and stripped of control
+characters, because their texts end up in logs and bounces.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from smtp_edge.runtime.end_of_turn import end_of_turn
 
 LINE_MAX = 4096
 SHORT_BYTES_MAX = 512
-"""Segments up to this size are cached with their replies."""
+"""The parsed replies of segments up to this size are cached."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_WAITING_MAX = 2000
-"""Replies that may have arrived unread: more than the largest pipelined group."""
+"""Most unread replies. This is more than the largest pipelined group."""
 HELLO_TEXT_MAX = 16 * 1024
 """Limit for the reply to EHLO, which is parsed and not shown to people."""
 WITHHELD = "another relay may have taken over the message"
@@ -52,34 +52,34 @@ class ReplyStream(asyncio.Protocol):
         self._transport, self._loop = transport, asyncio.get_running_loop()
         self._end_of_turn = end_of_turn(self._loop)
         self.text_max = TEXT_MAX
-        """Characters of a reply that are kept."""
+        """Most characters that are kept of a reply."""
         self._buffer = b""
-        """A line that is not complete."""
+        """The beginning of an incomplete line."""
         self._lines: list[tuple[int, str]] = []
         self._reply_bytes = 0
         self.replies: deque[Reply] = deque()
-        """Those that are there to be read."""
+        """The replies that have arrived and have not been read."""
         self._waiter: asyncio.Future[None] | None = None
         self.follower: Callable[[], None] | None = None
-        """Called when replies have arrived or none will, if no task reads them."""
+        """If set, this is called when data arrives or the connection is lost, and `read_reply` is not woken."""
         self.lost: str | None = None
-        """Why the connection is of no more use."""
+        """Why the connection can no longer be used, or None while it can."""
         self._moved_at, self._unsent = self._loop.time(), 0
-        """When a reply was complete or the socket took what was written; what it had not taken then."""
+        """When the remote last made progress, and how many bytes were unsent at that time."""
         self.full = False
-        """The socket takes no more for now: `drain` before writing more."""
+        """The write buffer is full. Call `drain` before writing more."""
         self._writable = asyncio.Event()
         self._soon: list[bytes] = []
         self._may_send: list[Callable[[], bool]] = []
-        """See `write_soon`."""
+        """The checks that `write_soon` was given for the pending data."""
         self.writes_first = False
-        """Its write does not wait for those of other connections."""
+        """Data from `write_soon` is sent before that of other connections."""
         transport.set_protocol(self)
 
     # -- protocol ------------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Parse what is complete."""
+        """Parse the complete replies in the data, and notify the reader."""
         between = not (self._buffer or self._lines or self.replies)
         replies = _parse_segment(data) if between and len(data) <= SHORT_BYTES_MAX else ()
         if replies:
@@ -105,7 +105,7 @@ class ReplyStream(asyncio.Protocol):
             self._fail("the remote sent an endless line")
 
     def _take_line(self, line: bytes) -> bool:
-        """Any line, without its LF. False if the connection cannot be used after it."""
+        """Parse one line, given without its LF. Return False if the line made the connection unusable."""
         match = _LINE.fullmatch(line)
         self._reply_bytes += len(line)
         if (
@@ -123,25 +123,25 @@ class ReplyStream(asyncio.Protocol):
         return True
 
     def eof_received(self) -> bool:
-        """The remote closed."""
+        """Record that the remote closed the connection, and notify the reader."""
         self.lost = self.lost or "the remote closed the connection"
         self._wake()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
+        """Record the loss of the connection, and wake readers and writers."""
         self.lost = self.lost or (f"connection lost: {exc}" if exc else "connection closed")
         self._resume_writers()
         self._wake()
 
     def pause_writing(self) -> None:
-        """The socket is full."""
+        """Record that the write buffer is full."""
         self._unsent = self._transport.get_write_buffer_size()
         self.full = True
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """The socket takes more."""
+        """Wake the writers, and a follower that has put off replies while the buffer was full."""
         self._moved_at = self._loop.time()
         self._resume_writers()
         if self.replies:
@@ -165,14 +165,14 @@ class ReplyStream(asyncio.Protocol):
         return self.lost is None and not self._transport.is_closing()
 
     def moved_at(self) -> float:
-        """When the remote last did something, by the loop's clock: it completed a reply, or took data."""
+        """Return the event loop's time at which the remote last completed a reply or took data."""
         unsent = self._transport.get_write_buffer_size()
         if self.full and unsent < self._unsent:
             self._moved_at, self._unsent = self._loop.time(), unsent
         return self._moved_at
 
     def write(self, data: bytes) -> None:
-        """Send. ConnectionLost if the connection is known to be gone."""
+        """Send data now. Raises ConnectionLost if the connection is known to be closed."""
         if self._soon:
             self.flush()
         if self.lost is not None or self._transport.is_closing():
@@ -180,9 +180,10 @@ class ReplyStream(asyncio.Protocol):
         self._transport.write(data)
 
     def write_soon(self, data: bytes, may_send: Callable[[], bool] | None = None) -> None:
-        """The same at the end of this turn of the event loop, when the writes of all connections are made.
+        """Send data at the end of this event loop iteration, together with the writes of other connections.
 
-        `may_send` is asked right before; if it says no, the connection is broken off.
+        `may_send` is called right before the write. If it returns False, nothing is sent and the connection is broken
+        off. Raises ConnectionLost if the connection is known to be closed.
         """
         if self.lost is not None or self._transport.is_closing():
             raise ConnectionLost(self.lost or "connection closed")
@@ -193,7 +194,7 @@ class ReplyStream(asyncio.Protocol):
             self._may_send.append(may_send)
 
     def flush(self) -> None:
-        """Send now what `write_soon` has got."""
+        """Send the data that was given to `write_soon`, if all of its checks allow it."""
         parts, self._soon = self._soon, []
         checks, self._may_send = self._may_send, []
         if not parts or self._transport.is_closing():
@@ -204,14 +205,14 @@ class ReplyStream(asyncio.Protocol):
             self.break_off(WITHHELD)
 
     async def drain(self) -> None:
-        """Wait until the socket takes more."""
+        """Wait until the write buffer has room. Raises ConnectionLost."""
         if self.full:
             await self._writable.wait()
         if self.lost is not None:
             raise ConnectionLost(self.lost)
 
     async def read_reply(self) -> Reply:
-        """The next reply. ConnectionLost if there will be none."""
+        """Wait for the next reply and return it. Raises ConnectionLost if none can come."""
         while not self.replies:
             if self.lost is not None:
                 raise ConnectionLost(self.lost)
@@ -223,10 +224,10 @@ class ReplyStream(asyncio.Protocol):
         return self.replies.popleft()
 
     async def secure(self, context: ssl.SSLContext, host: str) -> None:
-        """Start TLS. ConnectionLost if more than the reply to STARTTLS has arrived.
+        """Start TLS. Raises ConnectionLost if anything has arrived after the reply to STARTTLS.
 
-        Data from before the handshake, which an attacker may have inserted, must not be taken for a reply under TLS
-        (RFC 3207 section 6, CVE-2011-0411).
+        An attacker may have inserted such data, so it must not be taken for a reply under TLS (RFC 3207 section 6,
+        CVE-2011-0411).
         """
         if not self.usable:
             self._fail("something was sent in the clear after the reply to STARTTLS")
@@ -237,21 +238,21 @@ class ReplyStream(asyncio.Protocol):
         self._transport = secured
 
     def info(self, name: str) -> Any:
-        """`get_extra_info` of the transport."""
+        """Return the transport's `get_extra_info(name)`."""
         return self._transport.get_extra_info(name)
 
     def close(self) -> None:
-        """Close the connection."""
+        """Close the connection after the buffered data has been sent."""
         self.lost = self.lost or "closed by ourselves"
         self._transport.close()
 
     def abort(self) -> None:
-        """Close without flushing what is still to be written."""
+        """Close the connection at once, and discard the buffered data."""
         self.lost = self.lost or "closed by ourselves"
         self._transport.abort()
 
     def break_off(self, reason: str) -> None:
-        """Raise ConnectionLost in tasks that read or drain; nothing more is sent."""
+        """Abort the connection. Tasks that are reading or draining get ConnectionLost with this reason."""
         self._fail(reason)
         self._resume_writers()
         self._wake()
@@ -270,20 +271,23 @@ class ReplyStream(asyncio.Protocol):
 
 @lru_cache(maxsize=256)
 def _parse_segment(data: bytes) -> tuple[Reply, ...]:
-    """The replies in data that holds nothing but plain ones; else none. Cached, because remotes repeat a few."""
+    """Parse a segment that consists of plain one-line replies, or return no replies if it has anything else.
+
+    The result is cached, because remotes repeat a few replies.
+    """
     *lines, rest = data.split(b"\n")
     replies = tuple(filter(None, map(_parse_plain, lines)))
     return replies if len(replies) == len(lines) and not rest else ()
 
 
 def _parse_plain(line: bytes) -> Reply | None:
-    """A reply of one line of visible ASCII; None for any other line."""
+    """Parse a one-line reply of printable ASCII. Return None for any other line."""
     match = _PLAIN_LINE.fullmatch(line.decode("latin-1"))
     return None if match is None else Reply(int(match["code"]), match["text"], match["status"] or "")
 
 
 def build_reply(lines: Sequence[tuple[int, str]], text_max: int = TEXT_MAX) -> Reply:
-    """A reply from its lines; the enhanced status code is taken from the front of each line (RFC 2034 section 4)."""
+    """Build a reply from its lines, taking the enhanced status from the front of each (RFC 2034 section 4)."""
     code = lines[-1][0]
     status = ""
     texts: list[str] = []
@@ -298,7 +302,7 @@ def build_reply(lines: Sequence[tuple[int, str]], text_max: int = TEXT_MAX) -> R
 
 
 def as_transport(transport: asyncio.BaseTransport | None) -> asyncio.Transport:
-    """The writable transport behind aiosmtplib's attribute. ConnectionLost if it is gone."""
+    """Return aiosmtplib's transport as a writable one. Raises ConnectionLost if it is closed."""
     if transport is None or transport.is_closing():
         raise ConnectionLost("connection closed")
     return cast(asyncio.Transport, transport)

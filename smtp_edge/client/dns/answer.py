@@ -1,4 +1,4 @@
-"""What DNS answers, as values."""
+"""The values that DNS lookups return."""
 
 from __future__ import annotations
 
@@ -7,32 +7,32 @@ from typing import NamedTuple
 
 
 class LookupFailed(Exception):
-    """The resolver gave no usable answer now; `str()` is for people."""
+    """The resolver gave no usable answer, and the lookup can be tried again later."""
 
 
 class MxRecord(NamedTuple):
-    """One exchanger of a domain."""
+    """One MX record of a domain."""
 
     preference: int
     host: str
-    """With the final dot."""
+    """The name of the MX host, with its final dot."""
 
 
 @dataclass(frozen=True, slots=True)
 class DnsAnswer:
-    """What DNS says about a name and a type."""
+    """The answer to a query for one name and record type."""
 
     name: str
-    """As asked, without the final dot."""
+    """The name that was queried, without a final dot."""
     canonical: str
-    """After aliases (CNAME)."""
+    """The name after following CNAME records."""
     records: tuple[MxRecord | Tlsa | str, ...] = ()
-    """Of the type that was asked for. Addresses, names and TXT records are text."""
+    """The records of the requested type. Addresses, names and TXT records are given as text."""
     secure: bool = False
     exists: bool = True
-    """False: NXDOMAIN."""
+    """False if the answer was NXDOMAIN."""
     certain: bool = True
-    """For NXDOMAIN: the resolver is to be believed about it."""
+    """For NXDOMAIN: the resolver is working, so the name really does not exist."""
 
 
 @dataclass(frozen=True, slots=True)

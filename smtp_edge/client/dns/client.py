@@ -1,11 +1,10 @@
-"""DNS questions, on dnspython's resolver: answers as values, cached by TTL, bounded.
+"""Queries DNS with dnspython, and caches a bounded number of answers for their TTL.
 
-An answer says whether it is *secure* (RFC 4035: the resolver has validated it), which is believed only where `[dns]
-trust_ad` says that the resolver may be believed. No answer at all (SERVFAIL, timeout, bogus signatures) is
-`LookupFailed`: always a reason to wait, never one to bounce.
+An answer is *secure* if the resolver has validated it (RFC 4035) and `[dns] trust_ad` says that the resolver can be
+trusted. SERVFAIL, timeouts and bogus signatures raise `LookupFailed`, after which mail is retried and never bounced.
 
-A name that does not exist is believed from a resolver that shows the authority's SOA beside it (RFC 2308 section 5), or
-that can at least name the root servers: a resolver which knows nothing says NXDOMAIN to everything.
+A broken resolver may answer NXDOMAIN to everything. NXDOMAIN is therefore certain only if it comes with the zone's SOA
+record (RFC 2308 section 5), or if the resolver can name the root servers.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from smtp_edge.config.endpoints import DNS_PORT, Endpoint
 from smtp_edge.config.settings import DnsSettings
 
 EDNS_PAYLOAD_BYTES = 1232
-"""Passes every path without fragments (DNS flag day 2020)."""
+"""A UDP payload size that avoids IP fragmentation (DNS flag day 2020)."""
 FALLBACK_SERVER = "127.0.0.1"
 """The name server if /etc/resolv.conf lists none (resolv.conf(5))."""
 
@@ -45,7 +44,7 @@ class DnsClient:
         self._knows_the_root: bool | None = None
 
     async def lookup(self, name: str, kind: str) -> DnsAnswer:
-        """Ask for the records of a type. LookupFailed if there is no answer."""
+        """Look up the records of one type for a name. Raises LookupFailed if there is no answer."""
         asked = parse_name(name)
         try:
             answer = await self._dns().resolve(
@@ -65,7 +64,7 @@ class DnsClient:
         return DnsAnswer(name, name, secure=self._is_secure(response.flags), exists=False, certain=certain)
 
     async def _resolver_knows_the_root(self) -> bool:
-        """Asked once, while it is needed; what is not known is asked again."""
+        """Return True if the resolver can name the root servers. Only a positive result is remembered."""
         if not self._knows_the_root:
             self._knows_the_root = False
             with suppress(dns.exception.DNSException, OSError):
@@ -83,7 +82,7 @@ class DnsClient:
 
 
 def parse_name(text: str) -> dns.name.Name:
-    """An absolute name; LookupFailed for what is none. Beyond ASCII by IDNA 2008."""
+    """Parse an absolute domain name, using IDNA 2008 beyond ASCII. Raises LookupFailed if it is invalid."""
     try:
         codec = dns.name.IDNA_2008_Practical if not text.isascii() else None
         return dns.name.from_text(text, dns.name.root, codec)

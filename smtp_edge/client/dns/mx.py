@@ -1,16 +1,16 @@
-"""Mail exchangers of a domain (RFC 5321 section 5.1, RFC 7505).
+"""Finds the MX hosts of a domain (RFC 5321 section 5.1, RFC 7505).
 
     DNS says                                        mail goes to
     MX records                                      best preference first, equal ones shuffled, at most `hosts_max`
     a name of this node among them                  only hosts preferred to it; without any: looping (5.4.6)
-    one record with the root as its host            nowhere, for good (5.1.10, null MX)
+    one record with the root as its host            nowhere: it bounces (5.1.10, null MX)
     no MX record                                    the domain itself (implicit MX), if it has an address
-    no such domain                                  nowhere, for good (5.1.2), if the resolver is reliable
+    no such domain                                  nowhere: it bounces (5.1.2), if the resolver is reliable
     the domain is an alias                          as for the name that it points to
-    SERVFAIL, no answer, an answer that is bogus    nowhere now: ask again later
+    SERVFAIL, no answer, an answer that is bogus    nowhere yet: it is retried
     an address literal instead of a domain          that address
 
-Hosts with invalid names are left out. Sorting is pure; only the last function queries DNS.
+Hosts with invalid names are left out. Only `find_exchangers` queries DNS.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _HOST = re.compile(r"(?=.{1,253}\Z)[a-z0-9_](?:[a-z0-9_-]{0,62})(?:\.[a-z0-9_](?
 
 
 class NoExchanger(Exception):
-    """The domain has no exchanger. Permanent with a `reply`; without one, try again later."""
+    """The domain has no usable MX host. The failure is permanent if `reply` is set, and temporary otherwise."""
 
     def __init__(self, reason: str, reply: Reply | None = None) -> None:
         super().__init__(reason)
@@ -46,17 +46,17 @@ class NoExchanger(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Exchangers:
-    """Where mail for a domain goes, best first."""
+    """The hosts that receive mail for a domain, best first."""
 
     domain: str
-    """After aliases."""
+    """The domain after following CNAME records."""
     hosts: tuple[str, ...]
     secure: bool = False
-    """DNSSEC authenticates the list, or its absence."""
+    """DNSSEC authenticates the MX records, or their absence."""
     implicit: bool = False
-    """No MX record: the host is the domain itself."""
+    """The domain has no MX record, so the host is the domain itself."""
     literal: bool = False
-    """The host is an address."""
+    """The domain is an address literal, and the host is that address."""
 
 
 def order_exchangers(
@@ -67,9 +67,9 @@ def order_exchangers(
     own_names: Collection[str] = (),
     hosts_max: int = HOSTS_MAX,
 ) -> list[str]:
-    """Host names to try, best first. NoExchanger for a null MX, and where this node is the best one.
+    """Return the host names to try, best first. `own_names` must be in lower case.
 
-    `own_names` are in lower case.
+    Raises NoExchanger for a null MX, if this node is the best MX host, or if no host has a valid name.
     """
     if len(records) == 1 and records[0][1] in (".", ""):
         raise NoExchanger("null MX", NULL_MX)
@@ -87,7 +87,7 @@ def order_exchangers(
 
 
 def parse_literal(domain: str) -> str:
-    """The address in `[192.0.2.1]` or `[IPv6:2001:db8::1]`. NoExchanger for anything else."""
+    """Return the address in `[192.0.2.1]` or `[IPv6:2001:db8::1]`. Raises NoExchanger for anything else."""
     inner = domain[1:-1]
     try:
         return str(IPv6Address(inner[5:]) if inner[:5].lower() == "ipv6:" else IPv4Address(inner))
@@ -103,7 +103,10 @@ async def find_exchangers(
     own_names: Collection[str] = (),
     hosts_max: int = HOSTS_MAX,
 ) -> Exchangers:
-    """Look up the exchangers. NoExchanger if the domain does not exist, takes no mail, or DNS does not answer now."""
+    """Look up the MX hosts of a domain.
+
+    Raises NoExchanger if the domain does not exist or accepts no mail, or if DNS does not answer.
+    """
     if domain.startswith("["):
         address = parse_literal(domain)
         if not resolver.permits(address):

@@ -1,6 +1,6 @@
-"""The outbound client's view of DNS: records, and the addresses of a host in the order to try them.
+"""Looks up DNS records, and the addresses of a host in the order in which to try them.
 
-dnspython is large, and a node that only has smart hosts never asks it anything: `dns_client` is imported on demand.
+dnspython is large, and a node that only uses smart hosts never needs it, so `dns.client` is imported on first use.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ class ResolvedAddresses:
     canonical: str
     addresses: tuple[str, ...] = ()
     secure: bool = False
-    """All of them are."""
+    """DNSSEC authenticates the answers for all address families."""
     refused: int = 0
-    """Addresses left out because of `refuse_networks`."""
+    """How many addresses were left out because of `refuse_networks`."""
     certain: bool = True
-    """If there are none: DNS is sure of it."""
+    """If there are no addresses, DNS is certain of that."""
 
 
 class Resolver:
@@ -55,12 +55,15 @@ class Resolver:
         self._client: DnsClient | None = None
 
     async def lookup(self, name: str, kind: str) -> DnsAnswer:
-        """Ask for the records of a type. LookupFailed if there is no answer."""
+        """Look up the records of one type for a name. Raises LookupFailed if there is no answer."""
         client = self._client or await self._open()
         return await client.lookup(name, kind)
 
     async def addresses(self, host: str) -> ResolvedAddresses:
-        """Addresses of a host, families in turn, shuffled inside a family. LookupFailed if no family gave an answer."""
+        """Look up the addresses of a host, shuffled within each family and with the families alternating.
+
+        Raises LookupFailed if a lookup failed and no other lookup found an address.
+        """
         answers = await asyncio.gather(*(self.lookup(host, kind) for kind in self._types), return_exceptions=True)
         found = [answer for answer in answers if isinstance(answer, DnsAnswer)]
         fault = next((answer for answer in answers if isinstance(answer, BaseException)), None)
@@ -82,7 +85,7 @@ class Resolver:
         )
 
     def permits(self, address: str) -> bool:
-        """True if mail may go to an address that was not looked up (an address literal)."""
+        """Return True if `refuse_networks` allows mail to this address."""
         return not self._is_refused(address)
 
     def _is_refused(self, address: str) -> bool:
@@ -97,11 +100,11 @@ class Resolver:
             raise LookupFailed(f"DNS: {error.strerror}") from error
         from smtp_edge.client.dns.client import DnsClient
 
-        self._client = self._client or DnsClient(self._settings)  # another question may have come meanwhile
+        self._client = self._client or DnsClient(self._settings)  # another lookup may have created it meanwhile
         return self._client
 
 
 def interleave(families: Sequence[Sequence[str]]) -> list[str]:
-    """One of each in turn: a broken IPv6 does not use up every try."""
+    """Take one address of each family in turn, so that broken IPv6 cannot use up all tries."""
     longest = max((len(family) for family in families), default=0)
     return [family[turn] for turn in range(longest) for family in families if turn < len(family)]

@@ -1,8 +1,8 @@
-"""Addresses of smart hosts and peers as the machine finds them: hosts file, mDNS, DNS.
+"""Looks up smart hosts and peers with the system's resolver (hosts file, mDNS, DNS).
 
-Such a lookup cannot be cancelled, and takes many seconds if name servers are silent. So each name has one lookup at a
-time, in a thread of its own: the few threads of the event loop would all wait for the same name. While name servers are
-silent or fail, a host keeps its last addresses (as in RFC 8767).
+Such a lookup cannot be cancelled, and takes many seconds if the name servers are silent. Each name therefore has at
+most one lookup at a time, in its own thread. Otherwise the event loop's few threads could all wait for one name. While
+the name servers fail, a host keeps its last known addresses (as in RFC 8767).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 
 PATIENCE_S = 0.25
-"""How long a host with known addresses waits for new ones."""
+"""How long to wait for a lookup before the last known addresses of the host are used."""
 STALE_MAX_S = 3600.0
 THREADS_MAX = 64
 
@@ -22,7 +22,7 @@ Answer = list[str] | OSError
 
 
 class SystemResolver:
-    """Belongs to one event loop."""
+    """Runs `getaddrinfo` in threads and remembers the results. An instance belongs to one event loop."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -32,7 +32,7 @@ class SystemResolver:
         self._threads = asyncio.Semaphore(THREADS_MAX)
 
     async def addresses(self, host: str) -> list[str]:
-        """In the machine's order of preference. OSError if there are none."""
+        """Return the addresses of a host in the system's order of preference. Raises OSError if there are none."""
         if host not in self._lookups:
             self._lookups[host] = asyncio.create_task(self._look_up(host))
         lookup = self._lookups[host]
@@ -59,12 +59,12 @@ class SystemResolver:
 
 
 async def _ask_in_thread(host: str) -> Answer:
-    """Not in an executor, whose threads the process would wait for at its end."""
+    """Look up a host in a daemon thread. An executor's threads would delay the exit of the process."""
     answer = concurrent.futures.Future[Answer]()
     answer.set_running_or_notify_cancel()
     try:
         threading.Thread(target=lambda: answer.set_result(_ask(host)), name=f"resolve {host}", daemon=True).start()
-    except RuntimeError as error:  # the process may have no more threads
+    except RuntimeError as error:  # no further thread can be started
         return socket.gaierror(socket.EAI_AGAIN, str(error))
     return await asyncio.wrap_future(answer)
 
@@ -74,6 +74,6 @@ def _ask(host: str) -> Answer:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
         return error
-    except ValueError as error:  # it is no host name
+    except ValueError as error:  # not a valid host name
         return socket.gaierror(socket.EAI_NONAME, str(error))
     return list(dict.fromkeys(str(entry[4][0]) for entry in found))

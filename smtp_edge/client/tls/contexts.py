@@ -1,4 +1,4 @@
-"""TLS contexts of outbound sessions, one for each kind of demand, and the checks after a handshake.
+"""TLS contexts of outbound sessions, one for each kind of requirement, and the checks after a handshake.
 
 The ssl library checks certificates against authorities and names. It cannot check TLSA records and lists of names: they
 are checked here after the handshake, before anything else is sent.
@@ -23,11 +23,11 @@ VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 
 
 class TlsRefused(Exception):
-    """The session is not as secure as demanded; `str()` says why."""
+    """The session is less secure than required. The message gives the reason."""
 
 
 class TlsContexts:
-    """TLS contexts by demand, and the checks after a handshake."""
+    """Creates and caches the TLS contexts of outbound sessions."""
 
     def __init__(self, identity: Identity | None, settings: OutboundSettings | None = None) -> None:
         self._identity, self._settings = identity, settings or OutboundSettings()
@@ -35,7 +35,7 @@ class TlsContexts:
         self._mesh: ssl.SSLContext | None = None
 
     def mesh(self) -> ssl.SSLContext:
-        """The context for peers, with the cluster's certificates. TlsRefused without an identity."""
+        """Return the context for peers, with the cluster's certificates. Raises TlsRefused without an identity."""
         if self._identity is None:
             raise TlsRefused("no cluster identity")
         if self._mesh is None:  # the identity keeps it up to date
@@ -43,7 +43,7 @@ class TlsContexts:
         return self._mesh
 
     def find(self, demand: TlsDemand) -> ssl.SSLContext:
-        """The context for all other hosts. TlsRefused if the authority's file cannot be used."""
+        """Return the context for a host that is not a peer. Raises TlsRefused if the CA file cannot be used."""
         by_authority = demand.level is Level.VERIFIED
         key = (by_authority, bool(demand.names), demand.ca if by_authority else None)
         context = self._made.get(key)
@@ -66,7 +66,7 @@ class TlsContexts:
         return context
 
     def check_peer(self, tls: ssl.SSLObject | None, node_id: str) -> None:
-        """The other end must be this member of the cluster. TlsRefused."""
+        """Check that the other end is the cluster member `node_id`. Raises TlsRefused."""
         certificate = tls.getpeercert(binary_form=True) if tls is not None else None
         if self._identity is None or certificate is None:
             raise TlsRefused("no cluster identity")
@@ -79,16 +79,16 @@ class TlsContexts:
 
 
 def apply_bounds(context: ssl.SSLContext, settings: OutboundSettings) -> None:
-    """Versions and ciphers. ssl.SSLError for a list of ciphers that names none."""
+    """Set the lowest TLS version and the ciphers. Raises ssl.SSLError if the list selects no cipher."""
     context.minimum_version = VERSIONS[settings.tls_version_min]
     if settings.tls_ciphers:
         context.set_ciphers(settings.tls_ciphers)
 
 
 def judge_session(tls: ssl.SSLObject | None, demand: TlsDemand) -> str:
-    """Check what the library could not. Returns how the certificate was checked (`verified`, `dane-ee`), or nothing.
+    """Make the certificate checks that the ssl library cannot make. Raises TlsRefused.
 
-    TlsRefused.
+    Returns how the certificate was checked, such as `verified` or `dane-ee`, or an empty string if it was not.
     """
     if tls is None:
         if demand.level > Level.OPPORTUNISTIC:
@@ -119,9 +119,9 @@ def _check_names(tls: ssl.SSLObject, demand: TlsDemand) -> None:
 
 
 def shown_chain(tls: ssl.SSLObject) -> list[bytes]:
-    """The certificates that the server showed, DER, its own first.
+    """Return the certificates that the server presented, in DER, with its own first.
 
-    Public since Python 3.13; before, the same method of the object inside.
+    `get_unverified_chain` is public since Python 3.13. Older versions have it only on the inner object.
     """
     holder = cast(Any, tls)
     if hasattr(holder, "get_unverified_chain"):
@@ -131,10 +131,10 @@ def shown_chain(tls: ssl.SSLObject) -> list[bytes]:
 
 
 _DER = 2
-"""`_ssl.ENCODING_DER`."""
+"""The value of `_ssl.ENCODING_DER`."""
 
 
 def describe_session(tls: ssl.SSLObject | None) -> str:
-    """`TLSv1.3 TLS_AES_256_GCM_SHA384`; empty in the clear."""
+    """Return the TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`. Empty without TLS."""
     cipher = tls.cipher() if tls is not None else None
     return f"{tls.version()} {cipher[0]}" if tls is not None and cipher else ""

@@ -1,4 +1,4 @@
-"""DANE for SMTP (RFC 7672): what DNSSEC says about a host's certificate, and what follows from it. Pure.
+"""DANE for SMTP (RFC 7672): decides what a host's TLSA records require, and checks its certificate. No I/O.
 
     MX list (1)   addresses    TLSA lookup                  verdict            a session with this host
     insecure      any          not asked                    NOT_APPLICABLE     as the other policies say
@@ -8,13 +8,15 @@
     secure        secure       records, none usable         ENCRYPT            TLS demanded, certificate not looked at
     secure        secure       a usable record              AUTHENTICATE       TLS demanded, certificate must match
 
-(1) or the secure absence of one; a configured smart host counts as secure. (2) but an alias in a secure zone that
-leads out of it is asked under its own name (section 2.2.2). TLSA records stand at `_PORT._tcp.HOST`, HOST after its
-aliases if there are any records there, else as the MX record names it; that name is also sent as SNI.
+(1) Or the authenticated absence of MX records. A configured smart host counts as secure.
+(2) But a CNAME in a secure zone that points to an insecure one is looked up under its own name (section 2.2.2).
+
+TLSA records are at `_PORT._tcp.HOST`. HOST is the name after following CNAME records if that has TLSA records, and
+otherwise the name in the MX record. The same name is sent as SNI.
 
     usage          usable      certificate must
     0, 1           no          (they name public authorities, which this protocol does not: section 3.1.3)
-    2  DANE-TA     yes         come from the authority in the record, be in its time, hold one of the reference names
+    2  DANE-TA     yes         come from the authority in the record, be valid now, have one of the reference names
     3  DANE-EE     yes         be the one in the record; neither name nor time matters
     other, or selector > 1, matching > 2, digest of a wrong length, no certificate where one must be: not usable
 
@@ -42,21 +44,21 @@ EXACT, SHA256, SHA512 = 0, 1, 2
 DIGEST_BYTES = {SHA256: 32, SHA512: 64}
 CHAIN_MAX = 10
 RECORDS_MAX = 50
-"""Looked at; more are nonsense or an attack on our time."""
+"""Most TLSA records that are examined, which bounds the work that a hostile zone can cause."""
 
 
 class DaneMismatch(Exception):
-    """The certificate is none that the records allow; `str()` says why."""
+    """The certificate matches none of the TLSA records. The message gives the reason."""
 
 
 class TlsaLookup(enum.Enum):
-    """How the question for TLSA records ended."""
+    """The outcome of a lookup of TLSA records."""
 
     NOT_ASKED = enum.auto()
     FAILED = enum.auto()
     INSECURE = enum.auto()
     SECURE = enum.auto()
-    """Records, or the secure absence of any."""
+    """DNSSEC authenticates the records, or their absence."""
 
 
 class DaneVerdict(enum.Enum):
@@ -70,13 +72,13 @@ class DaneVerdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class DanePlan:
-    """The verdict for one host, with what is needed to carry it out."""
+    """What DANE requires for one host, with the records to check its certificate against."""
 
     verdict: DaneVerdict
     records: tuple[Tlsa, ...] = ()
-    """Usable ones."""
+    """The usable TLSA records."""
     base: str = ""
-    """TLSA base domain: the first reference name, and SNI."""
+    """The TLSA base domain, which is the first reference name and is sent as SNI."""
     reason: str = ""
 
 
@@ -86,7 +88,10 @@ NOT_APPLICABLE = DanePlan(DaneVerdict.NOT_APPLICABLE)
 def judge(
     *, list_secure: bool, addresses_secure: bool, lookup: TlsaLookup, records: Sequence[Tlsa] = (), base: str = ""
 ) -> DanePlan:
-    """The first table. `addresses_secure` is also true for an alias in a secure zone."""
+    """Decide what DANE requires for a host, by the first table of this module.
+
+    `addresses_secure` is also true for a CNAME in a secure zone.
+    """
     if not (list_secure and addresses_secure):
         return NOT_APPLICABLE
     match lookup:
@@ -101,7 +106,7 @@ def judge(
 
 
 def choose_usable(records: Iterable[Tlsa]) -> tuple[Tlsa, ...]:
-    """The second table: the records that can be used, without digests weaker than others of their kind."""
+    """Return the usable TLSA records. Of several digests for one usage and selector, keep the strongest."""
     usable = [record for record in list(records)[:RECORDS_MAX] if _is_usable(record)]
     strongest: dict[tuple[int, int], int] = {}
     for record in usable:
@@ -131,9 +136,9 @@ def _is_usable(record: Tlsa) -> bool:
 
 
 def verify_chain(chain: Sequence[bytes], records: Sequence[Tlsa], names: Sequence[str], *, at: datetime) -> str:
-    """Check what a server showed (DER, its own certificate first) against usable records: `dane-ee` or `dane-ta`.
+    """Check a server's certificates (DER, its own first) against usable TLSA records.
 
-    DaneMismatch if nothing fits. `names` are the reference names, of which DANE-TA wants one in the certificate.
+    Returns `dane-ee` or `dane-ta`. For DANE-TA the certificate must have one of `names`. Raises DaneMismatch.
     """
     if not chain:
         raise DaneMismatch("the server showed no certificate")
@@ -187,7 +192,7 @@ def _verify_to_anchor(chain: Sequence[bytes], anchors: Sequence[Tlsa], names: Se
 
 
 def _anchors_in_full(anchors: Sequence[Tlsa]) -> list[bytes]:
-    """Authorities that stand in the records themselves: a server need not show them."""
+    """Return the CA certificates that the TLSA records contain in full. A server need not present these."""
     return [record.data for record in anchors if record.selector == FULL_CERTIFICATE and record.matching == EXACT]
 
 
@@ -206,7 +211,7 @@ def _is_authority(certificate: x509.Certificate) -> bool:
             return False
         return certificate.extensions.get_extension_for_class(x509.KeyUsage).value.key_cert_sign
     except x509.ExtensionNotFound as missing:
-        return missing.oid == x509.KeyUsage.oid  # no key usage: any
+        return missing.oid == x509.KeyUsage.oid  # without KeyUsage, every usage is allowed
 
 
 def _serves(certificate: x509.Certificate) -> bool:
@@ -225,7 +230,7 @@ def _check_time(certificate: x509.Certificate, at: datetime) -> None:
 
 
 def dns_names(certificate: x509.Certificate) -> list[str]:
-    """The DNS names of a certificate, lower case; the common name only where there is no list of names at all."""
+    """Return a certificate's DNS names in lower case, or its common name if it has no subjectAltName."""
     try:
         listed = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return [name.lower() for name in listed.get_values_for_type(x509.DNSName)]
@@ -235,7 +240,7 @@ def dns_names(certificate: x509.Certificate) -> list[str]:
 
 
 def name_matches(pattern: str, name: str) -> bool:
-    """A certificate's name against a host's (RFC 9525): equal, or `*` for exactly the first label."""
+    """Return True if a certificate's name matches a host name. `*` matches exactly the first label (RFC 9525)."""
     pattern, name = pattern.lower().rstrip("."), name.lower().rstrip(".")
     if pattern == name:
         return True

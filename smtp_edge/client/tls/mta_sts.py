@@ -1,4 +1,4 @@
-"""MTA-STS (RFC 8461): records, policies, and what a policy asks of a session. Pure.
+"""MTA-STS (RFC 8461): parses records and policies, and decides what a policy requires. No I/O.
 
 policy in the cache        DNS record (TXT)            HTTPS           what counts from now on
 none                       none, or no answer          -               no policy; asked again after a while
@@ -28,13 +28,13 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 MAX_AGE_S_MAX = 31_557_600
-"""RFC 8461 section 3.2: about a year."""
+"""The largest max_age, about a year (RFC 8461 section 3.2)."""
 POLICY_BYTES_MAX = 64 * 1024
 MX_PATTERNS_MAX = 500
 CHECK_S = 600.0
-"""The TXT record of a domain with a policy is looked at this often, while mail goes there."""
+"""How often the TXT record of a domain with a policy is checked while mail goes to that domain."""
 ABSENT_S = 300.0
-"""A domain that has no policy (or whose policy could not be fetched) is asked again after this (section 5.1)."""
+"""How long to wait before checking a domain again that has no policy, or whose fetch failed (section 5.1)."""
 
 _ID = re.compile(r"[A-Za-z0-9]{1,32}")
 _HOST = re.compile(r"(?:\*\.)?[a-z0-9_](?:[a-z0-9_-]*)(?:\.[a-z0-9_][a-z0-9_-]*)*")
@@ -42,7 +42,7 @@ _FIELD = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,31}):[ \t]*(.*)")
 
 
 class PolicyError(ValueError):
-    """The policy that the domain published is invalid; `str()` says why, without quoting it."""
+    """The policy that a domain published is invalid. The message gives the reason without quoting the policy."""
 
 
 class Mode(enum.StrEnum):
@@ -64,29 +64,29 @@ class MtaStsPolicy:
 
 @dataclass(frozen=True, slots=True)
 class CachedPolicy:
-    """A policy with what is known about its age."""
+    """A policy with the times at which it was fetched and checked."""
 
     policy: MtaStsPolicy
     record_id: str
     fetched_at: datetime
     checked_at: datetime
-    """When the TXT record was last seen to hold `record_id`, or could not be seen."""
+    """When the TXT record was last looked up without finding a new policy."""
 
     def is_fresh(self, at: datetime) -> bool:
-        """Its max_age is not over."""
+        """Return True if the policy's max_age has not passed."""
         return at < self.fetched_at + timedelta(seconds=self.policy.max_age_s)
 
     def wants_check(self, at: datetime) -> bool:
-        """The TXT record should be looked at again."""
+        """Return True if the domain's TXT record should be looked up again."""
         return at >= self.checked_at + timedelta(seconds=min(CHECK_S, self.policy.max_age_s / 2))
 
     def wants_refresh(self, at: datetime) -> bool:
-        """Half of its time is over: fetch it although the id is the same."""
+        """Return True if half of max_age has passed, so that the policy is fetched even if its id is unchanged."""
         return at >= self.fetched_at + timedelta(seconds=self.policy.max_age_s / 2)
 
 
 def parse_record(texts: Sequence[str]) -> str | None:
-    """The id in the TXT records of `_mta-sts.DOMAIN`; None if there is not exactly one that is well-formed."""
+    """Return the id in the TXT records of `_mta-sts.DOMAIN`, or None unless there is exactly one valid record."""
     ours = [text for text in texts if re.match(r"v=STSv1\s*(;|$)", text)]
     if len(ours) != 1:
         return None
@@ -99,7 +99,10 @@ def parse_record(texts: Sequence[str]) -> str | None:
 
 
 def parse_policy(body: bytes) -> MtaStsPolicy:
-    """A policy file (section 3.2). PolicyError; unknown fields are skipped, of repeated ones the first counts."""
+    """Parse a policy file (section 3.2). Raises PolicyError.
+
+    Unknown fields are ignored. If a field other than `mx` is repeated, the first one counts.
+    """
     if len(body) > POLICY_BYTES_MAX:
         raise PolicyError("the policy is too large")
     try:
@@ -138,14 +141,14 @@ def _build_policy(fields: dict[str, str], patterns: list[str]) -> MtaStsPolicy:
 
 
 def permits_host(policy: MtaStsPolicy, host: str) -> bool:
-    """True if a policy's `mx` holds an exchanger's name: equal, or `*.` for exactly one label (section 4.1)."""
+    """Return True if the policy lists an MX host. `*.` matches exactly one label (section 4.1)."""
     name = host.lower().rstrip(".")
     parent = f"*.{name.partition('.')[2]}"
     return name in policy.mx or parent in policy.mx
 
 
 def pack(cached: CachedPolicy) -> dict[str, object]:
-    """The policy as JSON values, for the file in `data_dir`."""
+    """Convert a cached policy into JSON values for the file in `data_dir`."""
     policy = cached.policy
     return {
         "mode": policy.mode.value,
@@ -157,7 +160,7 @@ def pack(cached: CachedPolicy) -> dict[str, object]:
 
 
 def unpack(packed: object) -> CachedPolicy:
-    """A policy from the file. PolicyError if it is damaged."""
+    """Convert stored JSON values into a cached policy. Raises PolicyError if they are damaged."""
     try:
         if not isinstance(packed, dict):
             raise TypeError("no table")

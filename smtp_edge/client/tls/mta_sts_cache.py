@@ -38,27 +38,27 @@ log = structlog.get_logger()
 
 FILE = "mta-sts.json"
 SAVE_S = 2.0
-"""Changes are collected for this time, then written together."""
+"""Changes are collected for this long and then written together."""
 REFRESH_S = 3600.0
 """Time between two checks for policies that expire soon."""
 LEARNING_MAX = 50
-"""Domains whose policies are fetched at once; others wait."""
+"""Most policies that are fetched at the same time. Further domains wait."""
 
 
 class FetchFailed(Exception):
-    """No policy came; `str()` says why."""
+    """A policy could not be fetched. The message gives the reason."""
 
 
 class PolicyFetcher(Protocol):
-    """How a policy is fetched."""
+    """Fetches the MTA-STS policy files of domains."""
 
     async def fetch(self, domain: str) -> bytes:
-        """The policy file of a domain. FetchFailed."""
+        """Fetch the policy file of a domain. Raises FetchFailed."""
         ...
 
 
 class MtaStsCache:
-    """Policies by domain. Belongs to one event loop; `start` it once, `close` it once."""
+    """MTA-STS policies by domain. An instance belongs to one event loop. Call `start` once and `close` once."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class MtaStsCache:
         self._absent: OrderedDict[str, datetime] = OrderedDict()
         """Until when a domain counts as having no policy."""
         self._used: set[str] = set()
-        """Domains that had mail since their policy was fetched: these are refreshed ahead."""
+        """The domains that got mail since their policy was fetched. Their policies are refreshed before they expire."""
         self._learning: dict[str, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(LEARNING_MAX)
         self._saving: asyncio.Task[None] | None = None
@@ -90,7 +90,7 @@ class MtaStsCache:
     # -- start and stop ------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Read the file and begin to refresh. A damaged file is left out, with a line in the log."""
+        """Load the stored policies and start refreshing them. A damaged file is logged and ignored."""
         try:
             self._load(await asyncio.to_thread(self._path.read_text, "utf-8"))
         except FileNotFoundError:
@@ -100,7 +100,7 @@ class MtaStsCache:
         self._refreshing = asyncio.create_task(self._refresh_loop())
 
     async def close(self) -> None:
-        """End what is under way and write the file."""
+        """Cancel the running fetches and save unsaved changes."""
         tasks = [*self._learning.values(), *(task for task in (self._refreshing, self._saving) if task is not None)]
         for task in tasks:
             task.cancel()
@@ -121,7 +121,7 @@ class MtaStsCache:
     # -- asking --------------------------------------------------------------------------------------------------------
 
     async def find(self, domain: str) -> MtaStsPolicy | None:
-        """The current policy of a domain; None if it has none."""
+        """Return the current policy of a domain, or None if it has none or the fetch takes too long."""
         if not domain.isascii():
             domain = _to_ascii(domain)
         at = self._clock()
@@ -141,7 +141,7 @@ class MtaStsCache:
         return cached.policy if cached is not None and cached.is_fresh(at) else None
 
     def _learn_soon(self, domain: str) -> asyncio.Task[None]:
-        """Fetch a policy once, even if several deliveries wait for it."""
+        """Return the task that fetches a domain's policy, and start it unless it is running."""
         task = self._learning.get(domain)
         if task is None:
             task = self._learning[domain] = asyncio.create_task(self._learn(domain))
@@ -207,7 +207,7 @@ class MtaStsCache:
             self.refresh()
 
     def refresh(self) -> None:
-        """Check all policies once."""
+        """Start fetching the policies that are in use and have passed half of their max_age."""
         at = self._clock()
         for domain in [name for name in self._used if name in self._known]:
             if self._known[domain].wants_refresh(at):

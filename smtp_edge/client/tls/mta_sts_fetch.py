@@ -1,4 +1,4 @@
-"""Fetching an MTA-STS policy over HTTPS (RFC 8461 section 3.3): verified by an authority, bounded, never redirected."""
+"""Fetches MTA-STS policies over verified HTTPS, with a size limit and without redirects (RFC 8461 section 3.3)."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ HEADERS = {"User-Agent": "smtpmesh", "Accept": "text/plain", "Accept-Encoding": 
 
 
 class HttpsFetcher:
-    """Fetches policies. Each has an HTTP session of its own, because a policy is fetched once in days."""
+    """Fetches policies. Each fetch has its own HTTP session, because a policy is fetched only once in days."""
 
     def __init__(self, resolver: Resolver, *, timeout_s: float, ca: Path | None = None, port: int = 443) -> None:
         self._resolver, self._timeout_s = _Addresses(resolver), timeout_s
         self._ca, self._port = ca, port
 
     async def fetch(self, domain: str) -> bytes:
-        """The domain's policy file, by HTTPS. FetchFailed."""
+        """Fetch the policy file of a domain. Raises FetchFailed."""
         url = f"https://mta-sts.{domain}{f':{self._port}' if self._port != 443 else ''}{PATH}"
         try:
             context = ssl.create_default_context(cafile=str(self._ca) if self._ca else None)
@@ -59,7 +59,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 class _Addresses(AbstractResolver):
-    """The node's own resolver, as aiohttp wants it."""
+    """Adapts the node's resolver to the interface of aiohttp."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
@@ -67,7 +67,7 @@ class _Addresses(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        """Addresses of a host. OSError if there are none."""
+        """Look up the addresses of a host. Raises OSError if there are none."""
         try:
             found = await self._resolver.addresses(host)
         except LookupFailed as error:
@@ -88,5 +88,5 @@ class _Addresses(AbstractResolver):
         return results
 
     async def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing, because the node's resolver has nothing to release."""
         await asyncio.sleep(0)

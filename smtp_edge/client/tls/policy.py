@@ -1,9 +1,9 @@
-"""Decides how a session with a next hop must be secured, for the operator, the domain and the message. Pure.
+"""Decides how a session with a next hop must be secured to satisfy the operator, the domain and the message.
 
-The operator sets the lowest level, the floor: `tls` of a smart host; for the exchangers of domains `[[tls]]` (else
-opportunistic), or `tls_min` of the route if that is higher.
+The operator sets the lowest level, called the floor. For a smart host it is `tls`. For MX hosts it comes from `[[tls]]`
+(opportunistic by default), or from the route's `tls_min` if that is higher.
 
-    floor           TLS offered, sound     TLS offered, broken           TLS not offered
+    floor           TLS offered, working    TLS offered, broken           TLS not offered
     none            not used               not used                      clear
     opportunistic   used                   clear, on a new connection    clear
     encrypted       used                   no session                    no session
@@ -26,7 +26,7 @@ them. DANE, where it applies, takes the place of MTA-STS (RFC 8461 section 2):
 
 The message may ask for more or less (RFC 8689): REQUIRETLS demands that every session is verified, and the host's name
 confirmed by DNSSEC, by an MTA-STS policy, or by the operator. `TLS-Required: No` disables the domain's policies, never
-the operator's floor. REQUIRETLS on a report (null reverse-path) is only a preference, so that the report is not lost.
+the operator's floor. REQUIRETLS on a bounce (null reverse-path) is only a preference, so that the bounce is not lost.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _TLS_REQUIRED_NO = re.compile(rb"^tls-required[ \t]*:[ \t]*(?:\r\n[ \t]+)?no[ \t
 
 
 class Level(enum.IntEnum):
-    """How much a session must be secured."""
+    """The security levels of a session, from lowest to highest."""
 
     NONE = 0
     OPPORTUNISTIC = 1
@@ -55,7 +55,7 @@ class Level(enum.IntEnum):
 
 
 class RequestedTls(enum.Enum):
-    """What a message asks for (RFC 8689)."""
+    """What a message requests with REQUIRETLS or `TLS-Required: No` (RFC 8689)."""
 
     NOTHING = enum.auto()
     REQUIRE = enum.auto()
@@ -71,7 +71,7 @@ class RequiredTls:
     ca: Path | None = None
 
     def raised_to(self, level: Level) -> RequiredTls:
-        """Raised to at least this level, with the same names and authority."""
+        """Return these requirements with the level raised to at least `level`."""
         return replace(self, level=level) if level > self.level else self
 
 
@@ -81,9 +81,9 @@ class TlsDemand:
 
     level: Level
     host: str = ""
-    """SNI, and the name that the certificate must hold."""
+    """The name that is sent as SNI and that the certificate must have."""
     names: tuple[str, ...] = ()
-    """Names of which the certificate must hold one instead; for DANE: the reference names."""
+    """If not empty, the certificate must have one of these names instead. For DANE, the reference names."""
     ca: Path | None = None
     tlsa: tuple[Tlsa, ...] = ()
     source: str = ""
@@ -92,7 +92,7 @@ class TlsDemand:
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """No session with this host."""
+    """A host that the TLS policies exclude, with the reason."""
 
     reason: str
 
@@ -101,7 +101,7 @@ CLEAR = TlsDemand(Level.NONE)
 
 
 def wish_of(envelope: Envelope, header: bytes) -> RequestedTls:
-    """What a message asks for. REQUIRETLS overrides the header field (RFC 8689 section 4.2.2)."""
+    """Return what a message requests. REQUIRETLS overrides the header field (RFC 8689 section 4.2.2)."""
     if envelope.requiretls:
         return RequestedTls.REQUIRE if envelope.sender else RequestedTls.NOTHING
     return RequestedTls.RELAX if _TLS_REQUIRED_NO.search(header) else RequestedTls.NOTHING
@@ -117,9 +117,10 @@ def plan_tls(
     name_trusted: bool = False,
     wish: RequestedTls = RequestedTls.NOTHING,
 ) -> tuple[TlsDemand, ...] | LeftOut:
-    """What to try with a host, in order; the next only after TLS has failed. See the tables.
+    """Return the TLS requirements to try with a host, in order, or why the host is excluded.
 
-    `name_trusted`: DNSSEC or the operator confirms the host's name. `reference_names` are for DANE-TA.
+    The next requirement is tried only after TLS has failed. `name_trusted` is true if DNSSEC or the operator confirms
+    the host's name. `reference_names` are for DANE-TA.
     """
     if floor.level is Level.NONE or (wish is RequestedTls.RELAX and floor.level is not Level.DANE):
         dane, policy = NOT_APPLICABLE, None

@@ -1,7 +1,8 @@
 """Resumption of outbound TLS sessions, which spares both ends the certificate and its signatures.
 
-A resumed session shows no certificate, so it is offered only to the same address under the same demand, and only for
-`LIFETIME_S` after the handshake that checked one. DANE needs the server's whole chain, and resumes nothing.
+No certificate is presented in a resumed session. A session is therefore offered only to the same address with the same
+requirements, and only for `LIFETIME_S` after the handshake that checked the certificate. DANE needs the server's whole
+chain, so its sessions are never resumed.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _offered: ContextVar[ssl.SSLSession | None] = ContextVar("offered_tls_session", 
 
 
 class TlsEndpoint(NamedTuple):
-    """What a session is good for."""
+    """The server and the TLS requirements for which a session may be resumed."""
 
     address: str
     port: int
@@ -32,12 +33,12 @@ class TlsEndpoint(NamedTuple):
 
 
 class ResumingTls(ssl.SSLObject):
-    """Offers the session of `offering` in its handshake: neither asyncio nor uvloop has an argument for it."""
+    """Offers the session that `offering` has set, because neither asyncio nor uvloop has an argument for that."""
 
     _begun = False
 
     def do_handshake(self) -> None:
-        """One step of the handshake."""
+        """Set the session to resume before the first step, and continue the handshake."""
         if not self._begun and (session := _offered.get()) is not None:
             self.session = session
         self._begun = True
@@ -46,7 +47,7 @@ class ResumingTls(ssl.SSLObject):
 
 @contextlib.contextmanager
 def offering(session: ssl.SSLSession | None) -> Iterator[None]:
-    """Connections that this task opens in the block offer this session, or none."""
+    """Offer `session` for resumption on the connections that this task opens inside the block."""
     token = _offered.set(session)
     try:
         yield
@@ -55,19 +56,19 @@ def offering(session: ssl.SSLSession | None) -> Iterator[None]:
 
 
 class TlsSessions:
-    """The latest session with each of the endpoints that were used last."""
+    """The latest TLS session of each recently used endpoint."""
 
     def __init__(self) -> None:
         self._kept: dict[TlsEndpoint, tuple[ssl.SSLSession, float]] = {}
-        """With the end of its lifetime; the least recently used first."""
+        """Each session with the end of its lifetime, the least recently used one first."""
 
     def find(self, endpoint: TlsEndpoint, now: float) -> ssl.SSLSession | None:
-        """The session to offer."""
+        """Return the session to offer to an endpoint, or None if there is no current one."""
         session, ends_at = self._kept.get(endpoint, (None, now))
         return session if now < ends_at else None
 
     def keep(self, endpoint: TlsEndpoint, tls: ssl.SSLObject | None, now: float) -> None:
-        """Call this after a reply under TLS: the tickets of TLS 1.3 come after the handshake."""
+        """Remember a connection's session. Call this after a reply, because TLS 1.3 tickets follow the handshake."""
         _, ends_at = self._kept.pop(endpoint, (None, now))
         if not SUPPORTED or not isinstance(tls, ResumingTls) or endpoint.demand.level is Level.DANE:
             return
@@ -77,5 +78,5 @@ class TlsSessions:
             del self._kept[next(iter(self._kept))]
 
     def forget(self, endpoint: TlsEndpoint) -> None:
-        """The next handshake there is a full one."""
+        """Drop an endpoint's session, so that the next handshake is a full one."""
         self._kept.pop(endpoint, None)

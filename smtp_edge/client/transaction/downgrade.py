@@ -1,8 +1,8 @@
-"""A message in another form, for a next hop that does not take it as it is.
+"""Converts a message for a next hop that does not take it unchanged.
 
-    the next hop                                 the message is sent again
-    offers no 8BITMIME, SMTPUTF8 or BINARYMIME   in the form of `smtp.conversion`, once no other hop takes it as it is
-    refuses its long lines or 8-bit text         at once: the refusal would be final
+    the next hop                                 the message is converted (`smtp.conversion`) and sent again
+    offers no 8BITMIME, SMTPUTF8 or BINARYMIME   if no other hop takes it unchanged
+    refuses its long lines or 8-bit text         at once, because the refusal would cause a bounce
 
 Signed mail may be converted too; the log and the message's history say which signature that breaks.
 """
@@ -28,14 +28,14 @@ log = structlog.get_logger()
 CONVERTED_BYTES_MAX = 64 * 1024 * 1024
 """Larger messages are not converted: that needs several times their size in memory."""
 FORMS_MAX = 2
-"""A next hop that lacks SMTPUTF8 may turn out to lack 8BITMIME, too."""
+"""Most conversions in one attempt. A next hop that lacks SMTPUTF8 may turn out to lack 8BITMIME as well."""
 _FORM_REFUSED = re.compile(
     r"\blines?\b.*\b(long|length|limit)|\b(long|length|limit).*\blines?\b|8.?bit|non-?ascii", re.I
 )
 
 
 def needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
-    """True if the message has to be sent again in another form."""
+    """Return True if the message should be converted and sent again after this result."""
     reply = result.reply
     if target.hop.kind is HopKind.PEER or result.kind is not OutcomeKind.MESSAGE_REFUSED or reply is None:
         return False
@@ -47,10 +47,7 @@ def needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptRe
 
 
 def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
-    """The delivery in a form that the next hop takes; None if that is the form which it refused. Blocks.
-
-    CannotConvert.
-    """
+    """Convert a job after `refusal`, or return None if conversion changes nothing. Blocks. Raises CannotConvert."""
     stuffed = read_whole(job.data, CONVERTED_BYTES_MAX)
     if stuffed is None:
         raise CannotConvert("the message is too large to be converted")

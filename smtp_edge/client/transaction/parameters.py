@@ -1,4 +1,4 @@
-"""MAIL and RCPT as a remote understands them, and what a remote cannot take. Pure.
+"""Builds MAIL and RCPT commands for a remote's extensions, and finds out whether it can take a message.
 
     the message            the hop lacks          then
     8BITMIME, truly 8-bit  8BITMIME               5.6.3
@@ -9,10 +9,10 @@
     larger than SIZE       -                      5.3.4
     REQUIRETLS             REQUIRETLS             5.7.30
     REQUIRETLS             a verified session     5.7.10
-    DSN parameters         DSN                    left out; this node reports success (`relayed`)
+    DSN parameters         DSN                    left out; this node sends the success notification (`relayed`)
 
-These refusals are by this node (`AttemptResult.unable`): another hop may take the message. If none does, it is
-converted (`other_form`).
+This node makes these refusals itself (`AttemptResult.unable`), and another hop may take the message. If none does, the
+message is converted (`downgrade`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _BEYOND_ASCII = re.compile(r"[^\x00-\x7f]")
 
 
 def find_obstacle(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
-    """Why the remote cannot take this message; None if it can, or if `needs_scan` must decide."""
+    """Return the reason why the remote cannot take the message, or None. Does not read the mail data."""
     envelope, extensions = job.envelope, connection.extensions
     if envelope.smtputf8 and "smtputf8" not in extensions and not _is_ascii(job):
         return NO_UTF8
@@ -55,15 +55,15 @@ def find_obstacle(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
 
 
 def needs_scan(connection: SmtpConnection, job: DeliveryJob) -> bool:
-    """True if all of the mail data must be read to know whether the remote takes it (`scan`)."""
+    """Return True if `scan` must read the mail data to find out whether the remote can take it."""
     eight_bit = job.envelope.body_type is BodyType.EIGHT_BIT_MIME and "8bitmime" not in connection.extensions
     return eight_bit or 0 < connection.size_max < size_of(job)
 
 
 def scan(connection: SmtpConnection, job: DeliveryJob) -> Reply | None:
-    """Why the remote cannot take this mail data; None if it can. Reads all of it, if necessary from its file.
+    """Read all mail data and return the reason why the remote cannot take it, or None.
 
-    Doubled dots do not count against SIZE (RFC 1870 section 6).
+    Blocks for a spool file. Doubled dots do not count against SIZE (RFC 1870 section 6). Raises MailDataLost.
     """
     dots, seven_bit = DotCount(), True
     for chunk in _chunks(job.data):
@@ -88,7 +88,7 @@ def _chunks(data: MailData) -> Iterator[bytes]:
 
 
 def build_mail(connection: SmtpConnection, job: DeliveryJob) -> str:
-    """The MAIL command, with its CRLF, and with the parameters that the remote understands."""
+    """Build the MAIL command, with its CRLF and with the parameters that the remote supports."""
     envelope, extensions = job.envelope, connection.extensions
     words = [f"MAIL FROM:<{envelope.sender}>"]
     if "size" in extensions:
@@ -109,7 +109,7 @@ def build_mail(connection: SmtpConnection, job: DeliveryJob) -> str:
 
 
 def build_rcpt(connection: SmtpConnection, job: DeliveryJob, recipient: Recipient) -> str:
-    """The RCPT command for one of the job's recipients, with its CRLF."""
+    """Build the RCPT command for one of the job's recipients, with its CRLF."""
     command = f"RCPT TO:<{recipient.address}>"
     if "dsn" in connection.extensions:
         if recipient.notify is not NOTIFY_DEFAULT:
@@ -121,18 +121,18 @@ def build_rcpt(connection: SmtpConnection, job: DeliveryJob, recipient: Recipien
 
 
 def notify_words(notify: Notify) -> str:
-    """The value of NOTIFY."""
+    """Format the value of the NOTIFY parameter."""
     words = [flag.name or "" for flag in (Notify.SUCCESS, Notify.FAILURE, Notify.DELAY) if flag in notify]
     return ",".join(words) or "NEVER"
 
 
 def size_of(job: DeliveryJob) -> int:
-    """Upper estimate of the octets on the wire, with doubled dots."""
+    """Return the size of the message in octets. Doubled dots are counted, so this is an upper bound."""
     return len(job.prefix) + job.data.size_bytes
 
 
 def _escape(orcpt: str) -> str:
-    """An original recipient for a session without SMTPUTF8 (RFC 6533 section 3: `\\x{HEX}`)."""
+    """Escape an ORCPT value for a session without SMTPUTF8 (RFC 6533 section 3)."""
     return _BEYOND_ASCII.sub(lambda match: f"\\x{{{ord(match[0]):X}}}", orcpt)
 
 

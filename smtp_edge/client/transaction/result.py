@@ -35,12 +35,15 @@ from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import NOTHING, parse_backlogs
 
 TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
-"""Replies to recipients that need another transaction. 552 is from RFC 821, and counts as temporary (RFC 5321 section
-4.5.3.1.10). Without a status it may mean a full mailbox, which refuses again in a transaction of its own."""
+"""The RCPT replies that mean "too many recipients" and ask for another transaction.
+
+552 comes from RFC 821 and counts as temporary (RFC 5321 section 4.5.3.1.10). Without a status it may also mean a full
+mailbox, which is then refused again in a transaction of its own.
+"""
 ADDRESS, MAILBOX, SYSTEM, NETWORK, CONTENT, POLICY = "1", "2", "3", "4", "6", "7"
 UNNAMED = ""
 ABOUT_THE_MESSAGE = frozenset({"3.4", "5.3"})
-"""Message too big for system; too many recipients."""
+"""The status codes for "message too big for system" and "too many recipients"."""
 
 
 class Subject(enum.Enum):
@@ -53,7 +56,7 @@ class Subject(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """The result of a refused transaction; the fields are those of `AttemptResult`."""
+    """How a refusal is judged. The fields have the same meaning as in `AttemptResult`."""
 
     kind: OutcomeKind
     unclear: bool
@@ -95,7 +98,7 @@ class TransactionProgress(msgspec.Struct):
 
 
 def build_unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -> AttemptResult:
-    """Nothing was sent: the remote does not offer what the message needs."""
+    """Build the result for a message that was not sent because the remote lacks an extension that it needs."""
     return AttemptResult(
         OutcomeKind.MESSAGE_REFUSED,
         (refusal,) * len(job.envelope.recipients),
@@ -141,7 +144,7 @@ def build_result(
 def build_broken(
     connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, error: BaseException
 ) -> AttemptResult:
-    """The result of a transaction whose connection was lost."""
+    """Build the result of a transaction that timed out or lost its connection."""
     timed_out = isinstance(error, TimeoutError)
     kind = OutcomeKind.TIMEOUT if timed_out else OutcomeKind.DISCONNECTED
     if progress.dot_sent:
@@ -163,7 +166,7 @@ def build_broken(
 
 
 def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -> AttemptResult:
-    """Two transactions for one message: the second was for the recipients that the first had left out."""
+    """Combine the results of two transactions. `indexes` are the recipients that the second one was for."""
     replies = list(first.replies)
     second_replies = second.replies or (None,) * len(indexes)
     for index, reply in zip(indexes, second_replies, strict=True):
@@ -186,7 +189,7 @@ def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -
 
 
 def find_refusal(progress: TransactionProgress) -> Reply | None:
-    """The reply by which a transaction was over before its connection was: MAIL, or every RCPT, was refused."""
+    """Return the refusal that ended the transaction if MAIL or every RCPT was refused, else None."""
     if progress.refusal is not None:
         return progress.refusal
     if len(progress.replies) < len(progress.recipients) or any(reply.positive for reply in progress.replies):
@@ -195,22 +198,22 @@ def find_refusal(progress: TransactionProgress) -> Reply | None:
 
 
 def find_closing(replies: Sequence[Reply]) -> Reply | None:
-    """The 421 among the replies, if any: the remote closes the session, even after positive replies."""
+    """Return the first 421 among the replies, or None. A 421 ends the session, even after positive replies."""
     return next((reply for reply in replies if reply.code == 421), None)
 
 
 def choose_worst(replies: Sequence[Reply]) -> Reply:
-    """The reply that represents a group without an accepted recipient: a transient one, if any."""
+    """Choose the reply that represents several refusals: a 421, else a transient one, else the last one."""
     return find_closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
 
 
 def choose_best(replies: Sequence[Reply]) -> Reply:
-    """The reply that represents a group in which a recipient may have been accepted."""
+    """Choose the reply that represents several recipients: a positive one if there is any."""
     return next((reply for reply in replies if reply.positive), None) or choose_worst(replies)
 
 
 def _answers(progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
-    """One for each recipient that was named."""
+    """Return the reply that counts for each recipient that got a RCPT command."""
     if progress.final and progress.finals:
         return _final_answers(progress)
     named = len(progress.recipients)
@@ -233,10 +236,10 @@ def _final_answers(progress: TransactionProgress) -> list[Reply | None]:
 def _spread(
     job: DeliveryJob, progress: TransactionProgress, answers: Sequence[Reply | None]
 ) -> tuple[tuple[Reply | None, ...], tuple[int, ...]]:
-    """The replies in the order of all recipients, and the recipients that are left for another transaction.
+    """Return the replies in the order of the envelope, and the indexes of recipients for another transaction.
 
-    These are the ones beyond the remote's limits, and those refused as "too many" (RFC 5321 section 4.5.3.1.10) if it
-    accepted others: otherwise a second try would change nothing.
+    Those are the recipients beyond the remote's limits, and those refused as "too many" (RFC 5321 section 4.5.3.1.10)
+    if others were accepted. If none was accepted, a second try would change nothing.
     """
     count = len(job.envelope.recipients)
     if progress.chosen is None and len(answers) == count:
@@ -257,7 +260,7 @@ def _spread(
 
 
 def find_recipients_max(replies: Sequence[Reply]) -> int:
-    """Recipients that were accepted before all others were too many; 0 if the replies do not show a limit."""
+    """Return how many recipients came before the first "too many", or 0 if the replies show no limit."""
     refused = [index for index, reply in enumerate(replies) if _is_too_many(reply)]
     if not refused or len(refused) < len(replies) - refused[0]:
         return 0
@@ -270,7 +273,7 @@ def _is_too_many(reply: Reply) -> bool:
 
 
 def find_fault(hop: HopKind, reply: Reply, replies: Sequence[Reply | None], stage: str) -> Fault:
-    """`reply` ended the transaction, `replies` are those of its recipients."""
+    """Judge a refused transaction. `reply` is the one that ended it, and `replies` are those of its recipients."""
     own_trouble = blames_itself(reply, stage)
     if reply.code == 421 or (own_trouble and hop is HopKind.PEER):
         return Fault(OutcomeKind.HOP_TEMPFAIL, False, own_trouble)
@@ -282,7 +285,7 @@ def find_fault(hop: HopKind, reply: Reply, replies: Sequence[Reply | None], stag
 
 
 def read_subject(reply: Reply) -> Subject:
-    """The subject of a negative reply to a command of a transaction."""
+    """Return what a negative reply to a command of a transaction is about."""
     if reply.code == 421:
         return Subject.SESSION
     _, _, detail = reply.status.partition(".")
@@ -292,7 +295,7 @@ def read_subject(reply: Reply) -> Subject:
 
 
 def blames_itself(reply: Reply, stage: str) -> bool:
-    """True if the host reports a problem of its own."""
+    """Return True if a reply at this stage reports a problem of the host itself."""
     if reply.code == 421:
         return True
     if not reply.transient:

@@ -1,13 +1,13 @@
 """The sending end of streams between relays (`smtp_edge.smtp.peer_stream`).
 
-A connection to a peer becomes its stream when it has carried two messages in quick succession. Frames of the same turn
-of the event loop share a write. A message is in doubt from that write on, so that only a peer which has just
-accepted one gets frames; a silent one, which may be dead, has to answer an envelope first.
+A connection to a peer becomes a stream when it has carried two messages in quick succession. The frames of one event
+loop iteration are sent in one write, and their messages are in doubt from then on. Frames therefore go only to a peer
+that has just accepted a message. A silent peer may be dead, and has to answer an envelope first.
 
-    the end of a frame                          is
-    a positive reply                            the result: accepted
-    another reply, or the stream's last one     no result: the message has to be sent in a transaction
-    a lost connection, or `timeout_s`           the result: in doubt
+    if a frame is followed by                   then the message
+    a positive reply                            is accepted
+    another reply, or the stream's closing 421  is sent again in an SMTP transaction
+    a lost connection, or a timeout             is in doubt
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from smtp_edge.smtp.peer_extension import parse_backlogs
 from smtp_edge.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
 
 LIFETIME_S = 30.0
-"""A stream then gets no more frames. No connection lasts for ever: certificates are checked when one begins."""
+"""A stream of this age gets no more frames, because certificates are checked only when a connection opens."""
 JUST_ANSWERED_S = 0.02
 """A peer that accepted a message less than this long ago is assumed to be alive."""
 
@@ -43,22 +43,22 @@ class StreamedJob(msgspec.Struct, eq=False):
 
 
 class StreamSender:
-    """The stream on one connection. `on_closed` is called when it has ended, with all its messages."""
+    """Sends frames on one connection. `on_closed` is called when the stream has ended."""
 
     def __init__(self, connection: SmtpConnection, timeout_s: float, on_closed: Callable[[StreamSender], None]) -> None:
         connection.stream.write(COMMAND)
         connection.stream.follower, connection.stream.writes_first = self._follow, True
         self.connection, self._timeout_s, self._on_closed = connection, timeout_s, on_closed
         self._began = self.accepted_at = time.monotonic()
-        """When the peer last accepted a message, here or in a transaction."""
+        """When the peer last accepted a message, in this stream or in a transaction."""
         self._bytes_max = parse_offer(connection.extensions["xsmtpmesh"])
         self._ready = self.retired = self._closed = False
         self.open: dict[int, StreamedJob] = {}
-        """Messages without a reply, by the numbers of their frames."""
+        """The messages that are waiting for a reply, by frame number."""
         self._count = 0
 
     def send(self, job: DeliveryJob, on_end: OnEnd) -> bool:
-        """False if the message has to go another way."""
+        """Send a message as a frame. Return False if it has to be sent in a transaction instead."""
         now, data = time.monotonic(), job.data
         if not self._ready or now - self.accepted_at >= JUST_ANSWERED_S or self.connection.stream.full:
             return False
@@ -72,24 +72,24 @@ class StreamSender:
         return True
 
     def retire(self) -> None:
-        """Take no more messages, and close when all have their replies."""
+        """Accept no more messages, and close the stream when every frame has its reply."""
         self._ready, self.retired = False, True
         if not self.open:
             self._close(None)
 
     def break_off(self, reason: str) -> None:
-        """End it now: what was sent is in doubt."""
+        """End the stream now. Messages without a reply are in doubt."""
         remote, tls = self.connection.remote, self.connection.tls
         self._close(AttemptResult(OutcomeKind.IN_DOUBT, reason=f"stream: {reason}", remote=remote, tls=tls))
 
     def _follow(self) -> None:
-        """Replies have arrived, or the connection is lost."""
+        """Process the replies that have arrived, and the loss of the connection."""
         stream = self.connection.stream
         while stream.replies and not self._closed:
             reply = stream.replies.popleft()
             number = parse_number(reply)
             if number is None:
-                self._hear_unnumbered(reply)
+                self._handle_unnumbered(reply)
             elif (streamed := self.open.pop(number, None)) is None:
                 self.break_off(OUT_OF_TURN)
             else:
@@ -99,7 +99,7 @@ class StreamSender:
         elif self.retired:
             self.retire()
 
-    def _hear_unnumbered(self, reply: Reply) -> None:
+    def _handle_unnumbered(self, reply: Reply) -> None:
         if reply.code == GO_AHEAD.code and not (self._ready or self._count):
             self._ready = not self.retired
         elif reply.code == 421 or not self._count:
@@ -130,7 +130,7 @@ class StreamSender:
             self.retire()
 
     def _close(self, result: AttemptResult | None) -> None:
-        """`result` is that of the frames without a reply."""
+        """Close the connection, and pass `result` to every message that has no reply."""
         if self._closed:
             return
         self._ready, self.retired, self._closed = False, True, True
@@ -151,13 +151,13 @@ class PeerStreams:
 
     def __init__(self) -> None:
         self._current: dict[str, StreamSender] = {}
-        """By hop id."""
+        """The stream that takes new frames, by hop id."""
         self.senders: set[StreamSender] = set()
-        """Also the retired ones, while they wait for replies."""
+        """All open streams, including retired ones that are waiting for replies."""
         self._closed = False
 
     def send(self, target: DeliveryTarget, job: DeliveryJob, on_end: OnEnd) -> bool:
-        """Send a message in the peer's stream; False if it has to go another way."""
+        """Send a message on the peer's stream. Return False if it has to be sent in a transaction instead."""
         sender = self._current.get(target.hop.id)
         if sender is None:
             return False
@@ -166,7 +166,7 @@ class PeerStreams:
         return sender.send(job, on_end)
 
     def adopt(self, connection: SmtpConnection, *, busy: bool, timeout_s: float) -> bool:
-        """A peer has accepted a message on a connection. True if that becomes its stream."""
+        """Record that a peer accepted a message on this connection. Return True if the connection became a stream."""
         hop_id = connection.target.hop.id
         sender = self._current.get(hop_id)
         if sender is not None and not sender.retired:
@@ -190,12 +190,12 @@ class PeerStreams:
             sender.check_timeout(now)
 
     def break_off(self, reason: str, hop: Hop | None = None) -> None:
-        """End the streams to a peer, or all."""
+        """End the streams to `hop`, or all streams if it is None."""
         for sender in [item for item in self.senders if hop in (None, item.connection.target.hop)]:
             sender.break_off(reason)
 
     def close(self) -> None:
-        """Begin no more streams; those with messages end after their replies."""
+        """Open no more streams, and close each open one when its frames have their replies."""
         self._closed = True
         for sender in list(self.senders):
             sender.retire()
