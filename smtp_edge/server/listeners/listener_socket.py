@@ -10,6 +10,7 @@ reply where the reply would need a TLS handshake.
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import ssl
 import time
@@ -27,7 +28,7 @@ from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.listeners.listen_address import listen_on
 from smtp_edge.server.policy.client_limits import LISTENER_FULL, ClientEvent, ClientLimits
 from smtp_edge.server.session.options import Acceptor, SessionOptions
-from smtp_edge.server.session.proxy_protocol import ProxiedClient, ProxyFault, needed, parse_proxy
+from smtp_edge.server.session.proxy_protocol import ProxiedClient, ProxyFault, read_proxy
 from smtp_edge.server.session.session import SmtpSession
 
 log = structlog.get_logger()
@@ -104,6 +105,8 @@ class ListenerSocket:
         self._refused_count = 0
         self._refused_logged = float("-inf")
         self._descriptors_max = find_client_limit()
+        # aiosmtpd warns about bad PROXY headers and cancelled logins without naming the listener; our events suffice.
+        logging.getLogger("mail.log").setLevel(logging.ERROR)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -335,17 +338,11 @@ class ListenerSocket:
     async def _read_proxy(self, accepted: socket.socket, options: SocketOptions) -> ProxiedClient | None:
         """The client that a load balancer names; None if it names none. ProxyFault, OSError."""
         accepted.setblocking(False)
-        loop, header = asyncio.get_running_loop(), b""
         try:
             async with asyncio.timeout(options.session.limits.proxy_timeout_s):
-                while count := needed(header):
-                    received = await loop.sock_recv(accepted, count)
-                    if not received:
-                        raise ProxyFault("the connection ended in its PROXY header")
-                    header += received
+                return await read_proxy(partial(asyncio.get_running_loop().sock_recv, accepted))
         except TimeoutError:
             raise ProxyFault("no PROXY header in time") from None
-        return parse_proxy(header)
 
     def _log_failed(self, address: str, error: BaseException) -> None:
         if isinstance(error, TooManyConnections):

@@ -1,11 +1,10 @@
-"""The PROXY protocol, versions 1 and 2: the client's address, sent by a load balancer. Pure.
-
-    "PROXY TCP4 192.0.2.7 198.51.100.1 56324 25\\r\\n"                             at most 107 bytes
-    signature (12), version and command, family, length (2), addresses, TLVs        16 bytes, at most `LENGTH_MAX` more
+"""The PROXY protocol, versions 1 and 2: the client's address, sent by a load balancer. aiosmtpd parses the header.
 
 Connections from `proxy_networks` must begin with a header; others must not. LOCAL, UNKNOWN and Unix sockets name no
-client: the connection is the load balancer's own (a health check). TLVs are skipped. `needed` tells how many bytes may
-be read next, so that nothing after the header (such as a TLS handshake) is read with it.
+client: the connection is the load balancer's own (a health check). TLVs are skipped.
+
+This module adds what aiosmtpd leaves out: a bound on the header's size, the refusal of protocols other than TCP, and a
+reader that takes no byte after the header, where a TLS handshake may begin.
 
 Specification: https://www.haproxy.org/download/2.8/doc/proxy-protocol.txt
 """
@@ -13,21 +12,16 @@ Specification: https://www.haproxy.org/download/2.8/doc/proxy-protocol.txt
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv6Address
 
-SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
-PREFIX_BYTES = 12
-"""Of the signature; a line of version 1 is never shorter."""
-V2_HEAD_BYTES = 16
+from aiosmtpd.proxy_protocol import AF, PROTO, V2_CMD, get_proxy
+
 V1_BYTES_MAX = 107
 LENGTH_MAX = 4096
-"""Of the addresses and TLVs of version 2."""
+"""Most bytes of addresses and TLVs in a header of version 2."""
 
-_V1 = re.compile(rb"PROXY (TCP4|TCP6) (\S{1,39}) (\S{1,39}) (0|[1-9]\d{0,4}) (0|[1-9]\d{0,4})\r\n")
-_LOCAL, _PROXY = 0, 1
-_INET, _INET6, _UNIX, _UNSPECIFIED = 1, 2, 3, 0
-_STREAM = 1
+_V1_LINE = re.compile(rb"PROXY (TCP4|TCP6|UNKNOWN)( [ -~]*)?\r\n")
 
 
 class ProxyFault(ValueError):
@@ -42,61 +36,47 @@ class ProxiedClient:
     port: int
 
 
-def needed(received: bytes) -> int:
-    """How many bytes of the header to read next; 0 = it is complete. ProxyFault if it is not a PROXY header."""
-    if not (SIGNATURE.startswith(received[:PREFIX_BYTES]) or b"PROXY ".startswith(received[:6])):
-        raise ProxyFault("no PROXY header")
-    if len(received) < PREFIX_BYTES:
-        return PREFIX_BYTES - len(received)
-    if received.startswith(SIGNATURE):
-        return _needed_v2(received)
-    if received.endswith(b"\n"):
-        return 0
-    if len(received) >= V1_BYTES_MAX:
-        raise ProxyFault("the PROXY line is too long")
-    return 1
+async def read_proxy(receive: Callable[[int], Awaitable[bytes]]) -> ProxiedClient | None:
+    """Read a PROXY header and return the client that it names, or None if it names none. Raises ProxyFault.
 
-
-def _needed_v2(received: bytes) -> int:
-    if len(received) < V2_HEAD_BYTES:
-        return V2_HEAD_BYTES - len(received)
-    length = int.from_bytes(received[14:16])
-    if length > LENGTH_MAX:
-        raise ProxyFault(f"{length} bytes of PROXY header are too many")
-    return V2_HEAD_BYTES + length - len(received)
-
-
-def parse_proxy(header: bytes) -> ProxiedClient | None:
-    """The client that a complete header names; None if it names none. ProxyFault if it is malformed."""
-    return _parse_v2(header) if header.startswith(SIGNATURE) else _parse_v1(header)
-
-
-def _parse_v1(line: bytes) -> ProxiedClient | None:
-    if re.fullmatch(rb"PROXY UNKNOWN(?: [ -~]*)?\r\n", line):
-        return None
-    match = _V1.fullmatch(line)
-    if match is None:
+    `receive(count)` returns at most `count` bytes, and no bytes at the end of the connection.
+    """
+    header = await get_proxy(_ExactReader(receive))
+    if not header.valid:
+        raise ProxyFault(header.error)
+    if header.version == 1 and not _V1_LINE.fullmatch(header.whole_raw):
         raise ProxyFault("bad PROXY line")
-    kind = IPv4Address if match[1] == b"TCP4" else IPv6Address
-    try:
-        source, _ = kind(match[2].decode("ascii")), kind(match[3].decode("ascii"))
-    except ValueError as error:
-        raise ProxyFault("bad address in the PROXY line") from error
-    if max(int(match[4]), int(match[5])) > 65535:
-        raise ProxyFault("bad port in the PROXY line")
-    return ProxiedClient(str(source), int(match[4]))
-
-
-def _parse_v2(header: bytes) -> ProxiedClient | None:
-    version, command = header[12] >> 4, header[12] & 15
-    family, transport = header[13] >> 4, header[13] & 15
-    if version != 2 or command not in (_LOCAL, _PROXY):
-        raise ProxyFault(f"PROXY version {version}, command {command}")
-    if command == _LOCAL or family in (_UNSPECIFIED, _UNIX):
+    if header.command == V2_CMD.LOCAL or header.family in (AF.UNSPEC, AF.UNIX):
         return None
-    body = header[V2_HEAD_BYTES:]
-    size = {_INET: 4, _INET6: 16}.get(family)
-    if size is None or transport != _STREAM or len(body) < 2 * size + 4:
-        raise ProxyFault(f"PROXY family {family}, transport {transport}, {len(body)} bytes")
-    address = IPv4Address(body[:size]) if family == _INET else IPv6Address(body[:size])
-    return ProxiedClient(str(address), int.from_bytes(body[2 * size : 2 * size + 2]))
+    if header.protocol != PROTO.STREAM or header.src_port is None:
+        raise ProxyFault("the PROXY header is not for a TCP connection")
+    return ProxiedClient(str(header.src_addr), header.src_port)
+
+
+class _ExactReader:
+    """Implements aiosmtpd's `AsyncReader` without reading ahead."""
+
+    def __init__(self, receive: Callable[[int], Awaitable[bytes]]) -> None:
+        self._receive = receive
+
+    async def read(self, num_bytes: int | None = None) -> bytes:
+        if num_bytes is None or num_bytes > LENGTH_MAX:
+            raise ProxyFault(f"{num_bytes} bytes of PROXY header are too many")
+        received = await self._receive(num_bytes)
+        if not received:
+            raise ProxyFault("the connection ended in its PROXY header")
+        return received
+
+    async def readexactly(self, n: int) -> bytes:
+        received = b""
+        while len(received) < n:
+            received += await self.read(n - len(received))
+        return received
+
+    async def readuntil(self, separator: bytes = b"\n") -> bytes:
+        line = b""
+        while not line.endswith(separator):
+            if len(line) >= V1_BYTES_MAX:
+                raise ProxyFault("the PROXY line is too long")
+            line += await self.read(1)
+        return line

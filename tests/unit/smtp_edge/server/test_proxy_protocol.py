@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import io
 import struct
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.server.session.proxy_protocol import (
-    LENGTH_MAX,
-    SIGNATURE,
-    V1_BYTES_MAX,
-    ProxiedClient,
-    ProxyFault,
-    needed,
-    parse_proxy,
-)
+from smtp_edge.server.session.proxy_protocol import LENGTH_MAX, V1_BYTES_MAX, ProxiedClient, ProxyFault, read_proxy
+
+SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 
 
-def read(stream: bytes) -> tuple[bytes, bytes]:
-    """The header, read as `needed` says, and what is left."""
-    header = b""
-    while count := needed(header):
-        if not stream:
-            raise ProxyFault("the end")
-        header, stream = header + stream[:count], stream[count:]
-    return header, stream
+def read(stream: bytes, piece_bytes: int = 1000) -> tuple[ProxiedClient | None, bytes]:
+    """Return the client that the header names, and the bytes that were not read."""
+    source = io.BytesIO(stream)
+
+    async def receive(count: int) -> bytes:
+        return source.read(min(count, piece_bytes))
+
+    return asyncio.run(read_proxy(receive)), source.read()
 
 
 def version_2(command: int, family: int, addresses: bytes, *, version: int = 2) -> bytes:
@@ -58,8 +54,7 @@ TLV = b"\x05\x00\x03abc"
 def test_headers_are_read_to_their_last_byte_and_no_further(
     header: bytes, client: ProxiedClient | None, behind: bytes
 ) -> None:
-    assert read(header + behind) == (header, behind)
-    assert parse_proxy(header) == client
+    assert read(header + behind) == read(header + behind, piece_bytes=1) == (client, behind)
 
 
 @pytest.mark.parametrize(
@@ -76,6 +71,7 @@ def test_headers_are_read_to_their_last_byte_and_no_further(
         b"PROXY TCP4 192.0.2.7 198.51.100.1 65536 25\r\n",
         b"PROXY TCP4 192.0.2.7 198.51.100.1 01 25\r\n",
         b"PROXY  TCP4 192.0.2.7 198.51.100.1 1 25\r\n",
+        b"PROXY TCPX4 192.0.2.7 198.51.100.1 1 25\r\n",
         b"PROXY UNKNOWN \x00\r\n",
         b"PROXY TCP4 " + b"1" * 200 + b"\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\x00",
@@ -91,15 +87,14 @@ def test_headers_are_read_to_their_last_byte_and_no_further(
 )
 def test_garbage_is_a_fault(stream: bytes) -> None:
     with pytest.raises(ProxyFault):
-        parse_proxy(read(stream)[0])
+        read(stream)
 
 
 @given(st.binary(max_size=300), st.sampled_from([b"", SIGNATURE, SIGNATURE + b"\x21\x11", b"PROXY ", b"PROXY TCP4 "]))
 def test_whatever_comes_is_a_header_or_a_fault(stream: bytes, beginning: bytes) -> None:
     try:
-        header, _ = read(beginning + stream)
-        client = parse_proxy(header)
+        client, rest = read(beginning + stream)
     except ProxyFault:
         return
-    assert len(header) <= max(V1_BYTES_MAX, 16 + LENGTH_MAX)
+    assert len(beginning + stream) - len(rest) <= max(V1_BYTES_MAX, 16 + LENGTH_MAX)
     assert client is None or 0 <= client.port <= 65535
