@@ -59,13 +59,14 @@ class SessionSinks:
         """
         state, hooks = self._state, self.hooks
         assert hooks is not None
+        client = state.described_client
         if verb == b"MAIL":
-            refusal, withdraw = await hooks.mail(state.client, state.envelope), state.withdraw_mail
+            refusal, withdraw = await hooks.mail(client, state.envelope), state.withdraw_mail
         elif verb == b"RCPT":
-            refusal = await hooks.rcpt(state.client, state.last_recipient, lambda: state.envelope)
+            refusal = await hooks.rcpt(client, state.last_recipient, lambda: state.envelope)
             withdraw = state.withdraw_recipient
         else:
-            refusal, withdraw = await hooks.helo(state.client), state.withdraw_hello
+            refusal, withdraw = await hooks.helo(client), state.withdraw_hello
         if refusal is not None:
             withdraw()
         return refusal or reply

@@ -11,10 +11,12 @@ import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
 from smtp_edge.runtime.late_import import import_named
 from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
+from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSink, is_handler
 from smtp_edge.sinks.engine.chain import TEMPFAIL, Binding, SinkError
 from smtp_edge.sinks.engine.commands import check_sole, find_fault
 from smtp_edge.sinks.engine.rules import RuleError, parse_rule
@@ -78,6 +80,11 @@ def check_exits(bindings: Sequence[Binding], hosts: Sequence[SmartHostSettings])
     stores = [binding.name for binding in bindings if binding.handles("deliver")]
     for host in hosts:
         if host.sink and host.sink not in stores:
+            if any(binding.name == host.sink and isinstance(binding.sink, HandlerSink) for binding in bindings):
+                raise SinkError(
+                    f"smart_host {host.name}: sink {host.sink} is an aiosmtpd handler; "
+                    "add `final_delivery = true` to its `with` to have it deliver mail"
+                )
             others = ", ".join(stores) or "none"
             raise SinkError(f"smart_host {host.name}: sink {host.sink} has no `deliver`; those that have: {others}")
 
@@ -114,7 +121,7 @@ def _load(number: int, section: SinkSettings, name: str) -> Binding:
     except SinkError as error:
         raise SinkError(f"{where}: {error}") from None
     try:
-        sink = factory(**section.with_)
+        sink = factory(**section.with_) if issubclass(factory, Sink) else HandlerSink(factory, section.with_)
     except TypeError as error:
         accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
         raise SinkError(f"{where}: the settings in `with` do not fit: {error}; it takes: {accepted}") from None
@@ -150,8 +157,8 @@ def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: b
         raise SinkError(f"{where}: on_failure = {section.on_failure!r} means nothing for a command: a failure is 451")
 
 
-def find_class(use: str) -> type[Sink]:
-    """The class that `use` names. SinkError."""
+def find_class(use: str) -> type[Any]:
+    """Import the sink class or aiosmtpd handler class that `use` names. Raises SinkError."""
     try:
         found = import_named(BUILT_IN.get(use, use), ENTRY_POINTS)
     except (ImportError, AttributeError, ValueError) as error:
@@ -159,8 +166,11 @@ def find_class(use: str) -> type[Sink]:
             f"no such sink: neither built in ({', '.join(BUILT_IN)}) nor an entry point of {ENTRY_POINTS} nor "
             f"module:Class ({error})"
         ) from None
-    if not (isinstance(found, type) and issubclass(found, Sink)):
-        raise SinkError("it is not a class derived from smtp_edge.sinks.api.Sink")
+    if not (isinstance(found, type) and (issubclass(found, Sink) or is_handler(found))):
+        raise SinkError(
+            "it is not a class derived from smtp_edge.sinks.api.Sink, "
+            "nor an aiosmtpd handler with handle_HELO, handle_EHLO, handle_MAIL, handle_RCPT or handle_DATA"
+        )
     return found
 
 

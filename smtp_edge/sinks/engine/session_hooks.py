@@ -26,6 +26,7 @@ from smtp_edge.queue.errors import StoreError, StoreFull
 from smtp_edge.queue.spool_read import MailDataLost
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
+from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSession, HandlerSink
 from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
@@ -92,7 +93,13 @@ class SessionHooks:
         self._recipients: dict[str, Fate] = {}
         self._fated = False
         """A verdict has acted on some message of the session."""
-        self.asked = chain.asked
+        self._handler_sessions: dict[str, HandlerSession] = {
+            binding.name: binding.sink.begin_session()
+            for binding in chain.bindings
+            if isinstance(binding.sink, HandlerSink) and binding.sink.events != ("deliver",)
+        }
+        """The state of each aiosmtpd handler in this session, by the name of its binding."""
+        self.asked = self._always_asked = chain.asked | {b"MAIL"} if self._handler_sessions else chain.asked
         """Commands that are a question, or the end of what was said of recipients before: their replies may wait."""
         chain.hold()
 
@@ -136,7 +143,9 @@ class SessionHooks:
 
     async def mail(self, client: Client, envelope: Envelope) -> Reply | None:
         """MAIL was right: a transaction begins."""
-        self._transaction, self._recipients, self.asked = Fate(), {}, self._chain.asked
+        self._transaction, self._recipients, self.asked = Fate(), {}, self._always_asked
+        for handler_session in self._handler_sessions.values():
+            handler_session.begin_transaction()
         facts = MessageFacts(client, envelope.sender)
         return self._take(self._transaction, await self._ask("mail", facts, lambda sink: sink.mail(client, envelope)))
 
@@ -158,13 +167,16 @@ class SessionHooks:
         """The first verdict, or the failure policy of the first sink that fails."""
         for binding, _ in self._chain.matching(event, lambda: facts):
             try:
-                verdict = await _answer(binding, event, question)
+                verdict = await _answer(binding, self._find_sink(binding), event, question)
             except SinkFailure as failure:
                 verdict = _on_failure(binding, failure)
             if verdict is not None:
                 log.info("sink.verdict", sink=binding.name, event_name=event, verdict=type(verdict).__name__)
                 return verdict
         return None
+
+    def _find_sink(self, binding: Binding) -> Sink:
+        return self._handler_sessions.get(binding.name, binding.sink)
 
     def _take(self, fate: Fate, verdict: Verdict | None) -> Reply | None:
         if verdict is None:
@@ -257,7 +269,7 @@ class SessionHooks:
             if not facts.recipients:
                 return
             work.editing = replace(work.editing, signer_follows=self._signer_follows(binding, facts))
-            verdict = await _ask_one(work, binding, facts.recipients)
+            verdict = await _ask_one(work, binding, self._find_sink(binding), facts.recipients)
             if verdict is not None:
                 log.info("sink.verdict", sink=binding.name, event_name="data", verdict=type(verdict).__name__)
             if _apply(work, binding, verdict, facts.recipients):
@@ -269,12 +281,12 @@ class SessionHooks:
         return any(item.sink.signs and item.rule.select(facts) is not None for item in later)
 
 
-async def _ask_one(work: Screening, binding: Binding, recipients: tuple[Recipient, ...]) -> Verdict | None:
+async def _ask_one(work: Screening, binding: Binding, sink: Sink, recipients: tuple[Recipient, ...]) -> Verdict | None:
     """The verdict of one sink; its edits apply if it neither fails nor refuses."""
     envelope = narrowed(work.envelope, recipients)
     seen = Message(work.message.client, envelope, work.content, work.fields, work.editing)
     try:
-        verdict = await _answer(binding, "data", lambda sink: sink.data(seen))
+        verdict = await _answer(binding, sink, "data", lambda asked: asked.data(seen))
     except SinkFailure as failure:
         if work.editing.scratch.fault is not None:
             raise work.editing.scratch.fault from failure
@@ -341,11 +353,13 @@ async def _conclude(work: Screening, begin_file: Callable[[], BodyWriter]) -> Re
     )
 
 
-async def _answer(binding: Binding, event: str, question: Callable[[Sink], Awaitable[object]]) -> Verdict | None:
+async def _answer(
+    binding: Binding, sink: Sink, event: str, question: Callable[[Sink], Awaitable[object]]
+) -> Verdict | None:
     """SinkFailure, also for one that is not asked because it failed too often."""
     if not binding.breaker.permits(asyncio.get_running_loop().time()):
         raise SinkFailure(f"sink {binding.name} failed {binding.breaker.failures} times in a row")
-    answer: Verdict | None = await binding.ask(event, question(binding.sink), VERDICTS)
+    answer: Verdict | None = await binding.ask(event, question(sink), VERDICTS)
     return answer
 
 

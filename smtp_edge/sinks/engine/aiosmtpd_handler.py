@@ -1,0 +1,323 @@
+"""Runs a handler class that was written for aiosmtpd as a sink.
+
+As in aiosmtpd, one handler object serves all clients, each connection has its own `Session`, and each transaction its
+own `Envelope`. The hooks are called after the relay's own checks have accepted a command. A 4yz or 5yz status becomes
+the client's reply; after a 2yz status the relay continues as usual. `docs/sinks.md` lists the differences.
+
+The hooks are specified in the chapter "Handlers" of aiosmtpd's manual.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import copy
+import inspect
+import re
+from collections.abc import Awaitable, Mapping
+from typing import Any, NoReturn
+
+import structlog
+from aiosmtpd import smtp
+
+from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
+from smtp_edge.reply import Reply, clean_text
+from smtp_edge.sinks.api import Delivery, Disconnect, Message, Reject, Sink, TempFail, Verdict
+
+log = structlog.get_logger()
+
+EVENTS_BY_HOOK = {
+    "handle_HELO": ("helo", "mail"),
+    "handle_EHLO": ("helo", "mail"),
+    "handle_MAIL": ("mail", "rcpt", "data"),
+    "handle_RCPT": ("rcpt", "data"),
+}
+"""The event of each hook, and the later events at which its changes to the session or the envelope take effect."""
+REFUSED_HOOKS = {
+    "handle_AUTH": "the listener checks passwords: use its `auth` or `auth_users`",
+    "handle_PROXY": "the listener reads PROXY headers: use its `proxy_networks`",
+    "handle_STARTTLS": "the listener does the TLS handshake: use its `tls` and `tls_required`",
+}
+"""Hooks that decide who is let in. Ignoring one could admit a client that the handler would refuse."""
+IGNORED_HOOKS = ("handle_NOOP", "handle_QUIT", "handle_RSET", "handle_VRFY")
+NULL_SENDER = "<>"
+"""How aiosmtpd writes the null reverse-path."""
+_OK = "250 OK"
+_STATUS_LINE = re.compile(r"([245]\d\d)(?:[ -](?:([245]\.\d{1,3}\.\d{1,3})(?: |$))?(.*))?")
+
+
+def is_handler(found: type) -> bool:
+    """Return True if a class has a hook of aiosmtpd."""
+    return any(hasattr(found, hook) for hook in (*EVENTS_BY_HOOK, "handle_DATA", *REFUSED_HOOKS))
+
+
+class HandlerSink(Sink):
+    """An aiosmtpd handler as a sink. `begin_session` returns the sink that is asked about one session.
+
+    `settings` are the keyword arguments of the handler's constructor, apart from `final_delivery`, `decode_data` and
+    `from_cli`. Raises TypeError if they do not fit, and ValueError for a handler that cannot run here.
+    """
+
+    def __init__(self, handler_class: type[Any], settings: Mapping[str, Any]) -> None:
+        _check_class(handler_class)
+        self._handler_class, self._arguments = handler_class, dict(settings)
+        self._final_delivery, self._decode_data = self._take_flag("final_delivery"), self._take_flag("decode_data")
+        self._cli_arguments = self._arguments.pop("from_cli", None)
+        if self._cli_arguments is None:
+            inspect.signature(handler_class).bind(**self._arguments)
+        elif self._arguments or not isinstance(self._cli_arguments, list) or not hasattr(handler_class, "from_cli"):
+            raise ValueError("from_cli is a list of words for the handler's from_cli(), in place of other arguments")
+        events = {event for hook, needed in EVENTS_BY_HOOK.items() if hasattr(handler_class, hook) for event in needed}
+        if hasattr(handler_class, "handle_DATA"):
+            events.add("deliver" if self._final_delivery else "data")
+        elif self._final_delivery:
+            raise ValueError("final_delivery needs a handler with handle_DATA")
+        self.events = tuple(events)
+
+    def _take_flag(self, name: str) -> bool:
+        """Return an option of this class. The handler gets it too if its constructor has a parameter of that name."""
+        value = self._arguments.get(name, False)
+        if not isinstance(value, bool):
+            raise ValueError(f"{name} is true or false, not {value!r}")
+        if name not in inspect.signature(self._handler_class).parameters:
+            self._arguments.pop(name, None)
+        return value
+
+    async def start(self) -> None:
+        """Create the handler. That happens here because handlers such as `AsyncMessage` keep the event loop."""
+        name = self._handler_class.__qualname__
+        if self._cli_arguments is None:
+            handler = self._handler_class(**self._arguments)
+        else:
+            handler = self._handler_class.from_cli(_Parser(prog=name), *map(str, self._cli_arguments))
+        self._server = _Server(
+            handler,
+            hostname=self.node.hostname,
+            enable_SMTPUTF8=True,
+            decode_data=self._decode_data,
+            loop=asyncio.get_running_loop(),
+        )
+        for hook in IGNORED_HOOKS:
+            if hasattr(handler, hook):
+                log.warning(
+                    "sink.hook_ignored", handler=name, hook=hook, reason="the relay answers this command itself"
+                )
+
+    def begin_session(self) -> HandlerSession:
+        """Return a sink that calls the handler with a `Session` and an `Envelope` of their own."""
+        return HandlerSession(copy.copy(self._server), decode=self._decode_data, calls_data=not self._final_delivery)
+
+    async def deliver(self, delivery: Delivery) -> Reply:
+        """Call `handle_DATA` as the final delivery of a stored message."""
+        return await self.begin_session().deliver(delivery)
+
+    # `Binding.handles` looks for overridden methods. A session's events go to its `HandlerSession` instead.
+
+    async def helo(self, client: Client) -> Verdict | None:
+        """Call `handle_HELO` or `handle_EHLO` outside of a session."""
+        return await self.begin_session().helo(client)
+
+    async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
+        """Call `handle_MAIL` outside of a session."""
+        return await self.begin_session().mail(client, envelope)
+
+    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
+        """Call `handle_RCPT` outside of a session."""
+        return await self.begin_session().rcpt(client, envelope, recipient)
+
+    async def data(self, message: Message) -> Verdict | None:
+        """Call `handle_DATA` outside of a session."""
+        return await self.begin_session().data(message)
+
+
+class HandlerSession(Sink):
+    """The state that aiosmtpd keeps for one connection, and the calls of the handler's hooks with that state."""
+
+    def __init__(self, server: _Server, *, decode: bool, calls_data: bool) -> None:
+        self._server, self._decode, self._calls_data = server, decode, calls_data
+        self._tls: str | None = None
+        self._hello_seen = False
+        self.begin_transaction()
+
+    def begin_transaction(self) -> None:
+        """Forget the previous transaction. Called for each MAIL, also if the handler is not asked about it."""
+        self._envelope = self._server.envelope = smtp.Envelope()
+        self._given_sender: str | None = None
+        """The reverse-path that the `mail` event was about; None if the handler has not answered one."""
+        self._appended: dict[str, list[str]] = {}
+        """For each recipient that `handle_RCPT` accepted, the addresses that it appended to `rcpt_tos`."""
+
+    async def helo(self, client: Client) -> Verdict | None:
+        """Have aiosmtpd answer HELO or EHLO, and use the code of its reply."""
+        server = self._server
+        self._update_session(client, set_name=False)
+        self._hello_seen, server.last_pushed = False, None
+
+        async def answer() -> object:
+            await (server.smtp_EHLO if self._session.extended_smtp else server.smtp_HELO)(client.helo)
+            return server.last_pushed
+
+        reply = await self._get_reply(answer())
+        self._hello_seen = True  # not after a failure, which `on_failure` may let pass
+        return _to_verdict(reply)
+
+    async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
+        """Call `handle_MAIL`. Refuse the command if the hello hook has not set `session.host_name`."""
+        self._update_session(client)
+        if not self._session.host_name:
+            return Reject("EHLO or HELO first", 503, "5.5.1")
+        self._envelope.smtp_utf8, address = envelope.smtputf8, envelope.sender or NULL_SENDER
+        reply = await self._call("MAIL", address, _build_mail_options(envelope))
+        self._given_sender = address  # not after a failure, which `on_failure` may let pass
+        if reply is None:
+            self._set_sender(envelope)
+        return _to_verdict(reply)
+
+    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
+        """Call `handle_RCPT`. Refuse the command if `handle_MAIL` has not set `envelope.mail_from`."""
+        self._update_transaction(client, envelope)
+        if not self._envelope.mail_from:
+            return Reject("MAIL first", 503, "5.5.1")
+        accepted = [address for item in envelope.recipients[:-1] for address in self._appended.get(item.address, ())]
+        self._envelope.rcpt_tos = accepted.copy()
+        reply = await self._call("RCPT", recipient.address, [])
+        if reply is None:
+            self._appended[recipient.address] = [recipient.address]
+        elif reply.positive:
+            self._appended[recipient.address] = self._envelope.rcpt_tos[len(accepted) :]
+        return _to_verdict(reply)
+
+    async def data(self, message: Message) -> Verdict | None:
+        """Give the message the addresses that the earlier hooks chose, then call `handle_DATA`."""
+        envelope = message.envelope
+        self._update_transaction(message.client, envelope)
+        chosen = [(item, self._appended.get(item.address, [item.address])) for item in envelope.recipients]
+        self._envelope.rcpt_tos = [address for _, addresses in chosen for address in addresses]
+        if not self._envelope.rcpt_tos:
+            return Reject("no valid recipients", 503, "5.5.1")
+        for item, addresses in chosen:
+            if item.address not in self._envelope.rcpt_tos:
+                log.info("sink.recipient_replaced", recipient=item.address, by=addresses)
+                message.remove_recipient(item.address)
+            for address in addresses:
+                if address != item.address:
+                    message.add_recipient(address, notify=item.notify)
+        sender = self._envelope.mail_from
+        if sender and self._given_sender not in (None, sender):
+            message.set_sender("" if sender == NULL_SENDER else sender)
+        self._envelope.mail_from = message.envelope.sender or NULL_SENDER  # an earlier sink may have changed it
+        if not (self._calls_data and hasattr(self._server.event_handler, "handle_DATA")):
+            return None
+        return _to_verdict(await self._call_data(b"".join([chunk async for chunk in message.content()])))
+
+    async def deliver(self, delivery: Delivery) -> Reply:
+        """Call `handle_DATA` for a stored message. The session knows only the client's address and HELO name."""
+        address, helo, *_ = *delivery.client.split(), "", ""
+        self._update_transaction(Client(address, helo=helo), delivery.envelope)
+        self._envelope.rcpt_tos = [item.address for item in delivery.envelope.recipients]
+        return await self._call_data(await delivery.read()) or _parse_status(_OK)
+
+    def _update_session(self, client: Client, *, set_name: bool = True) -> None:
+        """Copy what is known about the client into the `Session`. As in aiosmtpd, STARTTLS begins a new one."""
+        if client.tls != self._tls:
+            self._session = self._server.session = smtp.Session(self._server.loop)
+            self._tls, self._hello_seen = client.tls, False
+            version, _, cipher = client.tls.partition(" ")
+            self._session.ssl = {"cipher": (cipher, version, None)} if client.tls else None
+        session: Any = self._session  # aiosmtpd declares `peer` as a string, but stores a tuple
+        session.peer, session.extended_smtp = (client.address, client.port), client.protocol != "SMTP"
+        if set_name and not self._hello_seen:
+            session.host_name = client.helo
+        if client.user and not session.authenticated:
+            session.authenticated, session.auth_data = True, smtp.LoginPassword(client.user.encode(), b"")
+
+    def _update_transaction(self, client: Client, envelope: Envelope) -> None:
+        self._update_session(client)
+        if self._given_sender is None and self._envelope.mail_from is None:
+            self._set_sender(envelope)
+
+    def _set_sender(self, envelope: Envelope) -> None:
+        """Do what aiosmtpd does at MAIL if there is no hook."""
+        self._envelope.mail_from, self._envelope.smtp_utf8 = envelope.sender or NULL_SENDER, envelope.smtputf8
+        self._envelope.mail_options.extend(_build_mail_options(envelope))
+
+    async def _call_data(self, content: bytes) -> Reply | None:
+        self._envelope.original_content = content
+        self._envelope.content = content.decode("utf-8", "surrogateescape") if self._decode else content
+        try:
+            return await self._call("DATA")
+        finally:
+            self.begin_transaction()  # an idle session must not keep the message in memory
+
+    async def _call(self, command: str, *arguments: object) -> Reply | None:
+        """Call the hook for a command. Return None if there is no hook, or if it asks for the default behaviour."""
+        hook = getattr(self._server.event_handler, f"handle_{command}", None)
+        if hook is None:
+            return None
+        return await self._get_reply(hook(self._server, self._session, self._envelope, *arguments))
+
+    async def _get_reply(self, call: Awaitable[object]) -> Reply | None:
+        """Await a hook and parse its status. An exception goes to `handle_exception`, if the handler has one."""
+        try:
+            status = await call
+        except Exception as error:
+            handle_exception = getattr(self._server.event_handler, "handle_exception", None)
+            if handle_exception is None:
+                raise
+            status = handle_exception(error)
+            if inspect.isawaitable(status):  # aiosmtpd awaits it, although its manual calls it synchronous
+                status = await status
+        return None if status is smtp.MISSING else _parse_status(status)
+
+
+class _Server(smtp.SMTP):
+    """The `server` argument of the hooks. It has no connection: what is pushed to it does not reach the client."""
+
+    last_pushed: str | bytes | None = None
+
+    async def push(self, status: str | bytes) -> None:
+        self.last_pushed = status
+
+
+class _Parser(argparse.ArgumentParser):
+    """The `parser` argument of `from_cli`."""
+
+    def error(self, message: str) -> NoReturn:
+        raise ValueError(message)
+
+
+def _check_class(handler_class: type) -> None:
+    if inspect.isabstract(handler_class):
+        missing = ", ".join(sorted(getattr(handler_class, "__abstractmethods__", ())))
+        raise ValueError(f"{handler_class.__name__} is abstract: use a subclass that has {missing}")
+    for name, member in inspect.getmembers(handler_class):
+        mechanism = name.startswith("auth_") and inspect.iscoroutinefunction(member)
+        if mechanism or name in REFUSED_HOOKS:
+            advice = REFUSED_HOOKS["handle_AUTH" if mechanism else name]
+            raise ValueError(f"the aiosmtpd hook {name} would never be called, because {advice}")
+
+
+def _build_mail_options(envelope: Envelope) -> list[str]:
+    """Return the parameters of MAIL that both aiosmtpd and an `Envelope` know."""
+    body = [] if envelope.body_type is BodyType.SEVEN_BIT else [f"BODY={envelope.body_type.value}"]
+    return [*body, "SMTPUTF8"] if envelope.smtputf8 else body
+
+
+def _parse_status(status: object) -> Reply:
+    """Parse what a hook has returned, such as `550 no such user`. Raises ValueError if it is not an SMTP reply."""
+    text = status.decode("utf-8", "replace") if isinstance(status, bytes) else status
+    lines = [_STATUS_LINE.fullmatch(line) for line in text.splitlines()] if isinstance(text, str) else []
+    matches = [match for match in lines if match is not None]
+    if not matches or len(matches) < len(lines):
+        raise ValueError(f"the handler returned {status!r} instead of a reply such as '250 OK'")
+    code, enhanced_status = matches[-1][1], matches[-1][2] or ""
+    words = clean_text(" ".join(match[3] for match in matches if match[3]))
+    return Reply(int(code), words, enhanced_status if enhanced_status[:1] == code[0] else f"{code[0]}.0.0")
+
+
+def _to_verdict(reply: Reply | None) -> Verdict | None:
+    if reply is None or reply.positive:
+        return None
+    if reply.code == 421:
+        return Disconnect(reply.text)
+    return (TempFail if reply.transient else Reject)(reply.text, reply.code, reply.status)
