@@ -12,7 +12,6 @@ outgoing connections, so that a killed process finds its own port free again.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import random
@@ -38,10 +37,12 @@ PORTS = range(20_000, 30_000)
 ROW = 8
 ROWS = range(30_000, 32_000, ROW)
 """Where rows of ports begin, for relays of several workers."""
-PORTS_APART = 4
-"""Processes that look for ports at the same time mostly look at different ones, one in so many each."""
-_given: deque[int] = deque(maxlen=1000)
-"""Ports handed out by this process: their users may not listen yet."""
+RESERVATION_OFFSET = 15_000
+"""A process reserves a TCP port by binding the UDP port that is this much lower. Other clusters that look for ports
+then leave it alone, also before its server has started and while that server is killed."""
+_reservations: deque[socket.socket] = deque()
+RESERVATIONS_MAX = 200
+"""Each is an open file. Beyond this number the oldest is given up."""
 PORT_TRIES_MAX = 200
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 15.0
@@ -396,36 +397,36 @@ def is_serving(admin: str, timeout_s: float = 1.0) -> bool:
 
 
 def find_port(taken: set[int]) -> int:
-    """A loopback port that nobody listens on, outside the kernel's range for outgoing connections."""
-    own = PORTS[os.getpid() % PORTS_APART :: PORTS_APART]
-    for _ in range(PORT_TRIES_MAX):
-        port = random.choice(own)
-        if port in taken or port in _given:
-            continue
-        if _is_free(port):
-            _given.append(port)
+    """Reserve a free loopback port outside the kernel's range for outgoing connections. Raises ClusterError."""
+    for port in random.choices(PORTS, k=PORT_TRIES_MAX):
+        if port not in taken and _reserve(port):
             return port
     raise ClusterError(f"no free port on 127.0.0.1 between {PORTS.start} and {PORTS.stop - 1}")
 
 
 def find_ports(count: int) -> int:
-    """The first of `count` loopback ports in a row that nobody listens on, at most `ROW` of them."""
+    """Reserve `count` consecutive loopback ports, at most `ROW`, and return the first. Raises ClusterError."""
     assert count <= ROW
-    own = ROWS[os.getpid() % PORTS_APART :: PORTS_APART]
-    for _ in range(PORT_TRIES_MAX):
-        first = random.choice(own)
-        ports = range(first, first + count)
-        if first not in _given and all(_is_free(port) for port in ports):
-            _given.extend(ports)
+    for first in random.choices(ROWS, k=PORT_TRIES_MAX):
+        if all(_reserve(port) for port in range(first, first + count)):
             return first
     raise ClusterError(f"no {count} free ports in a row on 127.0.0.1 between {ROWS.start} and {ROWS.stop}")
 
 
-def _is_free(port: int) -> bool:
-    with contextlib.closing(socket.socket()) as probe, contextlib.suppress(OSError):
-        probe.bind(("127.0.0.1", port))
-        return True
-    return False
+def _reserve(port: int) -> bool:
+    """Reserve a port. Return False if it is in use or already reserved, by this process or by another."""
+    reservation = socket.socket(type=socket.SOCK_DGRAM)
+    try:
+        reservation.bind(("127.0.0.1", port - RESERVATION_OFFSET))
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
+    except OSError:
+        reservation.close()
+        return False
+    _reservations.append(reservation)
+    if len(_reservations) > RESERVATIONS_MAX:
+        _reservations.popleft().close()
+    return True
 
 
 def issue_identity(authority: Authority, folder: Path, name: str, number: int, hostname: str) -> None:
