@@ -1,5 +1,5 @@
 """Constants of the forwarding rule with their units and reasons. Try changes in the simulation first
-(`tests/bench/routing.py`).
+(`tests/bench/routing_evidence.py`).
 
 Constants of the estimators are in `router.links.estimators`.
 """

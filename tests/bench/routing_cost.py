@@ -54,7 +54,7 @@ def main() -> None:
 
 
 def bars(repeats: int = 5) -> list[Row]:
-    """Row 9, but for the share of a message's processor time (`routing_real`)."""
+    """Row 9, but for the share of a message's processor time."""
     engine = build_engine(4, 4)
     found, lookups = ([timer() for _ in range(repeats)] for timer in (lambda: time_decisions(engine), time_lookups))
     few, many = ([time_classes(routes) for _ in range(repeats)] for routes in (50, 5000))

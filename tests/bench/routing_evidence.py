@@ -252,7 +252,7 @@ def _row(name: str, found: list[Figures]) -> list[str]:
 
 
 def bars(found: Found) -> list[Row]:
-    """Rows 4, 5, 6 and 13, as far as the cases decide them; for 1 to 3 a longer calm is needed (`routing_steady`)."""
+    """Rows 4, 5, 6 and 13, as far as the cases decide them; for 1 to 3 a longer calm is needed."""
 
     def of(case: str, failure: str = HARD) -> list[Figures]:
         return found.get(Case.parse(case), {}).get(OURS, {}).get(failure, [])

@@ -1,4 +1,4 @@
-"""A cluster of processes, smtpmesh's or Serf's, and each one's own view of the others as events with monotonic times.
+"""A cluster of processes, and each one's own view of the others as events with monotonic times.
 
 Whatever is started here is ended here, by process id, on `close`. Every wait has a limit and says what it waited for.
 """
@@ -8,9 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -23,12 +21,10 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from gossip.pki.identity import Authority, write_new
+from smtp_edge.demo.cluster import find_port
 from tests.bench.lab.account import own_s
 
 ROOT = Path(__file__).resolve().parents[3]
-PORTS = range(20_000, 30_000)
-"""Below the range of outgoing connections, so that a killed process finds its own port free again."""
-PORT_TRIES_MAX = 500
 POLL_S = 0.01
 STOP_S = 5.0
 ANSWER_S = 10.0
@@ -162,14 +158,6 @@ class Process:
             key, _, rest = line.partition(":")
             sizes[key] = int(rest.split()[0]) * 1024
         return Usage(time.monotonic(), own_s(self.pid), sizes["Rss"], sizes["Pss"])
-
-    def loopback_bytes(self) -> int:
-        """All bytes that went over loopback in the namespace of this process, with IP headers."""
-        for line in Path(f"/proc/{self.pid}/net/dev").read_text().splitlines():
-            name, _, counters = line.partition(":")
-            if name.strip() == "lo":
-                return int(counters.split()[8])
-        return 0
 
 
 class Cluster:
@@ -307,7 +295,7 @@ class GossipCluster(Cluster):
     ) -> None:
         super().__init__(folder, count, inside=inside)
         authority = Authority.create("bench", at=datetime.now(UTC))
-        ports = free_ports(count)
+        ports = [find_port(set()) for _ in range(count)]
         self._ids: dict[str, str] = {}
         self.addresses = {name: f"{host_of(name)}:{port}" for name, port in zip(self.names, ports, strict=True)}
         for name in self.names:
@@ -346,48 +334,3 @@ class GossipCluster(Cluster):
                 raise LabError(f"databases differ after {limit_s:.0f} s")
             time.sleep(0.1)
         return time.monotonic()
-
-
-class SerfCluster(Cluster):
-    """HashiCorp Serf agents, profile lan, observed by their log: it has a line for each change of a member."""
-
-    product = "Serf"
-    EVENTS = {"EventMemberFailed": "lost", "EventMemberJoin": "found"}  # noqa: RUF012
-
-    def __init__(self, folder: Path, count: int, *, inside: Callable[[str], Sequence[str]] | None = None) -> None:
-        super().__init__(folder, count, inside=inside)
-        ports = free_ports(2 * count)
-        self._gossip = dict(zip(self.names, ports[:count], strict=True))
-        self._rpc = dict(zip(self.names, ports[count:], strict=True))
-
-    def command(self, name: str) -> Sequence[str]:
-        """One agent, with the first members to join."""
-        seeds = [f"-retry-join=127.0.0.1:{self._gossip[other]}" for other in self.names[:SEEDS] if other != name]
-        return [
-            "serf", "agent", f"-node={name}", "-profile=lan", f"-bind=127.0.0.1:{self._gossip[name]}",
-            f"-rpc-addr=127.0.0.1:{self._rpc[name]}", "-log-level=info", "-retry-interval=1s", *seeds,
-        ]  # fmt: skip
-
-    def parse(self, line: str) -> dict[str, Any] | None:
-        """`... [INFO] serf: EventMemberFailed: m3 127.0.0.1`. The time is that of reading, well under 10 ms late."""
-        now = time.monotonic()
-        if "Serf agent running" in line:
-            return {"at": now, "event": "ready"}
-        _, _, text = line.partition("serf: ")
-        kind, _, rest = text.partition(": ")
-        if kind not in self.EVENTS or not rest:
-            return None
-        return {"at": now, "event": self.EVENTS[kind], "node": rest.split()[0]}
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that nobody listens on, TCP and UDP."""
-    found: list[int] = []
-    for port in random.sample(PORTS, PORT_TRIES_MAX):
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                stack.enter_context(socket.socket(socket.AF_INET, kind)).bind(("127.0.0.1", port))
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise LabError("no free ports")

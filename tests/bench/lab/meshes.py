@@ -121,20 +121,6 @@ class Flows:
         }
 
 
-def random_plan(seed: int, relays: int) -> Plan:
-    """A connected mesh with one class of mail, four hosts that one or two relays reach, and sound ways."""
-    rng = random.Random(seed)
-    plan = random_graph(rng, seed, relays, DEGREE)
-    for number in range(HOSTS):
-        host = f"h{number}"
-        plan.hosts[host] = 10 * math.exp(rng.random() * math.log(6))
-        plan.classes.setdefault("default", []).append(host)
-        for relay in rng.sample(plan.names[INGRESS:], rng.randint(1, 2)):
-            plan.exits.setdefault(relay, []).append(host)
-    _demand(rng, plan)
-    return plan
-
-
 def evidence_plan(seed: int, relays: int, classes: int = 3) -> Plan:
     """A mesh as the design measured them: for each class three hosts, each at a relay of its own, and lossy ways."""
     rng = random.Random(seed)

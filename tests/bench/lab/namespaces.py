@@ -1,4 +1,4 @@
-"""Network namespaces for clusters: one with nothing but loopback, or one per member, on two bridges or in a row.
+"""Network namespaces for clusters: one per member, on two bridges or in a row.
 
 Needs root and iproute2, no packet filter: what is cut is an interface between two bridges, or one neighbour entry.
 Names carry the process id of their maker; whatever was made is removed by `close`.
@@ -88,18 +88,6 @@ class Names:
         for name in reversed(self._made):
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True, timeout=10)
         self._made.clear()
-
-
-class Island(Names):
-    """One namespace with loopback only, so that its byte counter is one cluster's."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.name = self.add("lo")
-
-    def inside(self, member: str) -> Sequence[str]:
-        """Words before a command that is to run there."""
-        return ["ip", "netns", "exec", self.name]
 
 
 class Halves(Names):

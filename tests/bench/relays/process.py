@@ -157,11 +157,6 @@ class Relay:
                 total += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
         return total * PAGE_BYTES / MIB
 
-    def begin_peak(self) -> None:
-        """Most memory is counted from now on."""
-        for pid in self.processes():
-            Path(f"/proc/{pid}/clear_refs").write_text("5")
-
     def peak_mb(self) -> float:
         """The most that was resident since then, each process at its own peak."""
         return sum(_peak_kib(pid) for pid in self.processes()) / 1024
