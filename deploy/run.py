@@ -156,9 +156,9 @@ def test_slow():
     """Run the tests that are marked `slow`. Those marked `alone` come last, one at a time."""
     others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
     return (
-        pytest(*others, "-m", "slow", *parallel(WORKERS_PER_CORE, "worksteal"))
+        pytest(*others, "-m", "slow and not alone", *parallel(WORKERS_PER_CORE, "worksteal"))
         or pytest(*SLOW_FOLDERS, "-m", "not alone", *parallel(WORKERS_PER_CORE, "loadfile"), "--no-loadscope-reorder")
-        or pytest(*SLOW_FOLDERS, "-m", "alone")
+        or pytest("-m", "alone")
     )
 
 

@@ -1,7 +1,8 @@
 """Settings for all tests: which tier a test is in, and what happens when it needs a program that is missing.
 
 A test is `slow` if it starts a process, needs another program, or takes about half a second of processor time. Tests in
-`SLOW_FOLDERS` and tests marked `peer` are slow without saying so; others carry `@pytest.mark.slow`.
+`SLOW_FOLDERS` and tests marked `peer` are slow without saying so; others carry `@pytest.mark.slow`. The one
+exception is the real cluster in `smoke`, which belongs to the quick tier.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import glob
 import os
 import shutil
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -44,14 +46,27 @@ def find_command(name: str) -> str | None:
     return shutil.which(name, path=":".join([os.environ.get("PATH", ""), SERVER_COMMANDS, *unpacked]))
 
 
+@pytest.fixture
+def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Provide a folder that is kept if the test fails. Its name is short: a socket's path has at most 107 bytes."""
+    path = Path(tempfile.mkdtemp(prefix="sm-"))
+    path.chmod(0o755)
+    failed_before = request.session.testsfailed
+    yield path
+    if request.session.testsfailed == failed_before:
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        print(f"kept: {path}")
+
+
 def pytest_collection() -> None:
     """Pause the garbage collector, which would scan the growing heap of modules again and again and free nothing."""
     gc.disable()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark a test as slow if it is in a slow folder or needs another program."""
-    if item.path.parent in SLOW_FOLDERS or item.get_closest_marker("peer"):
+    """Mark a test as slow if it is in a slow folder, or needs another program or the whole machine."""
+    if item.path.parent in SLOW_FOLDERS or item.get_closest_marker("peer") or item.get_closest_marker("alone"):
         item.add_marker("slow")
 
 

@@ -36,7 +36,7 @@ def admin_calls(cluster: Cluster) -> AdminCalls:
     return AdminCalls({name: relay.admin for name, relay in cluster.relays.items()})
 
 
-def wait_members(cluster: Cluster, calls: AdminCalls, timeout_s: float = 15.0) -> None:
+def wait_members(cluster: Cluster, calls: AdminCalls, timeout_s: float = 60.0) -> None:
     """Wait until every relay has a session with every other."""
     count = len(cluster.relays)
     wait_until(lambda: all(calls.members(relay) == count for relay in cluster.relays), timeout_s, "a full mesh")

@@ -89,6 +89,7 @@ def test_the_commands_for_an_own_cluster_work_in_order(desk: Path, smart_host: s
             assert json.loads(run(f"{command} --json", desk).stdout)
 
 
+@pytest.mark.alone
 def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     command = next(command for command in COMMANDS if command.endswith(" demo"))
     done = run(f"{command} --json", desk, timeout_s=240)

@@ -21,7 +21,7 @@ def server() -> Iterator[PostgreSQL]:
         yield running
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.peer("initdb"))])
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> Place:
     """An empty database."""
     return make_sqlite(tmp_path) if request.param == "sqlite" else make_postgresql(request.getfixturevalue("server"))
