@@ -17,6 +17,7 @@ it gossip over such a world. Same arguments, same run, to the byte. No clock, no
 """
 
 from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
+from smtp_edge.simulation.faults.audit import InvariantError
 from smtp_edge.simulation.gossip import GossipWorld
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop, run
 from smtp_edge.simulation.mesh import Mesh
@@ -28,6 +29,7 @@ from smtp_edge.simulation.topology import MeshError
 __all__ = [
     "GossipWorld",
     "HostReply",
+    "InvariantError",
     "Mesh",
     "MeshError",
     "Network",

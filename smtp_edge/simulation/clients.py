@@ -7,8 +7,11 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 
+from smtp_edge.envelope import ReceivedMessage
+from smtp_edge.reply import Reply
+from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.ledger import Ledger
-from smtp_edge.simulation.message import build_data, build_message
+from smtp_edge.simulation.message import build_data, build_message, read_parcels
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.topology import MeshError, check_number
 
@@ -61,13 +64,14 @@ class LoadGenerator:
         load: ClientLoad,
         relays: Sequence[SimulatedRelay],
         ledger: Ledger,
+        audit: Audit,
         rng: random.Random,
         *,
         now: Callable[[], float],
-        spawn: Callable[[Coroutine[object, object, None]], None],
+        spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._load, self._relays, self._ledger, self._rng = load, relays, ledger, rng
-        self._now, self._spawn = now, spawn
+        self._audit, self._now, self._spawn = audit, now, spawn
         self._data = build_data(load.size_bytes)
         self._prefix = f"{load.relays[0]}-{load.domain}"
 
@@ -98,12 +102,21 @@ class LoadGenerator:
 
     async def _submit(self, name: str) -> None:
         message = build_message(name, self._load.sender or f"{name}@client.test", [self._load.recipient], self._data)
-        at = self._now()
-        for relay in self._relays:
-            reply = await relay.accept(message)
-            if reply is not None and reply.positive:
-                self._ledger.accepted[name] = at
-                return
+        await submit(message, self._relays, self._ledger, self._audit, self._now())
+
+
+async def submit(
+    message: ReceivedMessage, relays: Sequence[SimulatedRelay], ledger: Ledger, audit: Audit, now: float
+) -> None:
+    """Offer a message to one relay after the other, until one accepts it or refuses it with 5yz."""
+    replies: list[Reply | None] = []
+    for relay in relays:
+        if relay.alive:
+            replies.append(reply := await relay.accept(message))
             if reply is not None and not reply.transient:
                 break
-        self._ledger.refused += 1
+    audit.record_submission(read_parcels(message.envelope, message.data), replies)
+    if replies and replies[-1] is not None and replies[-1].positive:
+        ledger.accepted[message.envelope.envid] = now
+    else:
+        ledger.refused += 1

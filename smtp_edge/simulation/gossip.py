@@ -295,6 +295,10 @@ class GossipWorld:
     def heal(self) -> None:
         """End all cuts: what waited for that arrives."""
         self.network.heal()
+        self.retransmit()
+
+    def retransmit(self) -> None:
+        """Send again what waits for the end of a cut. Call this after `Network.unblock`."""
         streams = {id(stream): stream for node in self.by_id.values() for stream in node.streams.values()}
         for stream in streams.values():
             stuck, stream.stuck = stream.stuck, []

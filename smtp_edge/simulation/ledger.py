@@ -8,11 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from router.decision import Hop, HopKind
-from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.reply import Reply
-from smtp_edge.simulation.message import read_name
-
 
 @dataclass
 class Ledger:
@@ -48,20 +43,6 @@ class Ledger:
     """Most transfers that one message made."""
     by_host: dict[str, list[float]] = field(default_factory=dict)
     """Host -> times of arrivals."""
-
-    def count_attempt(self) -> None:
-        """Count an attempt that begins."""
-        self.attempts += 1
-
-    def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
-        """Record that a next hop has accepted a message."""
-        if job.transfer is not None:
-            self.transferred(job.transfer.trace, hop.name)
-
-    def record_doubt(self, hop: Hop, job: DeliveryJob) -> None:
-        """Record that the reply of a next hop to a final dot was lost."""
-        if hop.kind is HopKind.SMART_HOST:
-            self.unanswered[read_name(job.envelope, job.data)] += 1
 
     def transferred(self, trace: Sequence[str], to: str) -> None:
         """A relay took a message of another one, the last of the trace."""

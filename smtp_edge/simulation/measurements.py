@@ -9,9 +9,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from router.planning.graph_copy import MeshGraph, copy_read_only
+from smtp_edge.simulation.faults.rerouting import RerouteTime
 from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.relay import SimulatedRelay
-from smtp_edge.simulation.rerouting import RerouteTime
 from smtp_edge.simulation.topology import MeshError, Topology, check_number
 
 ROUNDING_S = 1e-6

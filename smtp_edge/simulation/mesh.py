@@ -22,27 +22,35 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Literal
+
+from msgspec.structs import replace
 
 from gossip.linkstate import NodeId
 from router.decision import Hop
 from router.settings import RouterSettings
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation.adapters import WorldClock
-from smtp_edge.simulation.clients import ClientLoad, LoadGenerator
+from smtp_edge.simulation.clients import ClientLoad, LoadGenerator, submit
 from smtp_edge.simulation.declaration import MeshDeclaration
-from smtp_edge.simulation.faults import FaultInjector
+from smtp_edge.simulation.faults.audit import Audit
+from smtp_edge.simulation.faults.injector import FaultInjector
+from smtp_edge.simulation.faults.player import FaultPlayer
+from smtp_edge.simulation.faults.rerouting import RerouteTimer
+from smtp_edge.simulation.faults.schedule import Fault, describe_schedule, draw_faults, parse_kinds
 from smtp_edge.simulation.gossip import GossipWorld
 from smtp_edge.simulation.machine.disk import create_root
 from smtp_edge.simulation.measurements import ROUNDING_S, MeshSample
+from smtp_edge.simulation.message import build_data, build_message
 from smtp_edge.simulation.modelled_host import HostReply
 from smtp_edge.simulation.network import Network
 from smtp_edge.simulation.node import RelayEnvironment, Strategy
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.relay_configuration import QUEUE
-from smtp_edge.simulation.rerouting import RerouteTimer
 from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.topology import MeshError, check_number
 
@@ -68,12 +76,18 @@ class Mesh(MeshDeclaration):
         records: bool = False,
         sample_s: float = SAMPLE_S,
         logs: bool = False,
+        copies: int | None = None,
+        copies_takeover: Literal["majority", "alone"] | None = None,
     ) -> None:
         """`capacity_noise`: error of the capacities that relays advertise (standard deviation of its logarithm).
 
         `records`: each relay keeps the calls and answers of its engine (`SimulatedRelay.recordings`).
         `sample_s`: time between two `samples`; 0 = take none. `logs`: relays log as structlog is configured.
+        `copies`, `copies_takeover`: as in `[queue]` of a node's configuration; they override those of `queue`.
         """
+        if copies not in (None, 1, 2) or copies_takeover not in (None, "majority", "alone"):
+            raise MeshError('copies must be 1 or 2, and copies_takeover "majority" or "alone"')
+        queue = replace(queue, copies=copies or queue.copies, copies_takeover=copies_takeover or queue.copies_takeover)
         super().__init__(router=router, queue=queue)
         self._records, self._sample_s, self._capacity_noise = records, sample_s, capacity_noise
         self._rng = random.Random(seed)
@@ -81,7 +95,28 @@ class Mesh(MeshDeclaration):
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
         self._began = 0.0
+        self._audit = Audit(self.relays, self.ledger, lambda: self.now)
+        self._clients: list[asyncio.Task[None]] = []
+        self.played: list[Fault] = []
+        """The schedule of the last `play_faults`."""
         self._root: TemporaryDirectory[str] | None = None
+
+    def send(self, relay: str, recipients: Sequence[str], *, size_bytes: int = 0, at: float | None = None) -> None:
+        """Let a client submit one message for one or more recipients."""
+        to = [recipients] if isinstance(recipients, str) else list(recipients)
+        if not to or (at is not None and not self.now <= at + ROUNDING_S):
+            raise MeshError("a message needs a recipient, and a time that has not passed")
+        loads = [ClientLoad((relay,), 1.0, "", address, 0.0, math.inf, size_bytes, False) for address in to]
+        for load in loads:
+            self._check_when_built(partial(self._check_load, load))
+
+        def act() -> None:
+            self.ledger.offered += 1
+            name = f"{relay}-{self.ledger.offered}"
+            message = build_message(name, f"{name}@client.test", to, build_data(size_bytes))
+            self._runner.spawn(submit(message, [self.relays[relay]], self.ledger, self._audit, self.now))
+
+        self._schedule(at, act)
 
     # -- failures ------------------------------------------------------------------------------------------------------
 
@@ -101,13 +136,18 @@ class Mesh(MeshDeclaration):
         `restart` starts a new machine of that name with an empty queue.
         """
         known = self._topology.check_relay(relay)
+        self._at(at, lambda: self._faults.destroy(known), f"destroy {relay}", fails=True)
 
-        def act() -> None:
-            self.ledger.destroyed.update(item.parcel.name for item in self.relays[known].read_queue())
-            self.ledger.destroyed.update(parcel.name for parcel in self.relays[known].read_copies())
-            self._faults.destroy(known)
+    def stop(self, relay: str, *, at: float | None = None) -> None:
+        """Stop a relay in an orderly way, as SIGTERM does. `restart` starts it again."""
+        known = self._topology.check_relay(relay)
+        self._at(at, lambda: self._faults.stop(known), f"stop {relay}", fails=True)
 
-        self._at(at, act, f"destroy {relay}", fails=True)
+    def freeze(self, relay: str, for_s: float, *, at: float | None = None) -> None:
+        """Let the process of a relay stand still for some time, as in a virtual machine that is paused."""
+        known = self._topology.check_relay(relay)
+        check_number(for_s, "for_s", high=1e9, above=True)
+        self._at(at, lambda: self._faults.freeze(known, for_s), f"freeze {relay} for {for_s:g} s", fails=True)
 
     def silence(self, name: str, *, at: float | None = None) -> None:
         """The machine or its network is gone: packets to it are dropped, and nothing answers."""
@@ -229,6 +269,41 @@ class Mesh(MeshDeclaration):
         self._runner.run(watch())
         return found
 
+    def play_faults(
+        self,
+        count: int = 8,
+        duration_s: float = 30.0,
+        *,
+        kinds: Iterable[str] = (),
+        only: Collection[int] | None = None,
+    ) -> Mesh:
+        """Run under `count` random faults that the seed chooses, and check that no mail is lost, stuck or doubled.
+
+        The faults begin within `duration_s` and overlap. When the last one has ended, the loads stop and the mesh runs
+        until its queues are empty. `kinds` names the kinds of faults to use; by default the seed chooses a few. `only`
+        plays just the faults with these numbers. Raises InvariantError, with the seed and the schedule in its notes.
+        """
+        check_number(count, "the number of faults", 1, 10_000)
+        check_number(duration_s, "duration_s", high=1e9, above=True)
+        self.run(0)
+        rng, span = random.Random(f"faults {self._seed} {self.now:.3f}"), (self.now, self.now + duration_s)
+        faults = draw_faults(rng, count, span, list(self.relays), list(self._topology.hosts), parse_kinds(kinds))
+        self.played = [fault for fault in faults if only is None or fault.number in only]
+        player = FaultPlayer(
+            self._topology, self.relays, self._faults, self._audit, now=lambda: self.now, note=self._note_event
+        )
+        try:
+            self._runner.run(player.play(self.played, until=span[1]))
+            for task in self._clients:
+                task.cancel()
+            self._runner.run(player.settle())
+        except Exception as error:
+            error.add_note(f"seed {self._seed}, with these faults:\n{describe_schedule(self.played)}")
+            raise
+        if not self.accepted and not self.ledger.offered:
+            raise MeshError("no mail was submitted, so the faults prove nothing: declare a load")
+        return self
+
     def close(self) -> None:
         """End all tasks. What a closed mesh measured can still be read."""
         if self._runner.closed:
@@ -272,7 +347,7 @@ class Mesh(MeshDeclaration):
             self._topology.servers[relay.server.hop.id] = relay.server
         spawn = self._runner.spawn
         reroutes = RerouteTimer(self.relays, self.rerouted, self._leaving, now=lambda: self.now, spawn=spawn)
-        self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes)
+        self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes, self._audit)
         for relay in self.relays.values():
             relay.start()
         await asyncio.sleep(WARM_UP_S)
@@ -290,7 +365,7 @@ class Mesh(MeshDeclaration):
             machines,
             self._topology.servers.get,
             self._topology.link_to,
-            self.ledger,
+            self._audit,
             strategy=self._strategy,
             records=self._records,
             capacity_noise=self._capacity_noise,
@@ -304,8 +379,10 @@ class Mesh(MeshDeclaration):
         self._bound = None
         relays = [self.relays[name] for name in load.relays]
         rng = random.Random(self._rng.getrandbits(64))
-        clients = LoadGenerator(load, relays, self.ledger, rng, now=lambda: self.now, spawn=self._runner.spawn)
-        self._runner.spawn(clients.run())
+        clients = LoadGenerator(
+            load, relays, self.ledger, self._audit, rng, now=lambda: self.now, spawn=self._runner.spawn
+        )
+        self._clients.append(self._runner.spawn(clients.run()))
 
     def _drain(self, name: str, draining: bool) -> None:
         if name in self.relays:
@@ -321,6 +398,11 @@ class Mesh(MeshDeclaration):
             self.samples.append(MeshSample(self.now, self.bound_mps(), sum(queues.values()), queues))
             await asyncio.sleep(self._sample_s)
 
+    def _note_event(self, text: str) -> None:
+        self.events.append((self.now, text))
+        self._bound = None
+        self._audit.record_fault()
+
     def _at(self, at: float | None, act: Callable[[], None], text: str, *, fails: bool = False) -> None:
         """`fails`: relays should leave something because of it."""
         now = self.now
@@ -328,14 +410,16 @@ class Mesh(MeshDeclaration):
             raise MeshError(f"{text} at {at:g} s: it is {now:g} s already")
 
         def act_and_note() -> None:
-            self.events.append((self.now, text))
-            self._bound = None
+            self._note_event(text)
             act()
 
         self._failures += fails
+        self._schedule(at, act_and_note)
+
+    def _schedule(self, at: float | None, act: Callable[[], None]) -> None:
         if not self._built:
-            self._plan.append((at or 0.0, act_and_note))
+            self._plan.append((at or 0.0, act))
             return
-        self._runner.loop.call_at(self._began + (now if at is None else at), act_and_note)
+        self._runner.loop.call_at(self._began + (self.now if at is None else at), act)
         if at is None:
             self.run(0)

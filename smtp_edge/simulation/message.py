@@ -53,7 +53,7 @@ def read_parcels(envelope: Envelope, data: MailData) -> list[Parcel]:
     """Return the parcels of a message. For a bounce, return the parcels that have failed."""
     if envelope.envid:
         return [Parcel(envelope.envid, recipient.address) for recipient in envelope.recipients]
-    return read_bounced(data.inline or b"")
+    return read_bounced(data.path.read_bytes() if data.path is not None and data.path.exists() else data.inline or b"")
 
 
 def read_bounced(content: bytes) -> list[Parcel]:

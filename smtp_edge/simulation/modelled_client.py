@@ -36,6 +36,9 @@ class AttemptWatcher(Protocol):
     def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
         """Record that a next hop has accepted a message. Its reply is not at the client yet."""
 
+    def record_refusals(self, client: str, hop: Hop, job: DeliveryJob, result: AttemptResult) -> None:
+        """Record the negative replies in the result of an attempt, if it has any."""
+
     def record_doubt(self, hop: Hop, job: DeliveryJob) -> None:
         """Record that a next hop may have accepted a message, and that the client will not learn whether it has."""
 
@@ -78,8 +81,10 @@ class ModelledClient:
         if not self._take_idle(hop, server):
             failure = await self._connect(server, link)
             if failure is not None:
+                self._watcher.record_refusals(self._node_id, target.hop, job, failure)
                 return failure
         result = await self._transact(server, link, job)
+        self._watcher.record_refusals(self._node_id, target.hop, job, result)
         if result.reply is not None and result.reply.code != 421:
             generation, count = self._idle.get(hop, (server.generation, 0))
             self._idle[hop] = (generation, count + 1)

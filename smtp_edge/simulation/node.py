@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import random
 import shutil
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -78,6 +78,7 @@ class Machine(Host, Protocol):
     draining: bool
     drained: set[str]
     pins: dict[str, Pin]
+    memo: bytes
 
     def wall(self) -> datetime:
         """Return the time on the wall clock of the machine."""
@@ -115,6 +116,8 @@ class SimulatedNode:
         self._now = environment.clock.now
         self._ids = QueueIds(machine.node_id, self._derive_rng())
         self._loops: list[asyncio.Task[None]] = []
+        self.recalled: list[bytes] = []
+        """The memos that other relays returned at the start."""
         self._memo = b""
         self._build_routing()
         self._build_dispatch()
@@ -321,18 +324,24 @@ class SimulatedNode:
 
     def pin(self, class_id: str, pin: Pin) -> None:
         """Send all mail of a class to one next hop."""
-        self._shell.act(self.engine.pin(class_id, pin.hop, pin.until, self._now()))
+        if self._configuration.table.find_class(class_id) is not None:
+            self._shell.act(self.engine.pin(class_id, pin.hop, pin.until, self._now()))
 
     def reload(self) -> None:
         """Apply the routes that the machine has now, as `smtpmesh reload` does."""
         machine = self._machine
-        self._configuration = configuration = machine.configuration
+        self._configuration = configuration = replace(machine.configuration, queue=self._configuration.queue)
         self.commands.reporting = reporting = self._build_reporting()
         queue = configuration.queue
         self._in_use.update(configuration.table, hostname=f"{machine.name}.test", queue=queue, reporting=reporting)
         exits = [configuration.exit_hops[host] for host in machine.exits]
         self._shell.act(self.engine.reconfigure(configuration.table.rules, exits, self._now(), tags=machine.tags))
         self._reclassify()
+
+    @property
+    def keepers(self) -> Sequence[NodeId]:
+        """The relays that may have copies of this relay's mail."""
+        return self._record.keepers if self._record is not None else ()
 
     def _reclassify(self) -> None:
         self._reclassifier.begin()
@@ -345,15 +354,18 @@ class SimulatedNode:
             self._leave_memo(self._memo)
 
     def _leave_memo(self, body: bytes) -> None:
-        self._memo, here = body, self._machine.node_id
-        for node in self.gossip.find_listeners() if not self.process.ended else ():
-            self._environment.machines[node].disk.memos[here] = body
+        if self.process.ended:
+            return
+        self._memo = self._machine.memo = body
+        for node in self.gossip.find_listeners():
+            self._environment.machines[node].disk.memos[self._machine.node_id] = body
 
     async def _recall(self) -> list[Recalled]:
         here = self._machine.node_id
         others = [machine for machine in self._environment.machines.values() if machine.node_id != here]
         asking = (self.cluster.fetch(other.node_id, partial(other.disk.memos.get, here, b"")) for other in others)
         answers = await asyncio.gather(*asking, return_exceptions=True)
+        self.recalled = [body for body in answers if isinstance(body, bytes)]
         return [
             Recalled(other.name, body) for other, body in zip(others, answers, strict=True) if isinstance(body, bytes)
         ]

@@ -22,7 +22,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.server.listeners.listener_socket import DRAINED
 from smtp_edge.simulation.machine.contents import StoredParcel, read_claims, read_copies, read_queue
-from smtp_edge.simulation.machine.disk import Backup, Disk
+from smtp_edge.simulation.machine.disk import COMMIT_S, Backup, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedStore
@@ -70,6 +70,10 @@ class SimulatedRelay:
         """True while the machine is off."""
         self.had_keeper = False
         """True if another relay had copies of all waiting mail when the last process ended or began to stop."""
+        self.memo = b""
+        """The last memo about its queue that the relay has written."""
+        self.can_leave_memos = True
+        """False if the last process ended with a disk on which it could not write its memos in time."""
         self.node: SimulatedNode
         """The parts of the current process, or of the last one."""
         self._process: Process | None = None
@@ -77,6 +81,7 @@ class SimulatedRelay:
         self._knows_cluster = True
         self._stopping = False
         self._calls = 0
+        self._ended_at = 0.0
         self._capacity_errors: dict[str, float] = {}
         self._last_contents: tuple[list[StoredParcel], set[Parcel], list[Claim]] | None = None
 
@@ -108,6 +113,8 @@ class SimulatedRelay:
         if self._process is None:
             return
         self.had_keeper = self.has_keeper
+        self._ended_at = self.now()
+        self.can_leave_memos = self.alive and self._is_well() and self.node.store.trouble is None
         process, self._process = self._process, None
         self.alive, self.server.refusing, self.server.silent = False, True, self.silent
         self.server.break_connections()
@@ -301,7 +308,33 @@ class SimulatedRelay:
         """True if `health` says that another relay has copies of all waiting mail, or said so last."""
         if self._process is None or self._stopping or not self._gossips:
             return self.had_keeper
-        return bool(self.node.copies.status().keeper)
+        feed = self.node.copies.feed
+        return feed is not None and bool(feed.keeper)
+
+    @property
+    def last_ran_at(self) -> float:
+        """The current time, or the time at which the last process ended."""
+        return self.now() if self.running else self._ended_at
+
+    @property
+    def can_record(self) -> bool:
+        """True if the end of a delivery would soon be on the relay's disk, and on those of all its keepers."""
+        if not self.running or not self._is_well() or self.node.store.trouble is not None:
+            return False
+        if self.node.copies.feed is None:
+            return True
+        network, here = self._environment.clock.world.network, self.node_id
+        keepers = [self._environment.machines[node] for node in self.node.keepers]
+        return self.has_keeper and all(
+            isinstance(keeper, SimulatedRelay)
+            and keeper.alive
+            and keeper._is_well()
+            and not (network.blocked(here, keeper.node_id) or network.blocked(keeper.node_id, here))
+            for keeper in keepers
+        )
+
+    def _is_well(self) -> bool:
+        return self.disk.fault is None and self.disk.commit_s <= COMMIT_S and not self.node.process.frozen
 
     def edge_state(self, hop: str) -> HopState | None:
         """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""

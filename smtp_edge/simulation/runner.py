@@ -48,11 +48,12 @@ class Runner:
         else:
             _call_in_thread(lambda: self._run(work))
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task."""
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finish)
+        return task
 
     @property
     def closed(self) -> bool:

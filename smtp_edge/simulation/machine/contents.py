@@ -11,8 +11,10 @@ from pathlib import Path
 
 from smtp_edge.copies.kept_queue import SUFFIX
 from smtp_edge.copies.second_copies import FOLDER
+from smtp_edge.queue.classify import UNROUTABLE
 from smtp_edge.queue.entry import Claim, DeliveryState
 from smtp_edge.queue.folder.layout import DATABASE
+from smtp_edge.queue.spool import SPOOL
 from smtp_edge.queue.sql.read import list_deliveries
 from smtp_edge.queue.sql.rows import FINAL_STATES
 from smtp_edge.simulation.message import Parcel, read_bounced
@@ -27,20 +29,25 @@ class StoredParcel:
 
     parcel: Parcel
     queue_id: str
+    copy: int
     state: str
+    unroutable: bool
+    """No route takes it. `health` reports such mail."""
 
 
 def read_queue(folder: Path) -> list[StoredParcel]:
     """Return the mail that waits in the queue of a data folder."""
     rows = _query(
         folder / "queue" / DATABASE,
-        "SELECT d.queue_id, d.state, json_extract(e.document, '$.envid'), d.recipients, b.content FROM body b"
-        f" CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id) WHERE d.state NOT IN ({_FINAL})",
+        "SELECT d.queue_id, d.copy, d.state, d.class_id, json_extract(e.document, '$.envid'), d.recipients, b.content,"
+        " e.spool FROM body b CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id)"
+        f" WHERE d.state NOT IN ({_FINAL})",
     )
     return [
-        StoredParcel(parcel, queue_id, state)
-        for queue_id, state, name, recipients, content in rows
-        for parcel in _list_parcels(name, recipients, content)
+        StoredParcel(parcel, queue_id, copy, state, class_id == UNROUTABLE)
+        for queue_id, copy, state, class_id, name, recipients, content, spool in rows
+        if spool is None or (folder / "queue" / SPOOL / spool).exists()
+        for parcel in _list_parcels(name, recipients, content if name or not spool else _read_spool(folder, spool))
     ]
 
 
@@ -70,6 +77,10 @@ def _list_parcels(name: str, recipients: str, content: bytes) -> Iterator[Parcel
         yield from (Parcel(name, item[0]) for item in json.loads(recipients))
     else:
         yield from read_bounced(content)
+
+
+def _read_spool(folder: Path, name: str) -> bytes:
+    return (folder / "queue" / SPOOL / name).read_bytes()
 
 
 def _query(path: Path, query: str) -> list[sqlite3.Row]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from smtp_edge.simulation.adapters import WorldClock
+from smtp_edge.simulation.faults.audit import Audit
+from smtp_edge.simulation.faults.rerouting import RerouteTimer
 from smtp_edge.simulation.modelled_host import HostReply
 from smtp_edge.simulation.relay import SimulatedRelay
-from smtp_edge.simulation.rerouting import RerouteTimer
 from smtp_edge.simulation.topology import Topology
 
 
@@ -20,8 +21,10 @@ class FaultInjector:
         relays: Mapping[str, SimulatedRelay],
         clock: WorldClock,
         reroutes: RerouteTimer,
+        audit: Audit,
     ) -> None:
         self._topology, self._relays, self._clock, self._reroutes = topology, relays, clock, reroutes
+        self._audit = audit
 
     def kill(self, name: str) -> None:
         """The process ends: its connections are reset, new ones refused."""
@@ -36,7 +39,36 @@ class FaultInjector:
     def destroy(self, name: str) -> None:
         """The machine of a relay is gone with its disk."""
         self.silence(name)
+        self._audit.record_lost_disk(self._relays[name])
         self._relays[name].replace_disk()
+
+    def stop(self, name: str) -> None:
+        """Stop a relay in an orderly way."""
+        self._relays[name].stop()
+        self._reroutes.start(name, self._topology.hop_id(name))
+
+    def freeze(self, name: str, for_s: float) -> None:
+        """Let a relay stand still for some time."""
+        self._relays[name].freeze(for_s)
+        self._reroutes.start(name, self._topology.hop_id(name))
+        self._clock.loop.call_later(for_s, self._reroutes.stop, name)
+
+    def cut(self, here: str, there: str) -> None:
+        """Drop all packets from one relay to another one. SMTP then stalls in both directions."""
+        self._clock.world.network.block(self._relays[here].node_id, self._relays[there].node_id)
+        self.block(here, there)
+        self.block(there, here)
+
+    def mend(self, here: str, there: str) -> None:
+        """End one `cut`."""
+        world, one, other = self._clock.world, self._relays[here].node_id, self._relays[there].node_id
+        self._clock.catch_up()
+        world.network.unblock(one, other)
+        world.retransmit()
+        self._clock.arm()
+        if not world.network.blocked(one, other) and not world.network.blocked(other, one):
+            self.unblock(here, there)
+            self.unblock(there, here)
 
     def silence(self, name: str) -> None:
         """The machine is gone: packets to it are dropped."""

@@ -36,7 +36,7 @@ class RerouteTimer:
         pending: dict[tuple[str, str], float],
         *,
         now: Callable[[], float],
-        spawn: Callable[[Coroutine[object, object, None]], None],
+        spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         """`pending`: (relay, hop) -> when the hop failed, while the relay still uses it."""
         self._relays, self._found, self._pending, self._now, self._spawn = relays, found, pending, now, spawn

@@ -1,0 +1,321 @@
+"""Plays a schedule of faults on a running mesh, ends them, and waits until all mail is delivered.
+
+Each fault is a task that begins it, waits and ends it. Faults may overlap in any way: a relay starts again when the
+last fault that keeps it down has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import assert_never
+
+from msgspec.structs import replace as replace_settings
+
+from router.policy import RouteTable
+from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.copies.record import load_record
+from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
+from smtp_edge.queue.errors import StoreError
+from smtp_edge.queue.selection import Selection
+from smtp_edge.queue.sql.export import export_mail, import_mail
+from smtp_edge.simulation.faults.audit import MEMO_S, Audit
+from smtp_edge.simulation.faults.injector import FaultInjector
+from smtp_edge.simulation.faults.schedule import Fault, FaultKind
+from smtp_edge.simulation.machine.disk import Backup, DiskFault
+from smtp_edge.simulation.node import SimulatedNode
+from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.topology import Topology
+
+CHECK_S = 2.0
+"""The time between two checks of the invariants. They are also checked before and after each fault."""
+POLL_S = 0.05
+PATIENCE_S = 90.0
+"""Mail is stuck if none has left for so long after the faults have ended."""
+LOST_REPLIES_SHARE = 0.5
+RESET_S = 1.0
+"""While a relay loses replies, its connections to keepers break so often."""
+RELEASE_S = 10.0
+"""How long an operator lets a relay run with `copies = 1` before an export."""
+
+
+class FaultPlayer:
+    """Plays one schedule. `note` gets a line for the timeline when a fault begins."""
+
+    def __init__(
+        self,
+        topology: Topology,
+        relays: Mapping[str, SimulatedRelay],
+        injector: FaultInjector,
+        audit: Audit,
+        *,
+        now: Callable[[], float],
+        note: Callable[[str], None],
+    ) -> None:
+        self._topology, self._relays, self._injector, self._audit = topology, relays, injector, audit
+        self._now, self._note = now, note
+        self._active = Counter[tuple[object, ...]]()
+        """How many faults hold each condition, such as a relay that is down."""
+        self._originals: dict[tuple[object, ...], Callable[[], None]] = {}
+        self._disk_users = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._clock_was_set = False
+
+    async def play(self, faults: Sequence[Fault], until: float) -> None:
+        """Return when all faults have ended, and not before `until`. Raises InvariantError."""
+        pending = tasks = [asyncio.create_task(self._play(fault)) for fault in faults]
+        tasks.append(asyncio.create_task(asyncio.sleep(until - self._now())))
+        try:
+            while pending:
+                await asyncio.wait(pending, timeout=CHECK_S, return_when=asyncio.FIRST_COMPLETED)
+                pending = [task for task in tasks if not task.done() or task.result()]
+                self._audit.check()
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def settle(self) -> None:
+        """Wait until all mail is delivered, held, or deferred again by its host. Raises InvariantError."""
+        audit, fewest, since = self._audit, float("inf"), self._now()
+        while waiting := audit.list_waiting():
+            if len(waiting) < fewest:
+                fewest, since = len(waiting), self._now()
+            if self._now() - since >= PATIENCE_S:
+                if stuck := [parcel for parcel in waiting if audit.deferred_at.get(parcel, -1.0) < since]:
+                    raise audit.build_stuck_error(stuck)
+                return
+            await self._retry_if_due_late()
+            await asyncio.sleep(CHECK_S)
+            audit.check()
+
+    async def _retry_if_due_late(self) -> None:
+        """Flush the queues if deferred mail may rightly wait for longer than this class does."""
+        for relay in self._relays.values():
+            if self._clock_was_set or relay.configuration.queue.retry_max_s > PATIENCE_S / 3:
+                await self._order(relay, OrderAction.RETRY)
+
+    async def _play(self, fault: Fault) -> None:
+        backup = None
+        if fault.kind is FaultKind.RESTORE:
+            await asyncio.sleep(fault.at - fault.amount_s - self._now())
+            backup = self._relays[fault.target].disk.back_up()
+        await asyncio.sleep(fault.at - self._now())
+        self._audit.check()
+        self._audit.record_fault()
+        self._note(str(fault))
+        if fault.kind is FaultKind.HOST_DOWN:
+            with self._hold((fault.kind, fault.target), lambda: self._injector.restart(fault.target)):
+                self._injector.kill(fault.target)
+                await asyncio.sleep(fault.for_s)
+        else:
+            await self._play_on_relay(fault, self._relays[fault.target], backup)
+
+    async def _play_on_relay(self, fault: Fault, relay: SimulatedRelay, backup: Backup | None) -> None:
+        match fault.kind:
+            case FaultKind.KILL | FaultKind.POWER_CUT | FaultKind.STOP:
+                async with self._down(relay, fault.kind):
+                    await asyncio.sleep(fault.for_s)
+            case FaultKind.FREEZE:
+                self._injector.freeze(relay.name, fault.for_s)
+                await asyncio.sleep(fault.for_s)
+            case FaultKind.EMPTY_DISK | FaultKind.RESTORE:
+                await self._replace_disk(fault, relay, backup)
+            case FaultKind.FULL_DISK | FaultKind.FAILING_DISK:
+                with self._change(relay.disk, "fault", DISK_FAULTS[fault.kind]):
+                    await asyncio.sleep(fault.for_s)
+            case FaultKind.SLOW_DISK:
+                with self._change(relay.disk, "commit_s", fault.amount_s):
+                    await asyncio.sleep(fault.for_s)
+                    self._audit.record_fault()
+            case FaultKind.CUT | FaultKind.ONE_WAY_CUT | FaultKind.ISOLATE:
+                await self._cut(fault)
+            case FaultKind.LOST_REPLIES:
+                await self._lose_replies(relay, fault.for_s)
+            case FaultKind.CLOCK_STEP:
+                self._clock_was_set = True
+                relay.wall_offset_s += fault.amount_s
+                await asyncio.sleep(fault.for_s)
+                relay.wall_offset_s -= fault.amount_s
+            case FaultKind.DRAIN | FaultKind.UPGRADE:
+                await self._drain(relay, fault.for_s, restart=fault.kind is FaultKind.UPGRADE)
+            case FaultKind.RELOAD:
+                await self._rename_routes(relay, fault.for_s)
+            case FaultKind.HOLD:
+                await self._order(relay, OrderAction.HOLD)
+                await asyncio.sleep(fault.for_s)
+                await self._order(relay, OrderAction.RELEASE)
+            case FaultKind.REMOVE:
+                await self._remove(relay)
+            case FaultKind.MOVE:
+                await self._order(relay, OrderAction.MOVE, hop=self._topology.hop_id(fault.other))
+            case FaultKind.EXPORT:
+                await self._export(fault, relay, self._relays[fault.other])
+            case FaultKind.HOST_DOWN:
+                raise AssertionError("a host is no relay")
+            case _:
+                assert_never(fault.kind)
+
+    # -- conditions that several faults may hold at once ---------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _hold(self, key: tuple[object, ...], undo: Callable[[], None]) -> Iterator[None]:
+        """Call the `undo` of the first holder of a condition when its last holder leaves."""
+        self._active[key] += 1
+        self._originals.setdefault(key, undo)
+        yield
+        self._active[key] -= 1
+        if not self._active[key]:
+            self._originals.pop(key)()
+
+    @contextlib.contextmanager
+    def _change(self, target: object, attribute: str, value: object) -> Iterator[None]:
+        original = getattr(target, attribute)
+        with self._hold((id(target), attribute), lambda: setattr(target, attribute, original)):
+            setattr(target, attribute, value)
+            yield
+
+    @contextlib.asynccontextmanager
+    async def _down(self, relay: SimulatedRelay, how: FaultKind) -> AsyncIterator[None]:
+        with self._hold(("down", relay.name), lambda: self._injector.restart(relay.name)):
+            end = {FaultKind.KILL: self._injector.kill, FaultKind.STOP: self._injector.stop}
+            end.get(how, self._injector.silence)(relay.name)
+            await _wait_until(lambda: not relay.running)
+            yield
+
+    # -- faults with several steps -------------------------------------------------------------------------------------
+
+    async def _replace_disk(self, fault: Fault, relay: SimulatedRelay, backup: Backup | None) -> None:
+        audit = self._audit
+        async with self._down(relay, FaultKind.POWER_CUT):
+            async with self._disk_users[relay.name]:
+                memo, recent = relay.memo, audit.list_handed_on(relay, MEMO_S) if relay.can_leave_memos else None
+                audit.record_lost_disk(relay)
+                relay.replace_disk(backup)
+                audit.restored[fault] = {item.parcel for item in relay.read_queue()} | relay.read_copies()
+                copies = relay.read_copies()
+            await asyncio.sleep(fault.for_s)
+        node = relay.node
+        await _wait_until(lambda: relay.alive or not relay.running or relay.node is not node)
+        if recent is not None and relay.alive and memo in node.recalled and not relay.counters.ownership_lost:
+            audit.restored[fault] &= recent | copies
+
+    async def _cut(self, fault: Fault) -> None:
+        here = fault.target
+        others = [name for name in self._relays if name != here] if fault.kind is FaultKind.ISOLATE else [fault.other]
+        pairs = [(here, other) for other in others]
+        pairs += [(other, here) for other in others if fault.kind is not FaultKind.ONE_WAY_CUT]
+        for pair in pairs:
+            self._injector.cut(*pair)
+        await asyncio.sleep(fault.for_s)
+        for pair in pairs:
+            self._injector.mend(*pair)
+
+    async def _lose_replies(self, relay: SimulatedRelay, for_s: float) -> None:
+        until = self._now() + for_s
+        with contextlib.ExitStack() as stack:
+            for there in (*relay.exits, *(name for name in self._relays if name != relay.name)):
+                link = self._topology.link(relay.name, there)
+                stack.enter_context(self._change(link, "lost_replies", LOST_REPLIES_SHARE))
+            while (left_s := until - self._now()) > POLL_S:
+                self._audit.record_fault()
+                relay.node.cluster.reset_connections()
+                await asyncio.sleep(min(RESET_S, left_s))
+
+    async def _drain(self, relay: SimulatedRelay, for_s: float, *, restart: bool) -> None:
+        was = relay.draining
+        with self._hold(("drain", relay.name), lambda: relay.drain(was)):
+            relay.drain(True)
+            await asyncio.sleep(for_s / 2)
+            async with self._down(relay, FaultKind.STOP) if restart else contextlib.nullcontext():
+                await asyncio.sleep(for_s / 2)
+
+    async def _rename_routes(self, relay: SimulatedRelay, for_s: float) -> None:
+        """Give all routes other names for a while, so that waiting mail has to change its class twice."""
+        table = relay.configuration.table
+        renamed = RouteTable([replace(rule, name=f"{rule.name}-new") for rule in table.rules])
+        with self._hold(("routes", relay.name), lambda: relay.reload(replace(relay.configuration, table=table))):
+            relay.reload(replace(relay.configuration, table=renamed))
+            await asyncio.sleep(for_s)
+
+    async def _order(
+        self, relay: SimulatedRelay, action: OrderAction, queue_ids: tuple[str, ...] = (), hop: str = ""
+    ) -> set[tuple[str, int]]:
+        """Give an order for some deliveries, or for all. Returns those that the relay reports as changed."""
+        order = QueueOrder(action, Selection(queue_ids=queue_ids), "simulation", hop=hop, all=not queue_ids)
+
+        async def carry_out(node: SimulatedNode) -> set[tuple[str, int]]:
+            try:
+                return set((await node.commands.carry_out(order)).changed)
+            except (StoreError, QueueOrderError):
+                return set()
+
+        return await relay.call(carry_out) or set()
+
+    async def _remove(self, relay: SimulatedRelay) -> None:
+        """Remove every third message. Without an answer the operator cannot know whether they are gone."""
+        stored = relay.read_queue()
+        queue_ids = tuple(sorted({item.queue_id for item in stored})[::3])
+        if queue_ids and relay.alive:
+            self._audit.record_order([item.parcel for item in stored if item.queue_id in queue_ids])
+            removed = await self._order(relay, OrderAction.REMOVE, queue_ids)
+            left = {item.parcel for item in relay.read_queue()}
+            gone = [item for item in stored if item.queue_id in queue_ids and item.parcel not in left]
+            self._audit.record_removal(relay, [item.parcel for item in gone if (item.queue_id, item.copy) in removed])
+
+    async def _export(self, fault: Fault, source: SimulatedRelay, target: SimulatedRelay) -> None:
+        """Move the queue of one relay to another one, or to the same one, as the manual says."""
+        path = source.disk.folder.with_name(f"export-{fault.number}")
+        async with contextlib.AsyncExitStack() as stack:
+            if source.configuration.queue.copies > 1:
+                await stack.enter_async_context(self._one_copy(source))
+            await stack.enter_async_context(self._down(source, FaultKind.STOP))
+            async with self._disk_users[source.name]:
+                if _has_keepers(source):
+                    return
+                parcels = [item.parcel for item in source.read_queue()]
+                self._audit.exported.update(parcels)
+                try:
+                    await source.use_queue(lambda store: export_mail(store, path, source.wall()))
+                except StoreError:
+                    self._audit.record_doubtful(parcels)
+            await asyncio.sleep(fault.for_s / 2)
+        while path.exists():
+            async with self._down(target, FaultKind.STOP), self._disk_users[target.name]:
+                with contextlib.suppress(StoreError):
+                    await target.use_queue(lambda store: import_mail(store, path, target.wall()))
+                    (target.disk.folder / ROUTES_FILE).unlink(missing_ok=True)
+                    target.had_keeper = False
+                    break
+            await asyncio.sleep(CHECK_S)
+        self._audit.exported.subtract(parcels)
+
+    @contextlib.asynccontextmanager
+    async def _one_copy(self, relay: SimulatedRelay) -> AsyncIterator[None]:
+        """Restart a relay with `copies = 1`, so that its keepers let go of its mail."""
+        queue = relay.configuration.queue
+
+        def configure(copies: int) -> None:
+            relay.configuration = replace(relay.configuration, queue=replace_settings(queue, copies=copies))
+
+        with self._hold(("copies", relay.name), lambda: configure(queue.copies)):
+            async with self._down(relay, FaultKind.STOP):
+                configure(1)
+            until = self._now() + RELEASE_S
+            await _wait_until(lambda: not _has_keepers(relay) or self._now() >= until)
+            yield
+
+
+DISK_FAULTS = {FaultKind.FULL_DISK: DiskFault.FULL, FaultKind.FAILING_DISK: DiskFault.FAILING}
+
+
+def _has_keepers(relay: SimulatedRelay) -> bool:
+    record = load_record(relay.disk.folder / "queue")
+    return record is not None and bool(record.keepers)
+
+
+async def _wait_until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110  (nothing announces these conditions)
+        await asyncio.sleep(POLL_S)

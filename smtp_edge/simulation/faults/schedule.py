@@ -1,0 +1,129 @@
+"""Random schedules of overlapping faults. Pure.
+
+Each schedule uses its own small subset of the kinds of faults, because a kind that is always present can hide the bugs
+that another one would show (Groce and others, "Swarm Testing", 2012).
+"""
+
+from __future__ import annotations
+
+import enum
+import random
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from smtp_edge.simulation.topology import MeshError
+
+KINDS_MIN, KINDS_MAX = 2, 5
+"""Kinds of faults in one schedule."""
+DURATIONS_S = ((0.02, 1.0), (1.0, 5.0), (5.0, 12.0), (5.0, 12.0), (12.0, 20.0))
+"""Ranges for the duration of a fault: too short to be noticed, about as long as that takes, and past a takeover."""
+LONG_SHARE, LONG_S = 0.03, (30.0, 45.0)
+"""A few faults outlast the half minute for which relays wait for one that was stopped, or for a lost reply."""
+
+
+class FaultKind(enum.StrEnum):
+    """What happens. Every fault ends by itself; docs/testing-failover.md describes each kind."""
+
+    KILL = "kill"
+    POWER_CUT = "power_cut"
+    STOP = "stop"
+    FREEZE = "freeze"
+    EMPTY_DISK = "empty_disk"
+    RESTORE = "restore"
+    FULL_DISK = "full_disk"
+    FAILING_DISK = "failing_disk"
+    SLOW_DISK = "slow_disk"
+    CUT = "cut"
+    ONE_WAY_CUT = "one_way_cut"
+    ISOLATE = "isolate"
+    LOST_REPLIES = "lost_replies"
+    HOST_DOWN = "host_down"
+    CLOCK_STEP = "clock_step"
+    DRAIN = "drain"
+    UPGRADE = "upgrade"
+    RELOAD = "reload"
+    HOLD = "hold"
+    REMOVE = "remove"
+    MOVE = "move"
+    EXPORT = "export"
+
+
+BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.MOVE})
+"""Kinds that need two relays."""
+CRASHES = (FaultKind.KILL, FaultKind.POWER_CUT)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """One fault of a schedule."""
+
+    number: int
+    """Its place in the whole schedule, from 1."""
+    kind: FaultKind
+    at: float
+    for_s: float
+    target: str
+    """A relay, or the host that is down."""
+    other: str = ""
+    """The other end of a cut or a move, or the relay that imports what was exported."""
+    amount_s: float = 0.0
+    """The step of a clock, the age of a backup, or the duration of a commit on a slow disk."""
+
+    def __str__(self) -> str:
+        other = f" -> {self.other}" if self.other else ""
+        amount = f" ({self.amount_s:g} s)" if self.amount_s else ""
+        return f"{self.kind} {self.target}{other}{amount} for {self.for_s:g} s"
+
+
+def describe_schedule(faults: Iterable[Fault]) -> str:
+    """Return one line for each fault, with its number and its time."""
+    return "\n".join(f"  {fault.number:2}  {fault.at:7.3f} s  {fault}" for fault in faults) or "  (none)"
+
+
+def parse_kinds(names: Iterable[str]) -> list[FaultKind]:
+    """Return the kinds with these names. Raises MeshError for an unknown name."""
+    try:
+        return [FaultKind(name) for name in ([names] if isinstance(names, str) else names)]
+    except ValueError as error:
+        raise MeshError(f"{error}; the kinds are {', '.join(FaultKind)}") from None
+
+
+def draw_faults(
+    rng: random.Random,
+    count: int,
+    span: tuple[float, float],
+    relays: Sequence[str],
+    hosts: Sequence[str],
+    kinds: Sequence[FaultKind] = (),
+) -> list[Fault]:
+    """Return `count` faults that begin within `span`, in order. Without `kinds`, a random subset of all is used."""
+    possible = [kind for kind in kinds or FaultKind if len(relays) > 1 or kind not in BETWEEN_RELAYS]
+    possible = [kind for kind in possible if hosts or kind is not FaultKind.HOST_DOWN]
+    if not possible:
+        raise MeshError(f"{', '.join(kinds)}: this mesh has too few relays or hosts for such faults")
+    if not kinds:
+        possible = rng.sample(possible, rng.randint(KINDS_MIN, KINDS_MAX))
+        possible += [rng.choice(CRASHES)] * rng.choice((0, 1, 2))  # most of the protocol runs only after a death
+    weights = [rng.uniform(0.2, 1.0) for _ in relays]
+    faults = []
+    for number, at in enumerate(sorted(rng.uniform(*span) for _ in range(count)), start=1):
+        kind, (relay,) = rng.choice(possible), rng.choices(relays, weights)
+        for_s = rng.uniform(*(LONG_S if rng.random() < LONG_SHARE else rng.choice(DURATIONS_S)))
+        target = rng.choice(hosts) if kind is FaultKind.HOST_DOWN else relay
+        other = rng.choice([name for name in relays if name != relay]) if kind in BETWEEN_RELAYS else ""
+        other = rng.choice(relays) if kind is FaultKind.EXPORT else other
+        amount_s = _draw_amount(rng, kind, at - span[0])
+        faults.append(Fault(number, kind, round(at, 3), round(for_s, 3), target, other, round(amount_s, 3)))
+    return faults
+
+
+def _draw_amount(rng: random.Random, kind: FaultKind, elapsed_s: float) -> float:
+    match kind:
+        case FaultKind.CLOCK_STEP:
+            return rng.choice((-1, 1)) * rng.choice((5, 600, 600, 7200))
+        case FaultKind.RESTORE:
+            return rng.uniform(0, elapsed_s)
+        case FaultKind.SLOW_DISK:
+            return rng.choice((0.05, 0.2, 0.6))
+        case _:
+            return 0.0

@@ -1,0 +1,66 @@
+"""Runs a mesh under random faults, and shrinks a schedule that breaks an invariant to the faults that matter."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from smtp_edge.simulation.faults.audit import InvariantError
+from smtp_edge.simulation.faults.schedule import Fault, describe_schedule
+from smtp_edge.simulation.mesh import Mesh
+from smtp_edge.simulation.topology import MeshError
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """The result of one run."""
+
+    faults: tuple[Fault, ...]
+    broken: str
+    """The short name of the broken invariant, or the type of an exception in a relay. Empty if all went well."""
+    reason: str
+    accepted: int
+    doubled: int
+    takeovers: int
+
+
+@dataclass(frozen=True, slots=True)
+class Experiment:
+    """A mesh, and the arguments of `Mesh.play_faults`. `build` returns the same new mesh each time."""
+
+    build: Callable[[], Mesh]
+    count: int
+    duration_s: float
+    kinds: Sequence[str] = ()
+
+    def run(self, only: Collection[int] | None = None) -> Trial:
+        """Play the schedule of the mesh's seed, or only the faults with some numbers. Raises MeshError."""
+        broken = reason = ""
+        with self.build() as mesh:
+            try:
+                mesh.play_faults(self.count, self.duration_s, kinds=self.kinds, only=only)
+            except MeshError:
+                raise
+            except InvariantError as error:
+                broken, reason = error.invariant, str(error)
+            except Exception as error:
+                broken, reason = type(error).__name__, "".join(traceback.format_exception(error, limit=-6)).strip()
+            takeovers = sum(relay.counters.takeovers for relay in mesh.relays.values())
+            return Trial(tuple(mesh.played), broken, reason, mesh.accepted, mesh.doubled, takeovers)
+
+    def shrink(self, failed: Trial) -> Trial:
+        """Return a run that breaks the same invariant, and in which no single fault can be left out."""
+        while True:
+            before = failed
+            for fault in reversed(before.faults):
+                trial = self.run([other.number for other in failed.faults if other != fault])
+                failed = trial if trial.broken == failed.broken else failed
+            if failed is before:
+                return failed
+
+
+def describe_failure(seed: int, trial: Trial, command: str) -> str:
+    """Return the text for a failed run. `command` replays the whole schedule of the seed."""
+    numbers = ",".join(str(fault.number) for fault in trial.faults) or "0"
+    return f"seed {seed}: {trial.reason}\n{describe_schedule(trial.faults)}\nreplay: {command} --only {numbers}"

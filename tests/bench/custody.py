@@ -1,0 +1,107 @@
+"""Random search for lost, stuck and doubled mail: the production code under overlapping faults, in virtual time.
+
+    python3 deploy/run.py bench custody --minutes 15 --processes 2
+    python3 deploy/run.py bench custody --seed 17 --only 2,5 --logs
+
+A seed chooses the cluster (2 to 5 relays, with or without second copies), the mail and 6 to 10 faults. A failure is
+printed with its seed, a shrunk schedule and the command that replays it. The exit code is then 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import multiprocessing
+import time
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import structlog
+
+from smtp_edge.simulation.gossip import BEGIN_S
+from smtp_edge.simulation.mesh import WARM_UP_S
+from smtp_edge.simulation.search import Trial, describe_failure
+from tests.bench.lab.random_mesh import plan_experiment
+
+COMMAND = "python3 deploy/run.py bench custody"
+BATCH = 4
+"""Seeds for each process between two looks at the clock."""
+
+
+def try_seed(seed: int) -> tuple[int, Trial]:
+    """Run one seed."""
+    return seed, plan_experiment(seed).run()
+
+
+def search(first: int, seeds: int | None, minutes: float, processes: int) -> Iterator[tuple[int, Trial]]:
+    """Run seeds in order, until their number or the time is used up."""
+    numbers = itertools.islice(itertools.count(first), seeds)
+    until = time.monotonic() + 60 * minutes
+    with multiprocessing.get_context("fork").Pool(processes) as pool:
+        while time.monotonic() < until and (batch := list(itertools.islice(numbers, BATCH * processes))):
+            yield from pool.imap(try_seed, batch)
+
+
+def report(seed: int, trial: Trial, *, shrink: bool) -> None:
+    """Print a failure."""
+    trial = plan_experiment(seed).shrink(trial) if shrink else trial
+    print(describe_failure(seed, trial, f"{COMMAND} --seed {seed}"), flush=True)
+
+
+def run_search(arguments: argparse.Namespace) -> bool:
+    """Search, and print the totals. Returns True if no invariant was broken."""
+    totals, kinds, broken = Counter[str](), Counter[str](), Counter[str]()
+    for seed, trial in search(arguments.first, arguments.seeds, arguments.minutes, arguments.processes):
+        totals.update(seeds=1, accepted=trial.accepted, doubled=trial.doubled, takeovers=trial.takeovers)
+        kinds.update(fault.kind for fault in trial.faults)
+        if trial.broken:
+            broken[trial.broken] += 1
+            report(seed, trial, shrink=broken.total() <= arguments.shrink)
+    print(f"{totals['seeds']} seeds, {kinds.total()} faults: {', '.join(f'{n} {k}' for k, n in sorted(kinds.items()))}")
+    print(f"{totals['accepted']} messages accepted, {totals['takeovers']} takeovers")
+    print(f"invariants broken: {', '.join(f'{count} {name}' for name, count in broken.items()) or 'none'}")
+    return not broken
+
+
+def replay(seed: int, only: list[int] | None, *, logs: bool) -> bool:
+    """Run one seed, with the logs of all relays if they are wanted. Returns True if no invariant was broken."""
+    if logs:
+        structlog.configure(processors=[structlog.processors.format_exc_info, _render])
+    trial = plan_experiment(seed, logs=logs).run(only)
+    if trial.broken:
+        report(seed, trial, shrink=only is None and not logs)
+    else:
+        print(f"seed {seed}: {len(trial.faults)} faults, {trial.accepted} messages, no invariant broken")
+    return not trial.broken
+
+
+def _render(_logger: object, _method: str, event: Any) -> str:
+    loop = asyncio.get_running_loop()
+    if getattr(loop, "ended", False):
+        raise structlog.DropEvent
+    fields = " ".join(f"{key}={value}" for key, value in event.items() if key != "event")
+    return f"{loop.time() - BEGIN_S - WARM_UP_S:8.3f} {getattr(loop, 'name', '-')} {event['event']} {fields}"
+
+
+def main() -> int:
+    """Run the bench."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--minutes", type=float, default=1.0, help="how long to search")
+    parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--first", type=int, default=1, help="the first seed of the search")
+    parser.add_argument("--seeds", type=int, help="stop after so many seeds")
+    parser.add_argument("--shrink", type=int, default=5, help="shrink the schedules of so many failures")
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--only", help="with --seed: the numbers of the faults to play, such as 2,5")
+    parser.add_argument("--logs", action="store_true", help="with --seed: print the logs of all relays")
+    arguments = parser.parse_args()
+    if arguments.seed is not None:
+        only = [int(number) for number in arguments.only.split(",")] if arguments.only else None
+        return int(not replay(arguments.seed, only, logs=arguments.logs))
+    return int(not run_search(arguments))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

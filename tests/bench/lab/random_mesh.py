@@ -1,0 +1,63 @@
+"""A cluster and its mail, chosen by a seed so that faults meet every path of a message.
+
+One host is the exit of a single relay, so that mail is transferred. Some recipients are deferred until the end, so that
+old mail meets every fault, and a few bounce. A message has up to three recipients in two classes.
+"""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.simulation import HostReply, Mesh
+from smtp_edge.simulation.search import Experiment
+
+DURATION_S = 25.0
+FAULTS_MIN, FAULTS_MAX = 6, 10
+MESSAGES = 50
+GONE, LATE = HostReply(550, recipient="gone*"), HostReply(450, recipient="late*", status="4.2.1")
+MAILBOXES, WEIGHTS = ("user", "late", "gone"), (85, 12, 3)
+INLINE_BYTES_MAX = 4000
+
+
+def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
+    """Return the mesh of a seed, with its mail."""
+    rng = random.Random(f"mesh {seed}")
+    names = "abcde"[: rng.choice((2, 2, 3, 3, 3, 4, 5))]
+    copies, takeover = rng.choice(((1, "majority"), (2, "majority"), (2, "majority"), (2, "alone")))
+    queue = QueueSettings(
+        copies=copies,
+        copies_takeover=takeover,
+        copies_missing=rng.choice(("accept", "accept", "defer")),
+        cut_through=rng.random() < 0.8,
+        inline_bytes_max=INLINE_BYTES_MAX,
+        in_doubt_hold_s=rng.choice((5.0, 30.0)),
+        retry_first_s=3.0,
+        retry_max_s=8.0,
+        connect_timeout_s=1.0,
+        attempt_timeout_s=rng.choice((3.0, 30.0)),
+        free_bytes_min=0,
+    )
+    mesh = Mesh(seed=seed, queue=queue, sample_s=0, logs=logs, gossip_delay_s=(0.001, rng.choice((0.001, 0.03))))
+    for host in ("common", "rare"):
+        mesh.host(host, replies=[GONE, LATE], reply_delay_s=rng.choice((0.0, 0.0, 0.3)))
+        mesh.answer(host, GONE, at=DURATION_S + 5)
+    rare, common = rng.choice(names), rng.sample(names, rng.randint(1, len(names)))
+    for name in names:
+        mesh.relay(name, exits=["rare"] * (name == rare) + ["common"] * (name in common))
+    mesh.route("rare", ["rare.test"], via=["rare"])
+    mesh.route("default", via=["common"])
+    entries = rng.sample(names, rng.randint(1, len(names)))
+    for _ in range(MESSAGES):
+        mailboxes = rng.choices(MAILBOXES, WEIGHTS, k=rng.choice((1, 1, 2, 3)))
+        to = [f"{box}{number}@{rng.choice(('rare', 'common'))}.test" for number, box in enumerate(mailboxes)]
+        size_bytes = 2 * INLINE_BYTES_MAX if rng.random() < 0.05 else 0
+        mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=rng.uniform(0, DURATION_S) * rng.choice((1, 0.4)))
+    return mesh
+
+
+def plan_experiment(seed: int, *, logs: bool = False) -> Experiment:
+    """Return the experiment of a seed."""
+    count = random.Random(f"count {seed}").randint(FAULTS_MIN, FAULTS_MAX)
+    return Experiment(partial(build_mesh, seed, logs=logs), count, DURATION_S)
