@@ -1,1 +1,1 @@
-"""Settings of a node: `node.toml` is read, checked, and compared with the version before a reload."""
+"""The settings of a node: reads and checks `node.toml`, and finds the changes at a reload."""

@@ -1,4 +1,4 @@
-"""Checks of a configuration across its keys and sections, and of the files that it names. Pure but for opening files.
+"""Checks a configuration across its keys and sections, and checks that the files it names can be read.
 
 A check that reads other sections than its own lists them in `depends_on`. Its result is dropped while one of those
 sections has errors of its own, so that a single typing error is not reported three times.
@@ -27,7 +27,7 @@ RESERVED_LISTENER_NAMES = ("mesh", "gossip", "admin", "metrics")
 
 
 def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
-    """Everything that keeps the configuration from being used; with `files`, unreadable files too."""
+    """Yield the errors that make a configuration unusable. With `files`, unreadable files are errors too."""
     yield from _check_names(settings)
     yield from _check_routes(settings)
     yield from _check_listen_addresses(settings)
@@ -46,7 +46,7 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
 
 
 def find_warnings(settings: Settings) -> Iterator[str]:
-    """Settings that work, but probably not as intended."""
+    """Yield a warning for each setting that works, but probably not as intended."""
     if not settings.listener:
         yield "there is no [[listener]]: this node accepts mail from peers only"
     yield from listener_checks.find_warnings(settings.listener, settings.auth, settings.access, settings.limits)
@@ -139,7 +139,7 @@ def _warn_routes(routes: tuple[RouteSettings, ...]) -> Iterator[str]:
 
 
 def _check_policies(settings: Settings) -> Iterator[Problem]:
-    """A route's policy must be possible to meet: by an exit of this node or, with transit, by one of another relay."""
+    """Check that each route's policy can be met by an exit of this node, unless the route allows transit."""
     terms = _terms_of_exits(settings)
     for number, route in enumerate(settings.route):
         key = f"route[{number}]"
@@ -162,14 +162,14 @@ def _warn_policies(settings: Settings) -> Iterator[str]:
 
 
 def _terms_of_exits(settings: Settings) -> dict[str, Terms]:
-    """Terms of exits, by the names that routes use."""
+    """Return the policy-relevant properties of each exit, by the name that routes use for it."""
     hosts = {host.name: build_terms(host) for host in settings.smart_host}
     hosts[MX_VIA] = Terms(tuple(sorted(settings.node.tags)), KEEPS_ANY_FLOOR)  # the delivering relay's tags count
     return hosts
 
 
 def _explain_refusals(hosts: Mapping[str, Terms], route: RouteSettings) -> str:
-    """Why the route's policy rules out each exit that it names; empty if it allows one, or if the route names none."""
+    """Explain why a route's policy excludes all of its exits. Empty if it allows one, or if there are none."""
     policy = build_policy(route)
     found = {name: policy.refuse_exit(hosts[name]) for name in route.via if name in hosts}
     if not found or None in found.values():
@@ -233,7 +233,7 @@ def _check_advertised(settings: Settings) -> Iterator[Problem]:
 
 
 def _check_reachable(key: str, address: str) -> Iterator[Problem]:
-    """What other nodes dial is a host with a port."""
+    """Check that an address that other nodes connect to is a host with a port."""
     try:
         endpoint = Endpoint.parse(address)
     except ValueError as error:
@@ -306,7 +306,7 @@ def _check_smart_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
 
 
 def _check_direct(settings: Settings) -> Iterator[Problem]:
-    """[[domain]], DNS, DANE, [[tls]] and reports."""
+    """Check the settings for direct delivery: [[domain]], DNS, DANE, [[tls]] and double bounces."""
     for number, domain in enumerate(settings.domain):
         if "*" in domain.name:
             yield Problem(f"domain[{number}].name", f"{domain.name!r} is a pattern; write a [[domain]] for each domain")

@@ -1,4 +1,4 @@
-"""Compares two configurations: which settings differ, and which of them need a restart. Pure.
+"""Compares two configurations: which settings differ, and which of them need a restart.
 
 limits.bad_commands_max          a key of a section
 smart_host[uplink-1].port        a key of a section with a name
@@ -20,7 +20,7 @@ from smtp_edge.config.section import Section, list_keys
 from smtp_edge.config.settings import Settings, SmartHostSettings
 
 RESTART = (
-    "node.name",  # stands on every line of the log and in the certificate
+    "node.name",  # it appears on every line of the log and in the certificate
     "node.data_dir",
     "node.workers",
     "queue.store",
@@ -34,7 +34,7 @@ RESTART = (
 """Settings that a running node cannot change."""
 NAMED = frozenset({"listener", "auth", "smart_host", "oauth", "route", "domain"})
 NO_FILES = frozenset({"node.data_dir"})
-"""Paths that are not read as files."""
+"""The settings whose paths are not read as files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,20 +42,20 @@ class ConfigurationDiff:
     """Names of the settings that differ."""
 
     live: tuple[str, ...] = ()
-    """Can be applied at once."""
+    """The changed settings that can be applied to a running node."""
     restart: tuple[str, ...] = ()
-    """Need a restart."""
+    """The changed settings that need a restart."""
 
 
 def compare(before: Settings, after: Settings) -> ConfigurationDiff:
-    """The settings that differ in `after`, in the order of the file's sections."""
+    """Return the settings that differ between two configurations, in the order of the sections."""
     found = list(_compare(before, after))
     later = tuple(name for name in found if _needs_restart(name))
     return ConfigurationDiff(tuple(name for name in found if name not in later), later)
 
 
 def hold_back(before: Settings, after: Settings) -> Settings:
-    """`after`, but with the current values of settings that need a restart."""
+    """Return `after` with the values of `before` for all settings that need a restart."""
     updates: dict[str, Any] = {}
     for name in RESTART:
         section, _, key = name.partition(".")
@@ -69,7 +69,7 @@ def hold_back(before: Settings, after: Settings) -> Settings:
 
 
 def find_files(settings: Settings) -> Mapping[str, Path]:
-    """Name of a setting -> the file (or folder of revocations) that it means."""
+    """Return the path of each file that the settings name, and of the revocations folder, by setting name."""
     found = {"cluster.revocations": settings.cluster.revocations_folder}
     for section in list_keys(Settings):
         found |= _files_of(section, getattr(settings, section))
@@ -132,7 +132,7 @@ def _compare_keys(name: str, old: Section, new: Section) -> Iterator[str]:
 
 
 def _find_meaning(section: Section, name: str) -> object:
-    """A value, and for a smart host's limit of connections also whom it is for."""
+    """Return the value to compare for a key. For a smart host's `connections_max`, include its scope."""
     if isinstance(section, SmartHostSettings) and name == "connections_max":
         return section.connections_max, section.shares_connections
     return getattr(section, name)

@@ -1,4 +1,4 @@
-"""Endpoints: where a service listens or is reached, as the configuration writes it. Pure, and light to import.
+"""Parses the addresses at which services listen or are reached. This module is quick to import.
 
 192.0.2.1:25    relay.example.org:25    [2001:db8::1]:25    unix:admin.sock
 """
@@ -22,15 +22,15 @@ class Endpoint:
     host: str = ""
     """A name, or an IP address without brackets; empty for a Unix socket."""
     port: int = 0
-    """0 = any free port, where a service listens."""
+    """The TCP port. For a listening service, 0 means any free port."""
     path: str = ""
-    """Of a Unix socket; empty for host and port."""
+    """The path of a Unix socket. Empty for a host and port."""
 
     @classmethod
     def parse(cls, text: str, *, default_port: int | None = None) -> Endpoint:
-        """Read `HOST:PORT`, `[IPV6]:PORT` or `unix:PATH`; with `default_port`, a host alone too.
+        """Parse `HOST:PORT`, `[IPV6]:PORT` or `unix:PATH`. With `default_port`, the port may be left out.
 
-        The text of its ValueError is for the person who wrote the address.
+        Raises ValueError with a message for the person who wrote the address.
         """
         if text.startswith(UNIX):
             if text == UNIX:
@@ -50,7 +50,7 @@ class Endpoint:
 
     @classmethod
     def find(cls, text: str) -> Endpoint | None:
-        """As `parse`; None for a text that is no endpoint."""
+        """Parse an endpoint, or return None if the text is not one."""
         try:
             return cls.parse(text)
         except ValueError:
@@ -71,27 +71,27 @@ class Endpoint:
 
     @property
     def is_wildcard(self) -> bool:
-        """It stands for all addresses of a machine: `0.0.0.0` or `::`."""
+        """True if the host is `0.0.0.0` or `::`, which stand for all addresses of a machine."""
         return self.address is not None and self.address.is_unspecified
 
     @property
     def is_local(self) -> bool:
-        """Only processes of this machine reach it."""
+        """True if only processes on this machine can reach the endpoint."""
         return bool(self.path) or is_loopback(self.host)
 
     def with_port(self, port: int) -> Endpoint:
-        """The same host with another port."""
+        """Return a copy of this endpoint with another port."""
         return replace(self, port=port)
 
     def dialled_locally(self) -> Endpoint:
-        """Where a process of this machine reaches what listens here: at loopback if it listens on all addresses."""
+        """Return the endpoint at which a local process reaches this listener: loopback in place of a wildcard."""
         if self.address is None or not self.is_wildcard:
             return self
         return replace(self, host="127.0.0.1" if self.address.version == 4 else "::1")
 
 
 def is_loopback(host: str) -> bool:
-    """True for names and addresses that only this machine reaches."""
+    """Return True if `host` is `localhost` or a loopback address."""
     if host == "localhost":
         return True
     try:
@@ -101,26 +101,26 @@ def is_loopback(host: str) -> bool:
 
 
 def needs_certificates(address: str) -> bool:
-    """True for an admin address that is reached over a network: both sides then show certificates of the cluster."""
+    """Return True if an admin address is not local, so that both sides must present cluster certificates."""
     endpoint = Endpoint.find(address)
     return endpoint is None or not endpoint.is_local
 
 
 def find_advertised(listen: str, advertise: str) -> str:
-    """Where operators on other nodes reach an admin service; empty if they cannot."""
+    """Return the address at which other machines reach an admin service, or an empty string if they cannot."""
     endpoint = Endpoint.find(listen)
     unreachable = endpoint is not None and (endpoint.is_local or endpoint.is_wildcard)
     return advertise or ("" if unreachable else listen)
 
 
 def find_fault(address: str) -> str:
-    """Why an address cannot be dialled; empty if it can."""
+    """Return the reason why no connection can be made to an address, or an empty string if it is valid."""
     endpoint = Endpoint.find(address)
     return "" if endpoint is not None and (endpoint.path or endpoint.port) else "expected unix:PATH or HOST:PORT"
 
 
 def _parse_ipv6(text: str) -> str:
-    """The address without its brackets; empty if it is none."""
+    """Return an IPv6 address without its brackets, or an empty string if the text is not one."""
     inner = text[1:-1] if text.startswith("[") and text.endswith("]") else text
     try:
         return inner if ip_address(inner).version == 6 else ""

@@ -1,7 +1,7 @@
-"""Names and addresses from the environment: `name = "${POD_NAME}"`. Pure.
+"""Expands environment variables in names and addresses, such as `name = "${POD_NAME}"`.
 
-Only keys that say who and where a node is are expanded (`KEYS`): containers of one image differ in nothing else, and a
-dollar sign has no other meaning in these values.
+Only the keys in `KEYS` are expanded. Containers of one image differ only in these, and a dollar sign has no other
+meaning in their values.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 
 
 def expand_environment(raw: dict[str, Any], environment: Mapping[str, str]) -> list[Problem]:
-    """Put values of the environment into a parsed configuration; variables that are not set are problems."""
+    """Expand the variables in a parsed configuration in place. Return a problem for each one that is unset."""
     problems = []
     for section, keys in KEYS.items():
         values = raw.get(section)

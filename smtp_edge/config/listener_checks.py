@@ -1,4 +1,4 @@
-"""Checks of listeners, AUTH and limits, and of access rules that contradict each other. Pure."""
+"""Checks listeners, AUTH and limits, and finds access rules that contradict each other."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from smtp_edge.config.types import Network
 OPEN_PREFIX = 0
 """Prefix length of the network that contains every address."""
 LINE_BYTES_MIN = 1000
-"""RFC 5321 section 4.5.3.1.6."""
+"""The line length that every server has to accept (RFC 5321 section 4.5.3.1.6)."""
 FAMILY = {"reject": "5", "defer": "4"}
 
 
 def find_problems(
     listeners: Sequence[ListenerSettings], auths: Sequence[AuthSettings], rules: Sequence[AccessSettings]
 ) -> Iterator[Problem]:
-    """Everything that keeps these sections from being used."""
+    """Yield the errors in the [[listener]], [[auth]] and [[access]] sections."""
     for number, listener in enumerate(listeners):
         yield from _check_tls(f"listener[{number}]", listener)
         yield from _check_auth(f"listener[{number}]", listener, [auth.name for auth in auths])
@@ -40,7 +40,7 @@ def find_warnings(
     rules: Sequence[AccessSettings],
     limits: LimitsSettings,
 ) -> Iterator[str]:
-    """Settings that work, but probably not as intended."""
+    """Yield a warning for each listener, AUTH or access setting that works, but probably not as intended."""
     for listener in listeners:
         yield from _warn_listener(listener, limits.overridden_by(listener.limits))
     used = {listener.auth for listener in listeners}
@@ -143,7 +143,7 @@ def _check_users(key: str, rule: AccessSettings, listeners: Sequence[ListenerSet
 
 
 def _check_reach(number: int, rules: Sequence[AccessSettings]) -> Iterator[Problem]:
-    """An earlier rule with another action that matches everything this one matches: the order must be wrong."""
+    """Report a rule that is never reached, because an earlier rule with another action matches all that it does."""
     for before, earlier in enumerate(rules[:number]):
         if _includes(earlier, rules[number]) and earlier.action != rules[number].action:
             text = (
@@ -163,7 +163,7 @@ def _warn_rule(number: int, rules: Sequence[AccessSettings]) -> Iterator[str]:
 
 
 def _warn_permit(key: str, rule: AccessSettings, listeners: Sequence[ListenerSettings]) -> Iterator[str]:
-    """A permit for foreign domains looks as if it allowed relaying to them, which it does not."""
+    """Warn about a permit rule for foreign domains, which looks as if it allowed relaying but does not."""
     if rule.action != "permit" or rule.user or not rule.recipient:
         return
     concerned = [listener for listener in listeners if not rule.listener or listener.name in rule.listener]
@@ -178,7 +178,7 @@ def _conditions(rule: AccessSettings) -> bool:
 
 
 def _includes(wide: AccessSettings, narrow: AccessSettings) -> bool:
-    """Everything that `narrow` matches is matched by `wide`."""
+    """Return True if `wide` matches everything that `narrow` matches."""
     return (
         (not wide.listener or (bool(narrow.listener) and set(narrow.listener) <= set(wide.listener)))
         and _includes_networks(wide.client, narrow.client)

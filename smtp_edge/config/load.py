@@ -1,11 +1,11 @@
-"""Loading a node's TOML file. All errors are reported at once, each with its key and how to correct it.
+"""Loads a node's TOML file. All errors are reported at once, each with its key and how to correct it.
 
     node.toml: queue.retry_first_s: must be greater than 0, not -1
     node.toml: queue.retry_frist_s: unknown key; did you mean retry_first_s?
 
 Paths are relative to the folder of the file. The checks across keys (`smtp_edge.config.checks`) run here too, so that a
-configuration that loads can be used. They need complete settings: for them, wrong values are replaced by defaults, and
-what they report about a section with such a value is dropped.
+configuration that loads can be used. Those checks need complete settings, so invalid values are replaced by defaults
+for them, and their findings about a section with an invalid value are dropped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ STAND_INS: dict[str, Any] = {"node": NodeSettings(name="x"), "name": "x", "via":
 
 
 class ConfigurationError(Exception):
-    """The configuration cannot be used; `str()` is one line for each error, with the file's name."""
+    """The configuration cannot be used. The message has one line for each error, with the file's name."""
 
     def __init__(self, path: Path, problems: list[Problem]) -> None:
         super().__init__("\n".join(f"{path}: {problem}" for problem in problems))
@@ -42,9 +42,9 @@ class ConfigurationError(Exception):
 
 
 def load_configuration(path: Path, *, files: bool = True) -> tuple[Settings, list[str]]:
-    """The settings of a file, and warnings. ConfigurationError lists all errors.
+    """Load a configuration file, and return its settings and warnings.
 
-    With `files`, the files that the configuration names must be readable.
+    With `files`, the files that the configuration names must be readable. Raises ConfigurationError with all errors.
     """
     raw = _read(path)
     if unset := expand_environment(raw, os.environ):
@@ -59,7 +59,7 @@ def load_configuration(path: Path, *, files: bool = True) -> tuple[Settings, lis
 
 
 def find_hostname(settings: Settings) -> str:
-    """The name in EHLO, Received and the greeting. May ask the DNS for the name of this machine."""
+    """Return the name for EHLO, Received and the greeting. May block on DNS to find this machine's name."""
     return settings.node.hostname or getfqdn()
 
 
@@ -82,7 +82,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _explain_toml(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """Names a character from a word processor in the line of the error."""
+    """Return a hint if the line of a TOML error has a typographic character, else an empty string."""
     place = _PLACE.search(str(error))
     lines = text.split("\n")
     found = find_typographic(lines[int(place[1]) - 1]) if place and int(place[1]) <= len(lines) else ""
@@ -90,7 +90,7 @@ def _explain_toml(text: str, error: tomllib.TOMLDecodeError) -> str:
 
 
 def _is_consequence(found: Problem, problems: list[Problem]) -> bool:
-    """True if a section that the check read has errors of its own, which may have caused this one."""
+    """Return True if a section that the check read has errors of its own, which may have caused `found`."""
     read = (_section_of(found.key), *found.depends_on)
     wrong = [_section_of(problem.key) for problem in problems]
     return any(section == part or section.startswith(f"{part}[") for section in wrong for part in read)
@@ -101,7 +101,7 @@ def _section_of(key: str) -> str:
 
 
 def _resolve_paths(value: Any, folder: Path) -> Any:
-    """Every path in it made absolute, from the folder of the file."""
+    """Return `value` with all of its relative paths resolved against `folder`."""
     match value:
         case Path():
             return folder / value

@@ -1,4 +1,4 @@
-"""Networks of clients: whether an address is in a list of them, and which addresses count as one client. Pure."""
+"""Matches client addresses against networks, and decides which addresses count as one client."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 
 CACHE_MAX = 10_000
-"""Answers remembered; past it the cache starts again, so that strangers cannot grow it."""
+"""Most addresses whose result is cached. The cache is cleared when full."""
 
 
 def parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """An address without its zone, IPv4-mapped ones as IPv4; None for anything else (a Unix socket)."""
+    """Parse an IP address, dropping its zone and unmapping IPv4-mapped ones. Return None for any other text."""
     try:
         parsed = ip_address(text.partition("%")[0])
     except ValueError:
@@ -21,18 +21,18 @@ def parse_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 class Networks:
-    """A list of networks. Remembers its answers: it is asked for every recipient."""
+    """A list of networks. It caches its answers, because it is consulted for every recipient."""
 
     def __init__(self, networks: Sequence[IPv4Network | IPv6Network]) -> None:
         self._networks = tuple(networks)
         self._answers: dict[str, bool] = {}
 
     def __bool__(self) -> bool:
-        """False if there is none."""
+        """Return True if the list has any network."""
         return bool(self._networks)
 
     def hold(self, address: str) -> bool:
-        """True if the address is in one of them; what is no address is in none."""
+        """Return True if `address` is a valid IP address in one of the networks."""
         if not self._networks:
             return False
         answer = self._answers.get(address)
@@ -46,14 +46,14 @@ class Networks:
 
 
 class ClientKeys:
-    """Addresses to the name of the client that they count for: those that share a prefix are one."""
+    """Maps addresses to the keys under which clients are counted. Addresses with one prefix share a key."""
 
     def __init__(self, prefix_v4: int, prefix_v6: int) -> None:
         self._shift_v4, self._shift_v6 = 32 - prefix_v4, 128 - prefix_v6
         self._keys: dict[str, str] = {}
 
     def key(self, address: str) -> str:
-        """`192.0.2.7`, `2001:db8:1:2::/64`; what is no address counts for itself."""
+        """Return the key of an address, such as `192.0.2.7` or `2001:db8:1:2::/64`. Any other text is its own key."""
         key = self._keys.get(address)
         if key is None:
             if len(self._keys) >= CACHE_MAX:

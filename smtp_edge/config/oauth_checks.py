@@ -1,4 +1,4 @@
-"""Checks of [[oauth]] and of the smart hosts that use it. Pure."""
+"""Checks the [[oauth]] sections and the smart hosts that use them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
 
 
 def find_problems(sections: Sequence[OAuthSettings], hosts: Sequence[SmartHostSettings]) -> Iterator[Problem]:
-    """Everything that keeps these sections from being used."""
+    """Yield the errors in the [[oauth]] sections and in the smart hosts' references to them."""
     names = [section.name for section in sections]
     for number, section in enumerate(sections):
         yield from _check_section(f"oauth[{number}]", section)

@@ -1,4 +1,4 @@
-"""Patterns of access rules: `*` stands for anything, case does not matter. Pure."""
+"""The patterns of access rules, in which `*` matches anything and case does not matter."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ EVERYTHING = "*"
 
 
 def compile_globs(patterns: Sequence[str]) -> re.Pattern[str] | None:
-    """Patterns in lower case as one expression; None if there is none."""
+    """Compile lower-case patterns into one regular expression. Return None if there are no patterns."""
     return re.compile("|".join(_translate(pattern) for pattern in patterns), re.DOTALL) if patterns else None
 
 
 def as_addresses(patterns: Sequence[str]) -> tuple[str, ...]:
-    """Patterns of addresses: one without `@` is a domain's, `<>` the null reverse-path."""
+    """Turn each pattern without `@` into one for all addresses of that domain. `<>` and `*` stay unchanged."""
     whole = (NULL_SENDER, EVERYTHING)
     return tuple(pattern if "@" in pattern or pattern in whole else f"*@{pattern}" for pattern in patterns)
 
 
 def covers(pattern: str, other: str) -> bool:
-    """True if `pattern` matches everything that `other` matches. Only a star in `pattern` matches one in `other`."""
+    """Return True if `pattern` matches everything that `other` matches."""
     return re.fullmatch(_translate(pattern), other, re.DOTALL) is not None
 
 

@@ -1,4 +1,4 @@
-"""An error in a configuration, as a value: the key, what is wrong with it, and how to correct it."""
+"""Describes an error in a configuration: the key, what is wrong with it, and how to correct it."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ class Problem:
     key: str
     text: str
     depends_on: tuple[str, ...] = ()
-    """Other sections that the check read: while one of them has errors, this one is not reported."""
+    """The other sections that the check read. This error is not reported while one of them has errors."""
 
     def __str__(self) -> str:
         return f"{self.key}: {self.text}" if self.key else self.text
 
 
 def suggest(wrong: str, known: Iterable[str], plural: str) -> str:
-    """`did you mean name?`, or `known keys: name, zone` if none is near."""
-    import difflib  # not kept in a node whose file is right
+    """Return a hint such as `did you mean name?`, or `known keys: name, zone` if no known word is similar."""
+    import difflib  # imported late, so that a node with a valid file never loads it
 
     words = sorted(known)
     near = difflib.get_close_matches(wrong, words, n=1, cutoff=0.5)

@@ -1,7 +1,7 @@
-"""From the configuration's routes, smart hosts and tags to what the router works with. Pure.
+"""Converts the configuration's routes, smart hosts and tags into the values that the router uses.
 
-A smart host promises TLS if its connections cannot do without: `starttls`, `implicit` and `dane` check the certificate,
-`encrypted` does not, and `opportunistic` goes on in the clear where there is none.
+A smart host promises a TLS level if its connections fail without it. `starttls`, `implicit` and `dane` promise a
+verified certificate, `encrypted` promises only encryption, and `opportunistic` promises nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from smtp_edge.config.patterns import as_addresses
 from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings
 
 TRACE_ROOM_BYTES = 2048
-"""What the trace fields of relays may add to a message on its way: a client's mail this near to a limit is above it."""
+"""The room left for the trace fields that relays add. A client's message must be this far below a limit."""
 LEVELS = {"none": TlsLevel.NONE, "encrypted": TlsLevel.ENCRYPTED, "verified": TlsLevel.VERIFIED}
 PROMISED = {
     "none": TlsLevel.NONE,
@@ -32,13 +32,13 @@ PROMISED = {
 
 
 def build_terms(host: SmartHostSettings) -> Terms:
-    """The properties of a smart host that policies check."""
+    """Return the properties of a smart host that route policies check."""
     promised = TlsLevel.VERIFIED if host.sink else PROMISED[host.tls]  # mail for a sink does not leave this machine
     return Terms(tuple(sorted(set(host.tags))), promised, host.size_bytes_max)
 
 
 def build_policy(route: RouteSettings) -> RoutePolicy:
-    """What a route asks of the ways of its mail."""
+    """Return the requirements that a route sets for the relays and exits of its mail."""
     return RoutePolicy(
         require_tags=tuple(sorted(set(route.require_tags))),
         forbid_tags=tuple(sorted(set(route.forbid_tags))),
@@ -48,18 +48,18 @@ def build_policy(route: RouteSettings) -> RoutePolicy:
 
 
 def build_table(settings: Settings) -> RouteTable:
-    """All routes."""
+    """Build the routing table from all [[route]] sections."""
     hosts = {host.name: build_terms(host) for host in settings.smart_host}
     return RouteTable([_build_rule(route, hosts) for route in settings.route])
 
 
 def build_router_settings(settings: Settings) -> RouterSettings:
-    """The router's constants, with those that the file sets."""
+    """Return the router's settings, with the values of [router] in place of the defaults."""
     return RouterSettings(**asdict(settings.router))
 
 
 def build_exits(settings: Settings) -> list[ExitHop]:
-    """The exits of this node that the file names: smart hosts, and domains with limits."""
+    """Return this node's configured exits: its smart hosts, and the domains with limits if it delivers directly."""
     hosts = [
         ExitHop(
             Hop.parse(f"{HopKind.SMART_HOST}:{host.name}"),
@@ -89,7 +89,7 @@ def build_exits(settings: Settings) -> list[ExitHop]:
 
 
 def find_other_machines(before: Settings, after: Settings) -> tuple[Hop, ...]:
-    """Smart hosts that are elsewhere now under the same name: what was measured of them is of no use."""
+    """Return the smart hosts that kept their name but changed their address, so that old measurements are void."""
     old = {host.name: _place(host) for host in before.smart_host}
     others = [host.name for host in after.smart_host if host.name in old and old[host.name] != _place(host)]
     return tuple(Hop(HopKind.SMART_HOST, name) for name in others)
@@ -100,7 +100,7 @@ def _place(host: SmartHostSettings) -> tuple[object, ...]:
 
 
 def limit_sizes(listeners: Iterable[ListenerSettings], table: RouteTable) -> list[ListenerSettings]:
-    """The listeners as they can keep their word: none takes mail that is too large for every exit of every route."""
+    """Return the listeners with their size limits lowered to the largest message that any exit takes."""
     largest = table.size_bytes_max() - TRACE_ROOM_BYTES
     if largest <= 0:
         return list(listeners)
@@ -108,7 +108,7 @@ def limit_sizes(listeners: Iterable[ListenerSettings], table: RouteTable) -> lis
 
 
 def find_classes(table: RouteTable, hop: Hop, waiting: Iterable[str]) -> tuple[str, ...]:
-    """Classes whose mail may move again when a hop is back; `waiting`: those that have mail here."""
+    """Return the classes whose mail may move again when a hop recovers. `waiting` are the classes with mail."""
     match hop.kind:
         case HopKind.PEER:
             return tuple(waiting)

@@ -1,14 +1,14 @@
-"""Tables of TOML files as immutable values, and the parser that makes them and names every mistake. Pure.
+"""Parses TOML tables into immutable values, and reports every mistake in them.
 
     class DnsSettings(Section):
         servers: tuple[Annotated[str, parse_server], ...] = ()
         timeout_s: Annotated[float, Meta(gt=0, le=60)] = 5
 
-A function in an annotation gets the value and returns what is stored; its ValueError is the sentence for the user.
-Only the parser checks: a section that code makes, or changes with `msgspec.structs.replace`, is taken as it is.
+A function in an annotation gets the value and returns what is stored. Its ValueError is shown to the user. Only the
+parser checks values: a section that code creates, or changes with `msgspec.structs.replace`, is not checked.
 
 msgspec describes the keys and checks their bounds. Its `convert` cannot do the whole job, as it stops at the first
-mistake. pydantic could, but would stay in every running node with an eighth of its memory.
+mistake. pydantic could, but it would take an eighth of the memory of every running node.
 """
 
 from __future__ import annotations
@@ -33,32 +33,32 @@ TRUTH = {
     **dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True),
     **dict.fromkeys(("0", "off", "f", "false", "n", "no"), False),
 }
-"""What templates write in quotes for true and false."""
+"""The strings that are accepted for true and false, because templates often write these in quotes."""
 REPLACED = {"xclient_networks": '[[sink]] with use = "xclient" and with = { networks = [...] }'}
-"""Keys of earlier releases -> what replaces them."""
+"""The replacement for each key of earlier releases that no longer exists."""
 _BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
 _ZEROS = re.compile(r"\.0+$")
 _WRONG: Any = object()
-"""In place of a value whose mistake has been recorded."""
+"""Stands for a value whose mistake has been recorded."""
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(msgspec.field,))  # subclasses are frozen, too
 class Section(msgspec.Struct, frozen=True):
-    """A table of a file. Unknown keys are mistakes."""
+    """A table of a TOML file. Unknown keys are errors."""
 
 
 class Explicit(Section, kw_only=True):
-    """A section in which a key that the file has means something else than its default does."""
+    """A section that records which keys the file sets, because setting a key differs from leaving its default."""
 
     given: frozenset[str] = frozenset()
-    """Names of the fields that the file sets. Not a key itself."""
+    """The names of the fields that the file sets. This field is not a key of the file."""
 
 
 S = TypeVar("S", bound=Section)
 
 
 class SectionError(ValueError):
-    """A table has mistakes; `problems` are all of them."""
+    """A table has errors, which are all listed in `problems`."""
 
     def __init__(self, problems: list[Problem]) -> None:
         super().__init__("\n".join(map(str, problems)))
@@ -67,12 +67,12 @@ class SectionError(ValueError):
 
 @functools.cache
 def list_keys(kind: type[Section]) -> Mapping[str, FieldInfo]:
-    """Key in the file -> its field, in the order of the class."""
+    """Return the fields of a section class by their keys in the file, in the order of the class."""
     return {item.encode_name: item for item in msgspec.structs.fields(kind) if item.name != "given"}
 
 
 def parse_section(kind: type[S], table: Mapping[str, Any]) -> S:
-    """The section that a table describes. SectionError."""
+    """Parse a table into a section. Raises SectionError."""
     section, problems = salvage_section(kind, table, {})
     if problems or section is None:
         raise SectionError(problems)
@@ -82,9 +82,10 @@ def parse_section(kind: type[S], table: Mapping[str, Any]) -> S:
 def salvage_section(
     kind: type[S], table: Mapping[str, Any], stand_ins: Mapping[str, Any]
 ) -> tuple[S | None, list[Problem]]:
-    """What is right in a table, and the mistakes. Wrong values are replaced by their defaults.
+    """Parse a table as far as possible, and return the section and the errors.
 
-    A required key has no default: it gets its value from `stand_ins`, or its whole section counts as wrong.
+    Invalid values are replaced by their defaults. A required key gets its value from `stand_ins`, and if it has none
+    there, its whole section counts as invalid.
     """
     parser = _Parser(stand_ins)
     section = parser.parse(kind, table, "")
@@ -97,7 +98,10 @@ class _Parser:
     problems: list[Problem] = field(default_factory=list)
 
     def parse(self, kind: Any, value: object, place: str) -> Any:
-        """The value as the annotation wants it, or `_WRONG`. `place` is its name in the file: `listener[0].tls`."""
+        """Convert a value to the type `kind`, or record the error and return `_WRONG`.
+
+        `place` is the value's name in the file, such as `listener[0].tls`.
+        """
         try:
             return self._convert(kind, value, place)
         except ValueError as error:
@@ -223,6 +227,6 @@ def _must_be(wanted: str, value: object) -> ValueError:
 
 
 def show_value(value: object) -> str:
-    """A value of the file for a sentence, cut if it is long."""
+    """Format a value from the file for an error message, and shorten it if it is long."""
     text = str(value).lower() if isinstance(value, bool) else repr(value)
     return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."

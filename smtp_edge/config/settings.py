@@ -1,6 +1,6 @@
 """The configuration of a node: one TOML file, checked as a whole.
 
-Every field has its unit, bounds and default; the comments in `deploy/node.example.toml` say what is traded for what.
+Every field has its unit, bounds and default; the comments in `deploy/node.example.toml` explain the trade-offs.
 Paths are relative to the folder of the file. Secrets are named by file, never written here.
 """
 
@@ -46,14 +46,14 @@ class NodeSettings(Section):
     """Name in EHLO, Received and the 220 banner; the machine's own name when empty."""
     zone: Name = "default"
     tags: Tags = ()
-    """What this relay is (a region, a provider), for the policies of routes on all nodes."""
+    """Labels of this relay, such as a region or a provider, which the route policies of all nodes can refer to."""
     data_dir: Path = Path("data")
     workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)] = 1
-    """Processes that share the client listeners; each is a relay of its own (workers.py)."""
+    """The number of processes that share the client listeners. Each is a relay of its own (workers.py)."""
 
 
 class ClusterSettings(Section):
-    """[cluster]: who belongs to it."""
+    """[cluster]: the certificates that prove membership of the cluster."""
 
     ca: Path = Path("ca.crt")
     certificate: Path = Path("node.crt")
@@ -65,7 +65,7 @@ class ClusterSettings(Section):
 
     @property
     def revocations_folder(self) -> Path:
-        """Where revocations are read, whether or not there is such a folder."""
+        """The folder from which revocations are read. It need not exist."""
         return self.revocations if self.revocations is not None else self.ca.parent / "revocations"
 
 
@@ -90,14 +90,14 @@ class SmartHostSettings(Explicit):
 
     name: Name
     host: Host = ""
-    """Name or address; or `socket`."""
+    """The host name or address. Leave it empty to use `socket` or `sink`."""
     port: Port = 25
     socket: Path | None = None
     """A Unix socket instead of host and port."""
     sink: str = ""
-    """Name of a [[sink]] on `deliver` instead: the mail ends here."""
+    """The name of a [[sink]] on `deliver` that receives the mail instead of a server."""
     elsewhere: bool = False
-    """An exit of other relays only, which routes here may name."""
+    """The host is an exit of other relays only, but the routes of this node may name it."""
     protocol: Literal["smtp", "lmtp"] = "smtp"
     tls: TlsWord = "opportunistic"
     """`encrypted` demands TLS with any certificate; `starttls` and `implicit` verify it by an authority, `dane` by
@@ -106,30 +106,30 @@ class SmartHostSettings(Explicit):
     user: Word = ""
     password_file: Path | None = None
     oauth: str = ""
-    """Name of an [[oauth]], instead of a password."""
+    """The name of an [[oauth]] section to log in with instead of a password."""
     source: tuple[Source, ...] = ()
     """Local addresses of connections, at most one of each family; empty = the system's choice."""
     helo: Hostname = ""
     """Name in EHLO; empty = node.hostname."""
     cost: Annotated[int, Meta(ge=0, le=1000)] = 0
-    """From `router.decision.BACKUP_COST` on the host is a backup."""
+    """The operator's cost of using this host. With `router.decision.BACKUP_COST` or more, the host is a backup."""
     backup: bool = False
     messages_per_minute: Annotated[int, Meta(ge=0)] = 0
-    """That it takes from the whole cluster; 0 = any number."""
+    """The rate at which the whole cluster may send to this host. 0 = no limit."""
     recipients_max: Annotated[int, Meta(ge=0)] = 0
-    """Of a transaction; 0 = as the host says. The others follow in further ones."""
+    """Most recipients in one transaction. The rest follow in further ones. 0 = the host's own limit."""
     tags: Tags = ()
     size_bytes_max: Annotated[int, Meta(ge=0)] = 0
-    """Larger messages never go there; 0 = any, else at least 65536."""
+    """Larger messages are never sent to this host. 0 = no limit; any other value is at least 65536."""
     reserve: Annotated[float, Meta(ge=0, le=0.9)] = 0.0
-    """Share of its capacity that planning leaves alone."""
+    """The fraction of the host's capacity that route planning leaves unused."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
-    """Of each node; a value in the file is for the whole cluster."""
+    """Most connections to this host. The default is for each node; a value in the file is for the cluster."""
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 1000
 
     @property
     def shares_connections(self) -> bool:
-        """The file limits the connections, and all nodes mean the same server: no sink or socket of their own."""
+        """True if `connections_max` is for the whole cluster: the file sets it, and the host is on the network."""
         return "connections_max" in self.given and bool(self.host)
 
 
@@ -141,10 +141,10 @@ class OAuthSettings(Section):
     client_id: Word = ""
     client_secret_file: Path | None = None
     refresh_token_file: Path | None = None
-    """Absent = client credentials."""
+    """A file with a refresh token. Without it, the client credentials grant is used."""
     scope: Word = ""
     command: tuple[str, ...] = ()
-    """Program with arguments that prints a token, instead of all that."""
+    """A program with arguments that prints a token, to use instead of a token endpoint."""
 
 
 class RouteSettings(Section):
@@ -155,17 +155,19 @@ class RouteSettings(Section):
     name: Name = "default"
     domains: tuple[Domain, ...] = ("*",)
     senders: tuple[Pattern, ...] = ()
-    """Reverse-paths for which the route is; empty = any."""
+    """The senders to which the route applies. Empty = any sender."""
     users: tuple[Pattern, ...] = ()
-    """Authenticated users for whom the route is; empty = any client. Other relays do not know the user, so such mail
-    leaves from this node."""
+    """The authenticated users to whom the route applies. Empty = any client.
+
+    Other relays do not know the user, so the mail of such a route leaves from this node.
+    """
     require_tags: Tags = ()
-    """An exit or relay that lacks one is outside: mail neither leaves by it nor passes through it."""
+    """Mail of this route neither leaves by an exit nor passes through a relay that lacks one of these tags."""
     forbid_tags: Tags = ()
     tls_min: Literal["none", "encrypted", "verified"] = "none"
-    """Smart hosts that promise less are outside; with `mx`, sessions with exchangers have it at least."""
+    """The lowest TLS level. Smart hosts that promise less are not used, and sessions with MX hosts must reach it."""
     transit: bool = True
-    """False: own exits only, never through other relays."""
+    """If false, mail leaves only by this node's own exits, and never through other relays."""
 
 
 class DnsSettings(Section):
@@ -174,33 +176,33 @@ class DnsSettings(Section):
     servers: tuple[Server, ...] = ()
     """Addresses of resolvers, asked in order; empty = those of /etc/resolv.conf."""
     timeout_s: Annotated[float, Meta(gt=0, le=60)] = 5
-    """For one question with all its repetitions."""
+    """The time limit for one DNS query, including its retries."""
     trust_ad: bool = False
     """The resolvers validate DNSSEC, and their answers cannot be changed on the way. DANE requires both."""
     cache_max: Annotated[int, Meta(ge=0, le=1_000_000)] = 10_000
-    """Answers remembered, as long as they say."""
+    """Most DNS answers that are cached. Each is kept for its TTL."""
 
 
 class DomainSettings(Section):
-    """[[domain]]: what the exchangers of one domain take from the whole cluster."""
+    """[[domain]]: limits on what the whole cluster sends to the MX hosts of one domain."""
 
     name: Domain
     messages_per_minute: Annotated[int, Meta(ge=0)] = 0
-    """0 = any number."""
+    """The rate at which the whole cluster may send to this domain. 0 = no limit."""
     recipients_max: Annotated[int, Meta(ge=0)] = 0
-    """Of a transaction; 0 = as they say."""
+    """Most recipients in one transaction. 0 = the MX host's own limit."""
     connections_max: Annotated[int, Meta(ge=0, le=1000)] = 0
-    """0 = `mx.connections_max` for each node."""
+    """Most connections from the whole cluster. With 0, each node may open `mx.connections_max`."""
 
 
 class MxSettings(Section):
-    """[mx]: delivery to the exchangers of a domain (`via = ["mx"]`)."""
+    """[mx]: direct delivery to the MX hosts of a domain (`via = ["mx"]`)."""
 
     port: Port = 25
     hosts_max: Annotated[int, Meta(ge=1, le=100)] = 10
-    """Exchangers tried in one attempt."""
+    """Most MX hosts that are tried in one attempt."""
     addresses_max: Annotated[int, Meta(ge=1, le=100)] = 20
-    """Addresses of all of them that are tried in one attempt."""
+    """Most addresses that are tried in one attempt, over all MX hosts."""
     family: Literal["any", "ipv4", "ipv6"] = "any"
     source: tuple[Source, ...] = ()
     """Local addresses of connections, at most one of each family; empty = the system's choice."""
@@ -209,25 +211,25 @@ class MxSettings(Section):
     own_names: tuple[Host, ...] = ()
     """Names of this machine in MX records, besides node.hostname."""
     refuse_networks: tuple[Network, ...] = tuple(ip_network(network) for network in LOCAL_NETWORKS)
-    """Addresses of exchangers that are never called."""
+    """Addresses of MX hosts in these networks are never connected to."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
-    """To the exchangers of one domain."""
+    """Most connections to the MX hosts of one domain."""
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 100
     dane: bool = True
     """Use TLSA records where `dns.trust_ad` allows it."""
 
 
 class TlsSettings(Section):
-    """[[tls]]: what the sessions with exchangers of some domains must have at least; the first match wins."""
+    """[[tls]]: the lowest TLS level for sessions with the MX hosts of some domains. The first match wins."""
 
     domains: tuple[Domain, ...]
     """Domains of recipients."""
     level: Literal["none", "opportunistic", "encrypted", "verified", "dane"]
     """`verified`: by an authority, DANE or MTA-STS; `dane`: by TLSA records only."""
     names: tuple[Host, ...] = ()
-    """Names of which the certificate must hold one (`*.example.org` allowed); empty = that of the exchanger."""
+    """The certificate must have one of these names (`*.example.org` is allowed). Empty = the MX host's name."""
     ca: Path | None = None
-    """PEM of the authority; absent = the system's."""
+    """A PEM file with the certificate authority. Without it, the system's authorities are used."""
 
 
 class OutboundSettings(Section):
@@ -243,21 +245,21 @@ class MtaStsSettings(Section):
 
     enabled: bool = True
     timeout_s: Annotated[float, Meta(gt=0, le=60)] = 10
-    """For fetching a policy; the first mail to a domain waits so long at most."""
+    """The time limit for fetching a policy, and so the longest wait of the first mail to a domain."""
     policies_max: Annotated[int, Meta(ge=1, le=1_000_000)] = 10_000
-    """Domains remembered; beyond it those used least recently are forgotten."""
+    """Most domains whose policies are cached. The least recently used ones are dropped first."""
     port: Port = 443
     ca: Path | None = None
-    """PEM of the authority that policy hosts are verified by; absent = the system's."""
+    """A PEM file with the authority that verifies policy hosts. Without it, the system's authorities are used."""
 
 
 class DsnSettings(Section):
     """[dsn]: delivery status notifications."""
 
     return_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 1024 * 1024
-    """With RET=FULL, messages up to this size come back whole, of larger ones the header."""
+    """With RET=FULL, a bounce contains the whole message up to this size, and otherwise only its header."""
     double_bounces_to: str = ""
-    """Mailbox that gets reports which cannot be delivered to the sender; empty = they are logged and dropped."""
+    """The mailbox for bounces that cannot be delivered to the sender. Empty = they are logged and dropped."""
 
 
 class QueueSettings(Section):
@@ -267,11 +269,11 @@ class QueueSettings(Section):
     """Where mail waits: `postgresql://USER@HOST/DATABASE`; empty = in data_dir."""
     store_password_file: Path | None = None
     copies: Annotated[int, Meta(ge=1, le=2)] = 1
-    """On so many relays is waiting mail on disk before the client hears 250 (smtp_edge/copies)."""
+    """The number of relays that have a waiting message on disk before the client gets 250 (smtp_edge/copies)."""
     copies_missing: Literal["accept", "defer"] = "accept"
     """What happens to new mail while no other relay can keep a copy."""
     copies_takeover: Literal["majority", "alone"] = "majority"
-    """Whether the relay that has the copies needs others to hold their owner for dead."""
+    """Whether the relay with the copies takes over only if a majority considers their owner dead."""
     copies_zone: Literal["other", "same"] = "other"
     """The preferred zone of the relay that keeps the copies: "other" survives the loss of a site, "same" is faster."""
     inline_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 100 * 1024
@@ -287,23 +289,23 @@ class QueueSettings(Section):
     history_s: Seconds = 86400
     """Finished messages and transfer tokens are remembered this long."""
     history_max: Annotated[int, Meta(ge=0)] = 1_000_000
-    """At most this many of them are remembered."""
+    """Most finished messages that are remembered."""
     in_doubt_hold_s: Seconds = 30
     """After a lost final reply only the same next hop is tried for this long, if it comes back."""
     free_bytes_min: Annotated[int, Meta(ge=0)] = 64 * 1024 * 1024
-    """Below this free space on data_dir new mail is answered 452."""
+    """New mail gets 452 while data_dir has less free space than this."""
     memory_bytes_max: Annotated[int, Meta(ge=0)] = 0
-    """Resident memory above which new mail is answered 452; 0 = nine tenths of what the machine or its group allows."""
+    """New mail gets 452 above this resident memory. 0 = nine tenths of the machine's or the cgroup's limit."""
     entries_max: Annotated[int, Meta(ge=1)] = 1_000_000
     active_max: Annotated[int, Meta(ge=1)] = 2000
-    """Deliveries claimed at once; the rest wait on disk."""
+    """Most deliveries that are claimed at the same time. The rest wait on disk."""
     attempt_timeout_s: Annotated[float, Meta(gt=0)] = 300
-    """Of silence; a transaction that moves may take any time."""
+    """How long a next hop may be silent. A transaction that makes progress may take any time."""
     final_timeout_s: Annotated[float, Meta(gt=0)] = 600
-    """The same after the final dot, if that is longer."""
+    """How long a next hop may be silent after the final dot. It counts as at least `attempt_timeout_s`."""
     connect_timeout_s: Annotated[float, Meta(gt=0)] = 10
     greeting_timeout_s: Annotated[float, Meta(gt=0)] = 300
-    """For hosts that accept the connection and greet late."""
+    """The longest wait for the greeting of a host that accepts the connection and greets late."""
 
 
 class RouterSection(Section):
@@ -314,13 +316,13 @@ class RouterSection(Section):
     probe_interval_s: Annotated[float, Meta(gt=0)] = 60
     refused_first_s: Annotated[float, Meta(gt=0)] = 5
     refused_max_s: Annotated[float, Meta(gt=0)] = 45
-    """Pauses before a smart host that refuses sessions is asked again."""
+    """The first and the longest pause before a smart host that refuses sessions is tried again."""
     refused_domain_first_s: Annotated[float, Meta(gt=0)] = 10
     refused_domain_max_s: Annotated[float, Meta(gt=0)] = 900
-    """The same for the servers of a domain."""
+    """The first and the longest pause before the MX hosts of a domain that refuse sessions are tried again."""
     login_first_s: Annotated[float, Meta(gt=0)] = 60
     login_max_s: Annotated[float, Meta(gt=0)] = 3600
-    """Pauses between logins that fail."""
+    """The first and the longest pause after a failed login."""
 
 
 class AdminSettings(Section):
@@ -329,9 +331,9 @@ class AdminSettings(Section):
     listen: str = "unix:admin.sock"
     """`unix:PATH`, or host:port; anything but loopback demands a cluster certificate from the caller."""
     advertise: str = ""
-    """host:port under which other nodes' operators reach it; empty: as it listens, if that is no wildcard."""
+    """The host:port at which other machines reach the admin service. Empty = `listen`, unless that is a wildcard."""
     operators: tuple[str, ...] = ()
-    """Names or node ids of certificates that may order changes over the network; others may only look."""
+    """The names or node ids of certificates that may make changes over the network. Others may only read."""
 
 
 class MetricsSettings(Section):
@@ -349,11 +351,11 @@ class LogSettings(Section):
 
 
 class SinkSettings(Section):
-    """[[sink]]: a binding."""
+    """[[sink]]: one configured sink."""
 
     use: str
     name: str = ""
-    """Unique; empty = `use`, with a number if there are more of that."""
+    """A unique name. The default is the value of `use`, with a number if several sinks have that value."""
     rule: str = ""
     priority: Annotated[int, Meta(ge=0, le=32767)] = 24575
     timeout: str = ""
@@ -391,7 +393,7 @@ class Settings(Section):
 
 
 def sink_names(sections: Sequence[SinkSettings]) -> list[str]:
-    """What the bindings are called: as they say, or as they use, numbered from the second on."""
+    """Return the name of each sink: its `name`, or else its `use`, numbered from the second occurrence on."""
     names: list[str] = []
     for section in sections:
         name = section.name or section.use

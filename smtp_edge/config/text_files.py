@@ -1,4 +1,4 @@
-"""Text files as editors, Windows and spreadsheets save them. Every text file of an operator is read here.
+"""Reads the operator's text files, in the encodings in which editors, Windows and spreadsheets save them.
 
 saved as                                    read as
 UTF-8, with or without a byte-order mark    text
@@ -29,16 +29,16 @@ _TYPOGRAPHIC = {
 
 
 class TextFileError(ValueError):
-    """The file is not the text that it should be; `str()` continues a sentence that begins with its name."""
+    """A file does not have the expected text. The message continues a sentence that begins with its name."""
 
 
 def read_text(path: Path) -> str:
-    """The text of a file. OSError, TextFileError."""
+    """Read a text file. Raises OSError or TextFileError."""
     return decode_text(path.read_bytes())
 
 
 def read_password(path: Path) -> str:
-    """The single line of a file, without blanks around it. OSError, TextFileError."""
+    """Read the single line of a file, without surrounding whitespace. Raises OSError or TextFileError."""
     lines = read_text(path).strip().split("\n")
     if not lines[0]:
         raise TextFileError("is empty; it must hold nothing but the password")
@@ -48,7 +48,7 @@ def read_password(path: Path) -> str:
 
 
 def decode_text(raw: bytes) -> str:
-    """The text of a file's content. TextFileError names the cause."""
+    """Decode a file's content and convert its line ends to LF. Raises TextFileError."""
     encoding = find_encoding(raw)
     try:
         text = raw.decode(encoding)
@@ -63,7 +63,7 @@ def decode_text(raw: bytes) -> str:
 
 
 def find_encoding(raw: bytes) -> str:
-    """Python's name of the encoding, by the byte-order mark or the zeros of UTF-16; `utf-8` if neither is there."""
+    """Guess the encoding from the byte-order mark or the zero bytes of UTF-16. The default is `utf-8`."""
     for mark, encoding in _MARKS:
         if raw.startswith(mark):
             return encoding
@@ -76,7 +76,7 @@ def find_encoding(raw: bytes) -> str:
 
 
 def explain_pem(path: Path) -> str:
-    """Why OpenSSL cannot read a PEM file, if that is due to how it was saved; else empty."""
+    """Return why OpenSSL cannot read a PEM file if the cause is how it was saved, else an empty string."""
     try:
         raw = path.read_bytes()
         text = decode_text(raw)
@@ -93,5 +93,5 @@ def explain_pem(path: Path) -> str:
 
 
 def find_typographic(line: str) -> str:
-    """The first character that word processors put in place of a plain one, in words; empty if there is none."""
+    """Describe the first typographic quote or invisible character in a line. Empty if there is none."""
     return next((_TYPOGRAPHIC[character] for character in line if character in _TYPOGRAPHIC), "")

@@ -1,4 +1,4 @@
-"""Types of values in a configuration: names, networks, domains, patterns. Each parser explains what is wrong."""
+"""The types of configuration values, such as names, networks, domains and patterns, with their parsers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NAME_PATTERN = rf"^[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_CHARACTERS_MAX - 1}}}$"
 
 
 def parse_name(given: str) -> str:
-    """The name of a node, host, route or the like. ValueError."""
+    """Check and return the name of a node, smart host, route or similar item. Raises ValueError."""
     if not re.fullmatch(NAME_PATTERN, given):
         raise ValueError(
             f"{show_value(given)} is not a name; "
@@ -33,7 +33,7 @@ def parse_name(given: str) -> str:
 
 
 def parse_network(given: object) -> IPv4Network | IPv6Network:
-    """Read `192.0.2.0/24`, `2001:db8::/32` or one address. ValueError suggests what may have been meant."""
+    """Parse `192.0.2.0/24`, `2001:db8::/32` or one address. Raises ValueError with a suggested fix."""
     try:
         return ip_network(str(given))
     except ValueError:
@@ -46,14 +46,14 @@ def parse_network(given: object) -> IPv4Network | IPv6Network:
 
 
 def parse_domain(given: str) -> str:
-    """A domain in lower case, `*.example.org`, or `*`. ValueError."""
+    """Check a domain, `*.example.org` or `*`, and return it in lower case. Raises ValueError."""
     if not _DOMAIN.fullmatch(given):
         raise ValueError(f"{given!r} is not a domain; write example.org, *.example.org for all its subdomains, or *")
     return given.lower()
 
 
 def parse_host(given: str) -> str:
-    """A host name or address without port. ValueError."""
+    """Check and return a host name or address without a port. Raises ValueError."""
     if not given or not given.isprintable() or re.search(r"[\s/@]", given):
         raise ValueError(f"{given!r} is not a host name or address")
     if given.count(":") == 1 or given.startswith("["):
@@ -62,7 +62,7 @@ def parse_host(given: str) -> str:
 
 
 def parse_hostname(given: str) -> str:
-    """The name that a machine uses in SMTP; empty for this machine's own. ValueError if it is not a valid host name."""
+    """Check and return the name that a machine uses in SMTP, which may be empty. Raises ValueError."""
     if given and (len(given) > 255 or not _HOSTNAME.fullmatch(given)):
         raise ValueError(
             f"{given!r} is not a host name; write mx1.example.org, and international names in their xn-- form"
@@ -71,7 +71,7 @@ def parse_hostname(given: str) -> str:
 
 
 def parse_database_url(given: str) -> str:
-    """A PostgreSQL URL as libpq reads it, without a password, or an empty text. ValueError."""
+    """Check and return a PostgreSQL URL without a password, or an empty string. Raises ValueError."""
     if not given:
         return given
     url = urlsplit(given)
@@ -83,28 +83,28 @@ def parse_database_url(given: str) -> str:
 
 
 def parse_word(given: str) -> str:
-    """A text of one line without control characters. ValueError."""
+    """Check and return one line of text without control characters. Raises ValueError."""
     if not given.isprintable():
         raise ValueError(f"{given!r} contains a control character")
     return given
 
 
 def parse_tag(given: str) -> str:
-    """A tag. ValueError."""
+    """Check and return a tag of a relay or smart host. Raises ValueError."""
     if not _TAG.fullmatch(given):
         raise ValueError(f"{given!r} is not a tag; use up to 32 of a-z 0-9 . _ - and begin with a letter or digit")
     return given
 
 
 def parse_pattern(given: str) -> str:
-    """A pattern in lower case, `*` for anything. ValueError."""
+    """Check a pattern, in which `*` matches anything, and return it in lower case. Raises ValueError."""
     if not given or not given.isprintable() or " " in given:
         raise ValueError(f"{given!r} is not a pattern; write it like ann@example.org, *@example.org or *.example.org")
     return given.lower()
 
 
 def parse_server(given: str) -> str:
-    """A DNS server as address or `ADDRESS:PORT`. ValueError."""
+    """Check and return a DNS server, given as `ADDRESS` or `ADDRESS:PORT`. Raises ValueError."""
     server = Endpoint.parse(given, default_port=DNS_PORT)
     if server.address is None or not server.port:
         raise ValueError(f"{given!r} is not an IP address; write 127.0.0.1, 127.0.0.1:5353 or [::1]:5353")
@@ -112,28 +112,28 @@ def parse_server(given: str) -> str:
 
 
 def parse_dialled(given: str) -> str:
-    """`HOST:PORT` of a service on a network; empty for none. ValueError."""
+    """Check and return the `HOST:PORT` of a network service, or an empty string. Raises ValueError."""
     if given and (Endpoint.parse(given).path or not Endpoint.parse(given).port):
         raise ValueError(f"{given!r} cannot be dialled; write HOST:PORT")
     return given
 
 
 def parse_status(given: str) -> str:
-    """The enhanced status code of a refusal (RFC 3463), or an empty text. ValueError."""
+    """Check and return the enhanced status code of a refusal (RFC 3463), or an empty string. Raises ValueError."""
     if given and not _STATUS.fullmatch(given):
         raise ValueError(f"{show_value(given)} is not a status code; write it like 5.7.1 or 4.7.1")
     return given
 
 
 def parse_reply_text(given: str) -> str:
-    """What a reply says after its codes. ValueError."""
+    """Check and return the text of an SMTP reply, which is one line of ASCII. Raises ValueError."""
     if not (given.isascii() and given.isprintable()) or len(given) > REPLY_CHARACTERS_MAX:
         raise ValueError(f"must be one line of at most {REPLY_CHARACTERS_MAX} characters of ASCII")
     return given
 
 
 def parse_source(given: str) -> str:
-    """A local IP address. ValueError."""
+    """Check an IP address and return it in its normal form. Raises ValueError."""
     try:
         return str(ip_address(given))
     except ValueError:
@@ -155,5 +155,5 @@ Server = Annotated[str, parse_server]
 Port = Annotated[int, Meta(ge=1, le=65535)]
 TlsWord = Literal["none", "opportunistic", "encrypted", "starttls", "dane", "implicit"]
 LOCAL_NETWORKS = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/127", "fe80::/10", "ff00::/8")
-"""No exchanger of another domain is here: unspecified, loopback, link-local, multicast and reserved addresses."""
+"""Addresses that no foreign MX host can have: unspecified, loopback, link-local, multicast and reserved."""
 Pattern = Annotated[str, parse_pattern]

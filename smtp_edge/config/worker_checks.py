@@ -18,13 +18,13 @@ from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
 
 MEMORY_BYTES_MIN = 128 * 1024 * 1024
-"""What one process needs."""
+"""The memory that one process needs."""
 SECTIONS_PER_WORKER = ("gossip", "mesh", "metrics", "admin")
 """Sections whose `listen` is different for each worker."""
 
 
 def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
-    """What keeps several workers from running side by side; with `files`, missing certificates too."""
+    """Yield the errors that keep several workers from running together. `files` also checks their certificates."""
     if settings.node.workers == 1:
         return
     yield from _check_name(settings)
@@ -36,7 +36,7 @@ def find_problems(settings: Settings, *, files: bool) -> Iterator[Problem]:
 
 
 def find_warnings(settings: Settings) -> Iterator[str]:
-    """Limits too small to be divided among the workers."""
+    """Yield a warning for each connection limit that is too small to be divided among the workers."""
     count = settings.node.workers
     for host in settings.smart_host:
         if host.connections_max < count and not host.elsewhere:
@@ -54,7 +54,7 @@ def _check_name(settings: Settings) -> Iterator[Problem]:
 
 
 def _check_any_port(settings: Settings) -> Iterator[Problem]:
-    """Port 0 is a different port for each process, so workers could not share or find it."""
+    """Refuse port 0, which gives each process another port, so that workers could not share or find it."""
     sections = [("gossip", settings.gossip.listen)]
     sections += [(f"listener[{number}]", listener.listen) for number, listener in enumerate(settings.listener)]
     for section, listen in sections:
@@ -64,7 +64,7 @@ def _check_any_port(settings: Settings) -> Iterator[Problem]:
 
 
 def _check_ports(settings: Settings) -> Iterator[Problem]:
-    """Ports of the further workers; those of the first one are checked like all other addresses."""
+    """Check the ports of all workers but the first, whose ports are checked like any other address."""
     count = settings.node.workers
     first = {section: endpoint for section in SECTIONS_PER_WORKER if (endpoint := _find_listen(settings, section))}
     used = [
@@ -91,13 +91,13 @@ def _check_ports(settings: Settings) -> Iterator[Problem]:
 
 
 def _find_listen(settings: Settings, section: str) -> Endpoint | None:
-    """None for a Unix socket, for port 0, and for a text that is no address: other checks report that."""
+    """Return the TCP endpoint of a section, or None for a Unix socket, port 0 or an invalid address."""
     endpoint = Endpoint.find(str(getattr(settings, section).listen))
     return endpoint if endpoint is not None and endpoint.port else None
 
 
 def _collide(one: Endpoint, other: Endpoint) -> bool:
-    """Two processes cannot listen on both."""
+    """Return True if two processes cannot listen on these two endpoints at the same time."""
     return one.port == other.port and (one.host == other.host or one.is_wildcard or other.is_wildcard)
 
 
@@ -109,7 +109,7 @@ def _check_memory(settings: Settings) -> Iterator[Problem]:
 
 
 def _check_identities(settings: Settings) -> Iterator[Problem]:
-    """Each worker needs a certificate and a key that no other worker has."""
+    """Check that each worker has a certificate, and a key that no other worker has."""
     cluster = settings.cluster
     missing = find_missing(settings)
     if missing:
@@ -134,7 +134,7 @@ def _check_identities(settings: Settings) -> Iterator[Problem]:
 
 
 def find_missing(settings: Settings) -> list[Path]:
-    """Missing certificates and keys of all workers but the first."""
+    """Return the missing certificate and key files of all workers but the first."""
     files = settings.cluster.certificate, settings.cluster.key
     paths = [number_file(file, number) for number in range(2, settings.node.workers + 1) for file in files]
     return [path for path in paths if not os.path.isfile(path)]

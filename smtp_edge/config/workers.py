@@ -1,4 +1,4 @@
-"""Workers: several processes with one configuration, to use all cores of a machine. Pure.
+"""Workers: several processes with one configuration, to use all cores of a machine.
 
 `[node] workers = N`: each worker is a member of the cluster with its own queue, certificate, gossip and mesh listener.
 Workers share only the addresses of the client listeners (SO_REUSEPORT: the kernel gives each new connection to one of
@@ -62,11 +62,11 @@ class Worker:
 
     @property
     def retiring(self) -> bool:
-        """It has been removed from the configuration, and still has mail."""
+        """True if the worker has been removed from the configuration and only drains its queue."""
         return self.number > self.count
 
     def derive(self, settings: Settings) -> Settings:
-        """The settings of this worker, from those of the node. `node.workers` stays as it is."""
+        """Derive this worker's settings from those of the node. `node.workers` stays unchanged."""
         if (self.number, self.count) == (1, 1):
             return settings
         shared = share(settings, self.count)
@@ -90,26 +90,29 @@ class Worker:
         )
 
     def name_of(self, node: str) -> str:
-        """`mx1-2` for the node mx1; one of one process is called as it always was."""
+        """Return this worker's name, such as `mx1-2` for the node mx1. A single worker has the node's name."""
         return node if (self.number, self.count) == (1, 1) else f"{node}-{self.number}"
 
     def queue_name(self, name: str) -> str:
-        """Name of its queue in a shared database, from its own node.name: that of worker 1 never has a number."""
+        """Return the name of this worker's queue in a shared database, given the worker's own name.
+
+        The queue of worker 1 never has a number.
+        """
         return name.removesuffix("-1") if self.number == 1 and self.count > 1 else name
 
     def data_dir(self, settings: Settings) -> Path:
-        """Where its queue and state are."""
+        """Return the folder with this worker's queue and state."""
         return worker_folder(settings.node.data_dir, self.number)
 
     def _siblings(self, settings: Settings) -> Iterator[str]:
-        """Where other workers of this machine reach its gossip."""
+        """Yield the gossip addresses of the other workers on this machine."""
         for number in range(1, self.count + 1):
             if number != self.number:
                 listen = Endpoint.parse(move_port(settings.gossip.listen, number - 1))
                 yield str(listen.dialled_locally())
 
     def _admin_listen(self, settings: Settings) -> str:
-        """A path outside of data_dir gets the worker's number."""
+        """Return this worker's admin address. A Unix socket outside data_dir gets the worker's number."""
         listen = settings.admin.listen
         if not listen.startswith("unix:"):
             return move_port(listen, self.number - 1)
@@ -121,7 +124,7 @@ class Worker:
 
 
 def list_workers(count: int) -> list[Worker]:
-    """All workers of a node."""
+    """Return all workers of a node that has `count` of them."""
     return [Worker(number, count) for number in range(1, count + 1)]
 
 
@@ -129,7 +132,7 @@ def list_workers(count: int) -> list[Worker]:
 
 
 def share(settings: Settings, count: int) -> Settings:
-    """The settings with one worker's part of each limit in `SHARED`: rounded up, so never less than one. 0 stays 0."""
+    """Return the settings with one worker's part of each limit in `SHARED`. Parts are rounded up, and 0 stays 0."""
     updates: dict[str, Any] = {}
     for section, keys in SHARED.items():
         value = getattr(settings, section)
@@ -146,7 +149,7 @@ def share(settings: Settings, count: int) -> Settings:
 
 
 def _share_own_limits(listener: Any, count: int) -> Any:
-    """The limits that a listener sets itself."""
+    """Return a listener with one worker's part of the limits that the listener sets itself."""
     own = listener.limits
     if own is None:
         return listener

@@ -1,1 +1,1 @@
-"""How a machine becomes a member with one command, and how members renew their certificates by themselves."""
+"""Lets a machine join the cluster with one command, and lets members renew their certificates automatically."""

@@ -1,7 +1,7 @@
-"""The authority on the network: it lets in nodes that hold an invitation, and renews the certificates of members.
+"""The network service of the certificate authority, which admits invited nodes and renews members' certificates.
 
-It runs where ca.key is, for as long as it is needed, and nowhere else: relays never hold the key. One TLS connection is
-one exchange of JSON lines:
+The service runs only on the machine that has ca.key, and only for as long as it is needed. Relays never hold the key.
+Each TLS connection carries one exchange of JSON lines:
 
     authority   {"authority": its certificate}
     node        {"request": "join", "payload": "...", "proof": "..."}        a new node, without a certificate
@@ -35,19 +35,19 @@ from smtp_edge.enrollment.invitation import Invitation, build_proof, is_proof
 
 MESSAGE_BYTES_MAX = 1024 * 1024
 EXCHANGE_MAX_S = 10.0
-"""For a whole exchange, the handshake included."""
+"""The time limit for a whole exchange, including the TLS handshake."""
 CONNECTIONS_MAX = 64
 WORKERS_MAX = 64
 NODE, AUTHORITY = "node", "authority"
-"""The sides of an exchange, for proofs."""
+"""The names of the two sides of an exchange, as they appear in proofs."""
 
 
 class AuthorityError(Exception):
-    """The authority cannot serve; `str()` says why."""
+    """The authority's service cannot start. The message gives the reason."""
 
 
 class RefusedError(Exception):
-    """The caller gets this sentence, and nothing else."""
+    """A request is refused. The message is all that the caller is told."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,29 +55,29 @@ class ClusterPart:
     """Settings that a new node gets with its certificate."""
 
     join: Sequence[str] = ()
-    """host:port of gossip of nodes that are there."""
+    """The gossip addresses (host:port) of existing nodes."""
     renew_at: str = ""
-    """host:port where its certificate will be renewed."""
+    """The address (host:port) at which the new node renews its certificate."""
     clients: Sequence[str] = ()
-    """Networks that may relay."""
+    """The networks whose clients may relay."""
     shared: Mapping[str, Any] = field(default_factory=dict)
-    """Sections of node.toml (`shared_settings`)."""
+    """The sections of node.toml that all relays share (see `shared_settings`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class IssuedCertificate:
-    """A certificate that was given out."""
+    """A certificate that the authority has issued."""
 
     name: str
     node_id: NodeId
     client: str
-    """Address of the machine that asked."""
+    """The address of the machine that requested the certificate."""
     renewed: bool
     not_after: datetime
 
 
 class AuthorityService:
-    """Serves until `run` ends: at the end of the invitation, when it is used up, or never without one."""
+    """Answers requests to join and to renew. With an invitation, it stops when that expires or is used up."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class AuthorityService:
         self._server: asyncio.Server | None = None
 
     async def start(self, listen: Endpoint) -> Endpoint:
-        """Listen; the bound address. AuthorityError."""
+        """Start listening and return the bound address. Raises AuthorityError."""
         context = self._identity.server_context()
         context.verify_mode = ssl.CERT_OPTIONAL  # a new node has no certificate yet
         try:
@@ -118,7 +118,7 @@ class AuthorityService:
         return listen.with_port(self._server.sockets[0].getsockname()[1])
 
     async def run(self) -> bool:
-        """Serve. False if the invitation ended with places left."""
+        """Serve requests. Return True when the invitation is used up, or False when it expires first."""
         assert self._server is not None
         try:
             if self._invitation is None:
@@ -145,7 +145,7 @@ class AuthorityService:
                     self._on_refused(client, str(error))
                     answer = {"refused": str(error)}
                 await _write(writer, answer)
-        except (OSError, TimeoutError, ValueError) as error:  # it went away, was too slow, or sent too long a line
+        except (OSError, TimeoutError, ValueError) as error:  # disconnected, too slow, or a line too long
             self._on_refused(client, str(error) or "it was too slow")
         finally:
             writer.close()
@@ -163,7 +163,7 @@ class AuthorityService:
         raise RefusedError("the request is of a version of smtpmesh that is not known here")
 
     def _join(self, message: Mapping[str, Any], client: str) -> dict[str, Any]:
-        """Nothing is given, nor said, to a caller that does not know the secret."""
+        """Admit a new node. A caller that does not know the invitation's secret learns nothing but the refusal."""
         invitation, shown = self._invitation, self._identity.certificate_der
         payload = str(message.get("payload", ""))
         if invitation is None or not is_proof(message.get("proof"), invitation.secret, NODE, shown, payload):
@@ -192,7 +192,7 @@ class AuthorityService:
         return {"payload": answer, "proof": build_proof(invitation.secret, AUTHORITY, shown, answer)}
 
     def _admit(self, name: str, keys: object, client: str) -> list[str]:
-        """A certificate for each worker of the node."""
+        """Issue a certificate for each worker of a node. Raises RefusedError."""
         if not isinstance(keys, list) or not 1 <= len(keys) <= WORKERS_MAX:
             raise RefusedError(f"a node has 1 to {WORKERS_MAX} keys")
         names = [worker.name_of(name) for worker in list_workers(len(keys))]
@@ -212,7 +212,7 @@ class AuthorityService:
         return [pem.decode("ascii") for pem in made]
 
     async def _renew(self, certificate: bytes | None, client: str) -> dict[str, Any]:
-        """Issue a new certificate for the same key. The revocations are read each time, as there may be new ones."""
+        """Issue a new certificate for a member's key. The revocations are read each time, as there may be new ones."""
         at = self._clock()
         try:
             for body, _ in await asyncio.to_thread(load_revocations, self._revocations, self._identity):
@@ -227,7 +227,7 @@ class AuthorityService:
 
 
 def authority_id(authority: Authority) -> NodeId:
-    """What tokens call it."""
+    """Return the id by which invitation tokens name this authority."""
     return node_id_of(ssl.PEM_cert_to_DER_cert(authority.certificate_pem.decode("ascii")))
 
 
@@ -237,7 +237,7 @@ async def _write(writer: asyncio.StreamWriter, message: Mapping[str, Any]) -> No
 
 
 def _parse(line: bytes) -> Mapping[str, Any]:
-    """ValueError: no JSON object."""
+    """Parse a line as a JSON object. Raises ValueError."""
     message = json.loads(line or b"null")
     if not isinstance(message, dict):
         raise ValueError("it sent no request")

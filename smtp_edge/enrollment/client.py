@@ -1,6 +1,6 @@
-"""The node's side of an exchange with the authority (`authority_service`): join by a token, renew by a certificate.
+"""The node's side of an exchange with the authority: joining with a token, and renewing a certificate.
 
-Blocking: for commands, and for threads of a node.
+All functions block. They are called by commands, and by threads of a node.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from smtp_edge.enrollment.invitation import InvitationError, Token, build_proof,
 
 
 class UnansweredError(InvitationError):
-    """No server, or one with another protocol, is at the address."""
+    """Nothing answers at the address, or the server there speaks another protocol."""
 
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """What a new node was given; see `authority_service.ClusterPart`."""
+    """The certificates and settings that a new node received. See `authority_service.ClusterPart`."""
 
     name: str
     cluster: str
     certificates: Sequence[bytes]
-    """One for each key, PEM."""
+    """One certificate in PEM for each key."""
     ca: bytes
     join: Sequence[str]
     renew_at: str
@@ -42,10 +42,11 @@ class Admission:
 def join(
     token: Token, name: str, hostname: str, make_keys: Callable[[str, str], Sequence[bytes]], *, at: datetime
 ) -> Admission:
-    """Become a member. `make_keys`: public keys (PEM), given the cluster, and the local address by which it is reached.
+    """Join the cluster that `token` invites to. Raises InvitationError.
 
-    `make_keys` is called when the authority is known to be that of the token, and before anything is sent to it: it may
-    still refuse. InvitationError.
+    `make_keys` gets the cluster's name and the local address of the connection, and returns public keys in PEM. It is
+    called after the authority has been verified and before anything is sent, so it can still abort the join by raising
+    an exception.
     """
     if at >= token.ends_at:
         raise InvitationError(
@@ -54,7 +55,7 @@ def join(
         )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # the token is what both sides are known by
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # the token authenticates both sides
     with _talk(token.address, context) as (secured, stream):
         shown = secured.getpeercert(binary_form=True) or b""
         cluster = _check_authority(_read(stream), token, shown)
@@ -71,7 +72,7 @@ def join(
 
 
 def renew(address: str, identity: Identity, *, at: datetime) -> bytes:
-    """A new certificate (PEM) for the identity's own key, checked. InvitationError."""
+    """Obtain and check a new certificate (PEM) for the identity's key. Raises InvitationError."""
     with _talk(address, identity.client_context()) as (_, stream):
         _read(stream)
         _write(stream, {"request": "renew"})
@@ -87,7 +88,10 @@ def renew(address: str, identity: Identity, *, at: datetime) -> bytes:
 
 
 def _check_authority(greeting: Mapping[str, Any], token: Token, shown: bytes) -> str:
-    """The cluster, if the authority that the token names signed what the server showed. InvitationError."""
+    """Check that the token's authority signed the server's certificate, and return the cluster's name.
+
+    Raises InvitationError.
+    """
     try:
         der = certificate_der(str(greeting.get("authority", "")).encode())
         bundle = TrustBundle(ssl.DER_cert_to_PEM_cert(der).encode("ascii"))
@@ -129,7 +133,7 @@ def _read_admission(answer: Mapping[str, Any], keys: Sequence[bytes], at: dateti
 
 @contextmanager
 def _talk(address: str, context: ssl.SSLContext) -> Iterator[tuple[ssl.SSLSocket, BinaryIO]]:
-    """One exchange. UnansweredError."""
+    """Open a TLS connection to the authority for one exchange. Raises UnansweredError."""
     try:
         endpoint = Endpoint.parse(address)
         with (
@@ -139,7 +143,7 @@ def _talk(address: str, context: ssl.SSLContext) -> Iterator[tuple[ssl.SSLSocket
         ):
             yield secured, cast(BinaryIO, stream)
     except (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError, EOFError):
-        # It may close while a connection waits to be accepted.
+        # The service may close while a connection waits to be accepted.
         raise UnansweredError(
             f"nobody answers at {address}: the invitation was used, or its `smtpmesh invite` has ended; make a new one"
         ) from None
@@ -153,7 +157,11 @@ def _write(stream: BinaryIO, message: Mapping[str, Any]) -> None:
 
 
 def _read(stream: BinaryIO) -> Mapping[str, Any]:
-    """EOFError: it was closed. ValueError: no JSON object. InvitationError: a refusal, in the authority's words."""
+    """Read one message from the authority.
+
+    Raises EOFError if the connection is closed, ValueError if the line is not a JSON object, and InvitationError with
+    the authority's text if the message is a refusal.
+    """
     line = stream.readline(MESSAGE_BYTES_MAX)
     if not line:
         raise EOFError
@@ -166,5 +174,5 @@ def _read(stream: BinaryIO) -> Mapping[str, Any]:
 
 
 def _one_line(text: str) -> str:
-    """A sentence of another machine, for a terminal."""
+    """Shorten another machine's text and remove its control characters, so that it is safe to print."""
     return "".join(character for character in text if character.isprintable())[:500]

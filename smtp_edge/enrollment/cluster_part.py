@@ -1,4 +1,4 @@
-"""What a new node is given, read from the configuration of a node that is there."""
+"""Reads the settings that a new node is given from the configuration of an existing node."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ LOCAL_CLIENTS = ["127.0.0.0/8", "::1/128"]
 
 
 def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> tuple[ClusterPart, Endpoint]:
-    """Settings for new nodes, and the authority's address: `listen`, or gossip's host at `port`. ProvisionError.
+    """Return the settings for new nodes and the address that the authority listens on.
 
-    Without a configuration new nodes cannot join; renewals need none.
+    That address is `listen`, or else the gossip host with `port`. `config` is needed for joining but not for renewals.
+    Raises ProvisionError.
     """
     try:
         raw = tomllib.loads(read_text(config)) if config is not None else {}
@@ -50,7 +51,7 @@ def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> 
 
 
 def read_exits(config: Path) -> tuple[str, list[str]]:
-    """Where mail of a node leaves, as sections for another one, and the files that they name; empty without any."""
+    """Return a node's shared sections as TOML text, and the files that they name. Both are empty on errors."""
     try:
         shared = select_shared(tomllib.loads(read_text(config)))
     except (OSError, ValueError):
@@ -59,6 +60,6 @@ def read_exits(config: Path) -> tuple[str, list[str]]:
 
 
 def _find_clients(raw: dict[str, Any]) -> list[str]:
-    """Networks that may relay by the first listener."""
+    """Return the networks that may relay through the first listener."""
     listeners = raw.get("listener") or [{}]
     return [str(network) for network in listeners[0].get("allow_networks", LOCAL_CLIENTS)]

@@ -1,10 +1,10 @@
-"""An invitation: the token that the operator carries to a new machine, and which nodes it lets in. Pure.
+"""An invitation: the token that the operator carries to a new machine, and which nodes it admits. No I/O.
 
-    smi1-DIGITS@HOST:PORT     DIGITS in base32: 16 bytes that name the authority, 4 of its end, 16 of the secret
+    smi1-DIGITS@HOST:PORT     DIGITS in base32: the authority's id (16 bytes), the expiry (4), the secret (16)
 
-The token authenticates both sides. A new node sends nothing to an authority that the token does not name, and each side
-proves the secret over what it says and over the certificate of the TLS session: a third party in between can neither
-read the secret nor pass the messages on.
+The token authenticates both sides. A new node sends nothing to an authority that the token does not name. Each side
+proves that it knows the secret with an HMAC over its message and the server's TLS certificate, so a man in the middle
+can neither read the secret nor forward the messages.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ _TOKEN = re.compile(rf"{PREFIX}([a-z2-7]+)@([^\s@]+:\d{{1,5}})")
 
 
 class InvitationError(Exception):
-    """The invitation cannot be used; `str()` says why, and the way out."""
+    """The invitation cannot be used. The message gives the reason and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """What `smtpmesh invite` prints."""
+    """The invitation token that `smtpmesh invite` prints."""
 
     authority: NodeId
     """Hash of the authority's public key."""
     ends_at: datetime
     secret: bytes
     address: str
-    """host:port where the authority answers."""
+    """The address (host:port) at which the authority listens."""
 
     def __str__(self) -> str:
         ends = int(self.ends_at.timestamp()).to_bytes(END_BYTES, "big")
@@ -47,7 +47,7 @@ class Token:
 
     @classmethod
     def parse(cls, text: str) -> Token:
-        """InvitationError: it was not copied whole."""
+        """Parse a token. Raises InvitationError if it is incomplete or malformed."""
         match = _TOKEN.fullmatch(text.strip())
         digits = match[1].upper() if match is not None else ""
         try:
@@ -64,39 +64,39 @@ class Token:
 
 
 def build_proof(secret: bytes, side: str, certificate_der: bytes, payload: str) -> str:
-    """That `side` (`node` or `authority`) knows the secret, said `payload`, and saw this certificate of the server."""
+    """Return an HMAC that binds `payload` to the secret, the sender's `side` and the server's certificate."""
     said = b"\0".join((side.encode(), hashlib.sha256(certificate_der).digest(), payload.encode()))
     return hmac.new(secret, said, "sha256").hexdigest()
 
 
 def is_proof(proof: object, secret: bytes, side: str, certificate_der: bytes, payload: str) -> bool:
-    """Compared in constant time."""
+    """Return True if `proof` equals what `build_proof` returns. The comparison takes constant time."""
     expected = build_proof(secret, side, certificate_der, payload)
     return isinstance(proof, str) and hmac.compare_digest(expected.encode(), proof.encode("utf-8", "replace"))
 
 
 @dataclass(slots=True)
 class Invitation:
-    """Which nodes may join by one token."""
+    """Decides which nodes may join with one token."""
 
     secret: bytes
     names: str
-    """A name, or a pattern as `mx-*`."""
+    """The node name that is allowed, or a pattern such as `mx-*`."""
     nodes_max: int
     ends_at: datetime
     nodes_joined: int = 0
 
     @property
     def is_used_up(self) -> bool:
-        """True if no further node may join by it."""
+        """True if no further node may join with this invitation."""
         return self.nodes_joined >= self.nodes_max
 
     def choose_name(self, wanted: str, hostname: str) -> str:
-        """The name of a node that may wish for one, and else is called as its machine."""
+        """Return `wanted` if it is set. Otherwise return the invited name, or `hostname` if that is a pattern."""
         return wanted or (hostname if "*" in self.names else self.names)
 
     def find_refusal(self, name: str, at: datetime) -> str:
-        """Why a node of this name may not join now; empty if it may."""
+        """Return the reason why a node of this name may not join now, or an empty string if it may."""
         if at >= self.ends_at:
             return f"the invitation ended at {self.ends_at:%Y-%m-%d %H:%M} UTC; make a new one with `smtpmesh invite`"
         if self.is_used_up:

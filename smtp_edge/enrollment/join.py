@@ -1,4 +1,4 @@
-"""`smtpmesh join`: from a token to the files of a node that runs, on the new machine."""
+"""Implements `smtpmesh join`, which turns an invitation token into the files of a working node."""
 
 from __future__ import annotations
 
@@ -23,16 +23,17 @@ class JoinedNode:
     plan: NodePlan
     node_id: str
     files: Sequence[str]
-    """Named by the shared sections, and not sent: secrets and authorities."""
+    """The secret and CA files that the shared sections name. They are not sent, so the operator must copy them."""
     local_hosts: Sequence[str]
-    """Smart hosts at an address of the inviter's own machine."""
+    """The smart hosts with a loopback address, which meant the inviting machine."""
 
 
 def join_cluster(token: Token, plan: NodePlan, *, wanted_name: str, address: str, at: datetime) -> JoinedNode:
-    """Make the node of `plan`. InvitationError, ProvisionError: then nothing was written.
+    """Join a cluster and write the files of the node that `plan` describes.
 
-    `plan.name` is what the machine calls itself; `wanted_name` overrules the invitation. Without an `address`, the node
-    listens where it reaches the authority from.
+    `plan.name` is the machine's own name, and `wanted_name` overrides the name in the invitation. Without an `address`,
+    the node listens on the address from which it reaches the authority. Raises InvitationError or ProvisionError, and
+    has then written nothing.
     """
     keys: list[tuple[bytes, bytes]] = []
 
@@ -62,7 +63,7 @@ def join_cluster(token: Token, plan: NodePlan, *, wanted_name: str, address: str
 
 
 def is_member(plan: NodePlan) -> bool:
-    """There is a node in the folder, whole enough to be loaded."""
+    """Return True if the plan's folder has a node's files. Raises ProvisionError if it has only some of them."""
     files = (plan.folder / "node.toml", plan.folder / "ca.crt", plan.keys / "node.crt", plan.keys / "node.key")
     present = [path for path in files if path.exists()]
     if present and len(present) < len(files):

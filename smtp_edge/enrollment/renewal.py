@@ -1,4 +1,4 @@
-"""A running node renews its own certificate ahead of time, at the authority that `cluster.authority` names."""
+"""Renews the certificate of a running node before it expires, at the authority that `cluster.authority` names."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ from smtp_edge.enrollment.invitation import InvitationError
 log = structlog.get_logger()
 
 CHECK_S = 3600.0
-"""Between two looks at the certificate, and so between two attempts."""
+"""The time between two checks of the certificate, and therefore between two attempts to renew it."""
 DUE_SHARE = 1 / 3
-"""Of a certificate's life: with less than this left it is renewed."""
+"""A certificate is renewed when less than this fraction of its lifetime is left."""
 
 REMINDER = timedelta(days=1)
-"""Between two log lines that say that an operator has to renew it."""
+"""The time between two log lines that ask the operator to renew the certificate."""
 
 
 def find_end(certificate_pem: bytes) -> datetime:
-    """When a certificate expires."""
+    """Return the time at which a certificate expires."""
     return x509.load_pem_x509_certificate(certificate_pem).not_valid_after_utc
 
 
 def is_due(certificate_pem: bytes, at: datetime) -> bool:
-    """Less than a third of the certificate's life is left."""
+    """Return True if less than `DUE_SHARE` of the certificate's lifetime is left."""
     certificate = x509.load_pem_x509_certificate(certificate_pem)
     begins_at, ends_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     return ends_at - at < (ends_at - begins_at) * DUE_SHARE
 
 
 class CertificateRenewal:
-    """Looks once an hour. `on_renewed`: the identity holds a new certificate, and so does its file."""
+    """Checks the certificate every hour. `on_renewed` is called when the identity and its file have a new one."""
 
     def __init__(
         self,
@@ -54,13 +54,13 @@ class CertificateRenewal:
         self._reminded_at: datetime | None = None
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Check and renew the certificate periodically, until cancelled."""
         while True:
             await self.renew_if_due()
             await asyncio.sleep(CHECK_S)
 
     async def renew_if_due(self) -> bool:
-        """True if the certificate was renewed. What prevents it is logged, and tried again at the next look."""
+        """Renew the certificate if that is due, and return True if it was renewed. Failures are logged."""
         identity, cluster, at = self._identity, self._settings(), self._clock()
         if not is_due(identity.certificate_pem, at):
             return False
@@ -84,7 +84,7 @@ class CertificateRenewal:
 
 
 def _fetch(identity: Identity, authority: str, file: Path, at: datetime) -> Identity:
-    """The same identity with a new certificate, which is in its file already."""
+    """Obtain a new certificate, write it to `file`, and return an identity with it and the old key."""
     certificate = client.renew(authority, identity, at=at)
     fresh = Identity(identity.ca_pem, certificate, identity.key_pem)
     replace_file(file, certificate, mode=0o644)

@@ -1,8 +1,8 @@
-"""What a new node takes over from the configuration of one that is there: who may relay, and where mail leaves. Pure.
+"""Selects the sections of node.toml that a new node copies from an existing one, and formats them as TOML.
 
-Sections that decide routes must be equal on all relays, or mail waits where it need not. Files that they name
-(passwords, authorities) are not sent: the new node's operator is told which to bring. An exit that exists on one
-machine only, a sink or a Unix socket there, is known to the new node as an exit of other relays.
+The sections that decide routes must be equal on all relays, or mail waits needlessly. The password and CA files that
+they name are not sent, and the operator is told which ones to copy. A sink or Unix socket exists on one machine only,
+so the new node knows it as an exit of other relays.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Any
 
 SECTIONS = ("smart_host", "oauth", "route", "tls", "mx", "domain", "outbound", "mta_sts")
 LOCAL_KEYS = ("sink", "socket")
-"""Of a smart host: it is reached on that machine only."""
+"""The keys that mark a smart host as reachable from its own machine only."""
 FILE_KEYS = ("password_file", "client_secret_file", "refresh_token_file", "tls_ca", "ca")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def select_shared(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """The part of a parsed node.toml that every relay of the cluster needs."""
+    """Return the sections of a parsed node.toml that every relay of the cluster needs."""
     shared = {name: raw[name] for name in SECTIONS if name in raw}
     if "smart_host" in shared:
         shared["smart_host"] = [_share_host(host) for host in shared["smart_host"]]
@@ -34,13 +34,13 @@ def _share_host(host: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def find_files(shared: Mapping[str, Any]) -> list[str]:
-    """Files that the shared sections name."""
+    """Return the files that the shared sections name."""
     sections = [item for value in shared.values() for item in (value if isinstance(value, list) else [value])]
     return sorted({str(item[key]) for item in sections for key in FILE_KEYS if key in item})
 
 
 def build_toml(shared: Mapping[str, Any]) -> str:
-    """The sections as TOML text, a blank line after each."""
+    """Format the sections as TOML text, with a blank line after each."""
     return "".join(f"{line}\n" for line in _build_lines(shared))
 
 
@@ -58,7 +58,7 @@ def _key(name: str) -> str:
 
 
 def _value(value: object) -> str:
-    """JSON's strings, numbers and booleans are TOML's, but for DEL."""
+    """Format a value as TOML. Strings, numbers and booleans are written as in JSON, except that DEL is escaped."""
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items()) + "}"
     if isinstance(value, list):
