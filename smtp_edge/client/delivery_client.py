@@ -310,7 +310,7 @@ class DeliveryClient:
             return _no_exchanger(error, job)
         fault = _sum_up(faults)
         if wish is RequestedTls.REQUIRE and fault.kind is OutcomeKind.TLS_FAILED:
-            return _refused(NO_TLS if fault.remote else NO_REQUIRETLS, job, fault.reason)
+            return replace(_refused(NO_TLS if fault.remote else NO_REQUIRETLS, job, fault.reason), unable=True)
         return fault
 
     async def _reach(

@@ -62,6 +62,9 @@ class Outcomes:
             self._requeue(waiting)
             return None
         spared = awaits_exit = result.unable and hop.kind is not MX and self._has_untried_exit(waiting)
+        if awaits_exit and waiting.tries < MEMORY_ATTEMPTS_MAX and context.observer.has_alternative(waiting, hop):
+            self._try_elsewhere(attempt)  # the other exit may only have been busy
+            return None
         if result.unclear and not last:
             chosen = self._weigh_refusal(attempt, waited_since)
             if chosen in (Next.WAIT, Next.ELSEWHERE):

@@ -269,7 +269,7 @@ class RoutingShell:
 
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop) -> bool:
         """An exit other than this one, that has not refused the delivery, could take it: here, or at another relay."""
-        tried = (hop, *waiting.refused_by.values())
+        tried = (hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable))
         claim = waiting.claim
         return self._engine.has_alternative(claim.delivery.class_id, tried, self._now(), trace=claim.entry.trace)
 

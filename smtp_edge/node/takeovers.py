@@ -31,15 +31,15 @@ class Takeovers(OwnershipObserver):
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
         """Mail of a dead relay has become this one's."""
         parts = self._parts
-        if not done:
-            parts.counters.messages_taken_over += count
-            parts.dispatcher.note_unclaimed()
+        if done:
+            parts.counters.takeovers += 1
+            self._publish(f"took over {count} messages of {relay}")
             return
-        parts.counters.takeovers += 1
-        self._publish(f"took over {count} messages of {relay}")
+        parts.counters.messages_taken_over += count
         routes = {node.info.name: node.info.routes_digest for node in parts.gossip.snapshot().nodes}
         if routes.get(relay) != parts.table.digest():
-            parts.reclassifier.begin()
+            parts.reclassifier.begin()  # first, so that the mail is not routed by its old classes
+        parts.dispatcher.note_unclaimed()
 
     def shared(self, relay: str) -> None:
         """A dead relay's mail has new owners: see whether the transfers to it that are in doubt are among it."""

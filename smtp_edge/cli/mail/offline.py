@@ -56,6 +56,7 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     async def run() -> T:
         try:
             await store.open()
+            (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)  # first: the work may fail half way
             return await work(store)
         finally:
             await store.close()
@@ -63,7 +64,6 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     try:
         with for_owner_of(given.node.data_dir), warnings_only():
             result = asyncio.run(run())
-        (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)
     except (StoreError, OSError) as error:
         fail(str(error), EXIT_NOT_DONE)
     return result

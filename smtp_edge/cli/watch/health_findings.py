@@ -143,7 +143,7 @@ def _judge_routes(answer: Any, waiting: Mapping[str, int]) -> Iterator[Finding]:
     routes = {route.class_id: route for route in answer.routes}
     for class_id, count in waiting.items():
         route = routes.get(class_id)
-        if count and (class_id == UNROUTABLE or (route is not None and not has_way_out(route))):
+        if count and (class_id.startswith(UNROUTABLE) or (route is not None and not has_way_out(route))):
             yield Finding(CRITICAL, f"class {class_id}: {count} wait and have no way out")
     hops = [hop for route in answer.routes for hop in route.next_hops]
     refusing = (hop for hop in hops if hop.state == REFUSING and hop.verdict not in ELSEWHERE_VERDICTS)

@@ -112,6 +112,13 @@ def test_mail_without_a_way_out_is_critical(well: Served) -> None:
     assert line.startswith("SMTPMESH CRITICAL - relay-a: class default: 1 wait and have no way out; down: a, b | ")
 
 
+def test_mail_that_matches_no_route_is_critical(well: Served) -> None:
+    well.run(well.view.store.put(build_new("unroutable:gone.test"), claim=False))
+    code, line = check(well)
+    assert code == 2
+    assert line.startswith("SMTPMESH CRITICAL - relay-a: class unroutable:gone.test: 1 wait and have no way out")
+
+
 def test_deferred_mail_without_a_way_out_stays_critical(well: Served) -> None:
     """It waits on disk, and does not count for routing."""
     for hop in ("host:a", "host:b"):

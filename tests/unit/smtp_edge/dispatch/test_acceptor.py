@@ -79,6 +79,18 @@ async def test_full_disk_answers_452_and_stores_nothing(tmp_path: Path) -> None:
         assert bench.counters.accepted == 0
 
 
+@pytest.mark.parametrize(("step", "cut_through"), [("begin", True), ("put", False), ("_put", True)])
+async def test_a_bug_while_storing_is_answered_once_with_451(tmp_path: Path, step: str, cut_through: bool) -> None:
+    replies: list[Reply] = []
+    async with Bench(tmp_path, Ordered("host:a"), cut_through=cut_through) as bench:
+        bench.client.answer = lambda _hop, _job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (LATER,), LATER)
+        setattr(bench.store._cut if step == "_put" else bench.store, step, lambda *_, **__: 1 / 0)
+        bench.acceptor.receive(message(), replies.append)
+        assert replies == []
+        await until(lambda: bool(replies))
+    assert [reply.code for reply in replies] == [451]
+
+
 class Failing:
     def __init__(self, error: Exception) -> None:
         self.error = error

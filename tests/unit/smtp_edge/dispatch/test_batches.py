@@ -2,16 +2,21 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from router.choice.forwarding import NO_SLOT
-from router.decision import Hop
+from router.decision import Hop, OutcomeKind
+from smtp_edge.client.attempt import AttemptResult
+from smtp_edge.dispatch import outcome
+from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.queue import cut_through
+from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, Unreachable
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
-from tests.unit.smtp_edge.dispatch.fakes import Bench, ScriptedClient, accepted, message, until
+from tests.unit.smtp_edge.dispatch.fakes import Bench, ScriptedClient, message, until
 
 SLOTS = 2
 
@@ -40,7 +45,7 @@ class QuickClient(ScriptedClient):
 
     def send(self, target, job, on_result):
         self.attempts.append((target.hop.id, job))
-        self.open[job.queue_id] = lambda: on_result(accepted(target.hop.id, job))
+        self.open[job.queue_id] = lambda: on_result(self.answer(target.hop.id, job))
         return asyncio.get_running_loop().create_future()
 
 
@@ -146,3 +151,69 @@ async def test_a_message_that_has_just_come_can_be_taken_out(lane: Lane) -> None
     lane.receive(SLOTS + 1)
     taken = lane.dispatcher.take_out(lambda _claim: True)
     assert [waiting.key for waiting in taken] == [("Q00000000003", 0)]
+
+
+async def test_no_attempt_of_a_burst_begins_without_the_lease(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lane.store, "may_attempt", lambda queue_id: queue_id[-1] not in "13")
+    lane.receive(4)
+    await asyncio.sleep(0)
+    assert lane.sent == ["a2", "a4"]
+
+
+async def test_a_passing_message_gets_the_success_report_that_its_sender_asked_for(lane: Lane) -> None:
+    given = message()
+    envelope = Envelope("sue@o.test", (Recipient("ann@example.org", notify=Notify.SUCCESS),))
+    lane.acceptor.receive(replace(given, envelope=envelope), lambda reply: lane.replies.append(reply.line[-1]))
+    await asyncio.sleep(0)
+    lane.accept(1)
+    await until(lambda: len(lane.quick.attempts) == 2)
+    report = lane.quick.attempts[1][1]
+    assert (report.envelope.sender, report.envelope.recipients[0].address) == ("", "sue@o.test")
+    assert b"Action: relayed" in report.data.inline
+    assert lane.replies == ["1"]
+
+
+async def test_a_message_that_is_relayed_while_it_is_being_stored_ends(lane: Lane) -> None:
+    lane.receive(1)
+    await asyncio.sleep(0)
+    lane.store._cut._store_if_passing("Q00000000001")
+    lane.accept(1)
+    await until(lambda: lane.counters.relayed == 1 and lane.replies == ["1"])
+    assert (await lane.store.list(), lane.store.entries_count, lane.counters.passed) == ([], 0, 0)
+
+
+async def test_a_passing_message_that_the_hop_defers_is_stored(lane: Lane) -> None:
+    later = Reply(450, "later", "4.2.0")
+    lane.quick.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (later,), later)
+    lane.receive(1)
+    await asyncio.sleep(0)
+    lane.accept(1)
+    await until(lambda: lane.counters.deferred == 1)
+    assert (lane.replies, lane.counters.passed, lane.store.entries_count) == (["1"], 0, 1)
+
+
+@pytest.mark.parametrize("step", ["route", "send", "plan", "settle"])
+async def test_a_bug_in_one_message_of_a_turn_leaves_the_others_alone(
+    lane: Lane, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    owner, name = {
+        "route": (lane.sink, "choose"),
+        "send": (lane.quick, "send"),
+        "plan": (outcome, "plan_settlement"),
+        "settle": (lane.store, "settle_relayed"),
+    }[step]
+    real = getattr(owner, name)
+
+    def fail_for_the_first(*arguments, **named):
+        if "Q00000000001" in repr(arguments):
+            raise ZeroDivisionError
+        return real(*arguments, **named)
+
+    monkeypatch.setattr(owner, name, fail_for_the_first)
+    lane.receive(2)
+    await asyncio.sleep(0)
+    lane.accept(*[int(queue_id[1:]) for queue_id in lane.quick.open])
+    await until(lambda: sorted(lane.replies) == ["1", "2"] and lane.dispatcher.active_count == 0)
+    accepted_count = 1 if step in ("route", "send") else 2
+    assert (lane.counters.relayed, lane.counters.deferred) == (accepted_count, 2 - accepted_count)
+    assert lane.observer.busy == {"host:a": 0}

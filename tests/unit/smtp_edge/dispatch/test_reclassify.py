@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from router.choice.forwarding import NO_PATH
 from router.decision import OutcomeKind
 from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptResult
@@ -233,6 +234,52 @@ async def test_a_start_with_other_routes_looks_through_the_queue(tmp_path: Path)
         await until(lambda: bench.counters.relayed == 1)
         await routes.done()
         assert (tmp_path / FILE).read_text() == AFTER.digest()
+
+
+async def test_mail_that_is_being_claimed_during_a_round_gets_its_new_class(tmp_path: Path) -> None:
+    async with opened(tmp_path, ByClass("default", "org")) as (bench, routes):
+        claimed, looked = asyncio.Event(), asyncio.Event()
+        claim, page = bench.store.claim, bench.store.page
+
+        async def claim_slowly(*arguments: Any, **named: Any) -> list[Claim]:
+            claims = await claim(*arguments, **named)
+            if claims:
+                claimed.set()
+                await looked.wait()
+            return claims
+
+        async def page_and_tell(*arguments: Any) -> list[Claim]:
+            found = await page(*arguments)
+            asyncio.get_running_loop().call_soon(looked.set)
+            return found
+
+        bench.store.claim, bench.store.page = claim_slowly, page_and_tell  # type: ignore[method-assign]
+        new = build_new("default", addresses=("ann@example.org",), received_at=datetime.now(UTC))
+        await bench.store.put(new, claim=False)
+        bench.dispatcher.note_unclaimed()
+        await claimed.wait()
+        routes.change()
+        await until(lambda: bench.counters.relayed == 1)
+        history = await bench.store.history(new.entry.queue_id)
+        assert history is not None
+        assert history.deliveries[0].class_id == "org"
+
+
+async def test_mail_of_a_class_that_only_another_relay_knows_is_reclassified_without_a_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class OnlyDefault(Sink):
+        async def route(self, delivery: RouteRequest) -> Route | Unreachable:
+            return Route((NextHop("host:a"),)) if delivery.class_id == "default" else Unreachable(NO_PATH)
+
+    monkeypatch.setattr("smtp_edge.dispatch.scheduler.SWEEP_S", 0.01)
+    monkeypatch.setattr("smtp_edge.dispatch.scheduler.PARK_AFTER_S", 0.01)
+    async with Bench(tmp_path, OnlyDefault()) as bench:
+        new = build_new("inside", addresses=("ann@example.org",), received_at=datetime.now(UTC))
+        await bench.store.put(new, claim=False)
+        bench.dispatcher.note_unclaimed()
+        await until(lambda: bench.counters.relayed == 1)
+        assert sent_to(bench) == ["ann@example.org"]
 
 
 # -- the plan ----------------------------------------------------------------------------------------------------------

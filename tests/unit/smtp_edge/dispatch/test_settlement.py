@@ -320,3 +320,13 @@ def test_a_report_may_pass_through_peers() -> None:
     assert done is not None
     token = done.reports[0].deliveries[0].transfer_token
     assert parse_transfer({"XTOKEN": token}) is not None
+
+
+def test_a_permanent_refusal_by_a_host_that_refuses_all_mail_defers_and_bounces_nothing() -> None:
+    blocked, what = Reply(554, "client host blocked", "5.7.1"), claim()
+    result = AttemptResult(OutcomeKind.MESSAGE_REFUSED, (blocked,) * len(what.delivery.recipients), blocked)
+    done = plan_settlement(
+        what, HOST, result, tries=1, notes=(), reporting=REPORTING, at=AT, rng=random.Random(1), spared=True
+    )
+    assert done is not None
+    assert (done.state, done.recipients, done.reports) == (DeliveryState.DEFERRED, None, ())
