@@ -1,7 +1,7 @@
-"""Constants of the forwarding rule with their units and reasons. Try changes in the simulation first
-(`tests/bench/routing_evidence.py`).
+"""The constants of the forwarding rule, with their units and reasons.
 
-Constants of the estimators are in `router.links.estimators`.
+Try changes in the simulation first (`tests/bench/routing_evidence.py`). The estimators have their own constants in
+`router.links.estimators`.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class RouterSettings:
-    """The constants. All times are in seconds."""
+    """The constants of routing. All times are in seconds."""
 
     beta_messages: float = 12
     """Bias toward the destination: messages of backlog that one unit of rank is worth (6-25 safe in simulation)."""
     sideways_share: float = 0.25
-    """A peer that is no nearer must be emptier by this share of our backlog too: noise in a deep one is no gradient."""
+    """A peer that is no nearer must also have a backlog that is smaller by this share, since large backlogs fluctuate.
+    """
     hops_max: int = 25
     """Transfers between relays that one message may make; twice the number of relays where that is less."""
     window_max: int = 20
@@ -35,20 +36,21 @@ class RouterSettings:
     retry_max_s: float = 3
     """Longest pause before a dead hop is tried again. Short, because a trial is one connection and mail is waiting."""
     retry_smart_host_max_s: float = 0.8
-    """The same for a smart host: no gossip session shows that it is up again, and mail should leave within a second.
-    Shorter pauses find it sooner, but a hundred relays already try a dead host 125 times a second."""
+    """The longest pause before a dead smart host is tried again. No gossip session shows that it is back, and mail
+    should leave within a second. A shorter pause would be quicker, but a hundred relays already try a dead host 125
+    times a second."""
     refused_first_s: float = 5
     refused_max_s: float = 45
-    """Pauses before a smart host that refuses sessions is asked again. A session costs the host something; below a
-    minute, so that it is used again so soon after it takes mail again."""
+    """The first and the longest pause before a smart host that refuses sessions is retried. Sessions cost the host
+    something, but it should be used again within a minute after it accepts mail."""
     refused_domain_first_s: float = 10
     refused_domain_max_s: float = 900
-    """The same for the exchangers of a domain, which belong to others and may count connections."""
+    """The first and the longest pause before MX hosts that refuse sessions are retried. They may count connections."""
     login_first_s: float = 60
     login_max_s: float = 3600
     """Pauses between logins that fail. Providers lock accounts; a reload tries at once."""
     retry_jitter: float = 0.2
-    """Share of the pause by which it varies, so that relays do not knock in step."""
+    """The share by which a pause varies at random, so that relays do not retry in step."""
     trial_successes: int = 3
     """Successes in HALF_OPEN before the link is UP."""
     ramp_first: float = 0.1
@@ -58,19 +60,19 @@ class RouterSettings:
     stall_min_s: float = 1
     """If transactions in flight get no reply for this long, the hop is suspect and is probed."""
     stall_latencies: float = 10
-    """The same, in latencies of the hop, where that is longer."""
+    """The time until a stall as a multiple of the hop's latency, if that is longer than `stall_min_s`."""
     stall_bytes_per_s: float = 125_000
-    """Mail data in flight may take this long besides (1 Mbit/s)."""
+    """The slowest expected transfer of mail data (1 Mbit/s). The time until a stall grows accordingly."""
     trial_interval_s: float = 0.3
-    """Between probes of a HALF_OPEN or SUSPECT link."""
+    """The time between probes of a HALF_OPEN or SUSPECT link."""
     flap_penalty: float = 1000
-    """Added each time a link goes down."""
+    """The penalty that is added each time a link goes down."""
     flap_half_life_s: float = 60
     flap_suppress: float = 2000
     """Penalty above which a link gets one transaction at a time, until it is below `flap_reuse`."""
     flap_reuse: float = 750
     backlog_fresh_s: float = 1
-    """A neighbour's backlog from an acknowledgement counts before gossip's for this long."""
+    """For this long, a neighbour's backlog from an acknowledgement takes precedence over the one from gossip."""
     advertise_level: float = 0.1
     """Change of availability or reliability that is worth an advertisement."""
     report_fresh_s: float = 5
