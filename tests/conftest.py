@@ -23,9 +23,10 @@ from hypothesis import HealthCheck, settings
 
 from tests.steady_loop import SteadyLoop
 
-# Hypothesis would time each example, and fail on a busy machine.
-settings.register_profile("busy", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("busy")
+# No deadline, which a busy machine would miss. The examples are the same in each run unless you ask for new ones.
+settings.register_profile("explore", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("repeat", settings.get_profile("explore"), derandomize=True, database=None)
+settings.load_profile("repeat")
 # Where `rich` is installed, each traceback would show all variables and take up to a second.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 # Without cached bytecode, each run rewrites the assertions of all tests, and each node compiles the whole source.
