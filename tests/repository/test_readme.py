@@ -74,6 +74,7 @@ def test_the_readme_names_the_two_commands_first() -> None:
     assert [command.split()[2] for command in COMMANDS[:2]] == ["demo", "test"]
 
 
+@pytest.mark.slow
 def test_the_commands_for_an_own_cluster_work_in_order(desk: Path, smart_host: str) -> None:
     commands = [command.replace(SMART_HOST, smart_host) for command in COMMANDS if "smtpmesh" in command]
     assert sum(smart_host in command for command in commands) == 1
@@ -104,6 +105,7 @@ def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     assert shares == {host: pytest.approx(share, abs=SHARE_OFF_MAX) for host, share in SHARES.items()}
 
 
+@pytest.mark.slow
 def test_the_other_developer_commands_exist() -> None:
     shown = subprocess.run(
         [sys.executable, ROOT / "deploy" / "run.py"], capture_output=True, text=True, env=dict(os.environ), check=False

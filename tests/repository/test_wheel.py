@@ -14,6 +14,8 @@ import pytest
 
 from smtp_edge.cli.setup.docs import list_pages
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 QUIET = ("-q", "-p", "no:cacheprovider")
 

@@ -77,6 +77,7 @@ def hand(world: GossipWorld, at: NodeId, by: NodeId, *records: Record, age_s: fl
 # -- crashes and silence -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 10, 60])
 def test_a_crash_is_known_to_all_within_half_a_second_and_nobody_else_is_blamed(count: int) -> None:
     world = GossipWorld.converged(count)
@@ -90,6 +91,7 @@ def test_a_crash_is_known_to_all_within_half_a_second_and_nobody_else_is_blamed(
     assert len(world.roots()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 10, 60])
 def test_a_black_hole_is_known_to_all_within_six_seconds_and_nobody_else_is_blamed(count: int) -> None:
     world = GossipWorld.converged(count)
@@ -114,6 +116,7 @@ def test_a_paused_process_accuses_nobody_and_comes_back(pause_s: float) -> None:
     assert len(world.roots()) == 1
 
 
+@pytest.mark.slow
 def test_starved_processes_on_a_lossy_network_cost_no_healthy_node_its_place() -> None:
     world = GossipWorld.converged(40, network=Network(random.Random(5), loss=0.05), seed=5)
     rng, starved = random.Random(5), set(GossipWorld.converged(40, seed=5).nodes[:4])
@@ -173,6 +176,7 @@ def test_a_connection_that_breaks_and_is_made_again_is_no_news_for_anybody() -> 
     assert world.losses == []
 
 
+@pytest.mark.slow
 def test_a_session_that_is_no_longer_needed_is_taken_back_without_haste() -> None:
     """A newcomer takes places on the rings: those who were neighbours part, and nobody has lost anybody."""
     world = GossipWorld.converged(30)
@@ -202,6 +206,7 @@ def test_a_session_that_follows_a_broken_one_and_stays_deaf_is_withdrawn() -> No
 # -- flapping and storms -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period_s", [1.0, 5.0, 20.0])
 def test_a_flapping_link_changes_routes_at_most_twice_a_minute(period_s: float) -> None:
     world = GossipWorld.converged(6)
@@ -219,6 +224,7 @@ def test_a_flapping_link_changes_routes_at_most_twice_a_minute(period_s: float) 
     assert status_of(world, observer, origin) == LinkStatus.UP, "calm again: told as up"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [LinkStatus.SUSPECT, LinkStatus.DRAINING])
 def test_a_link_that_was_only_suspected_or_drained_is_not_damped(status: LinkStatus) -> None:
     world = GossipWorld.converged(6)
@@ -232,6 +238,7 @@ def test_a_link_that_was_only_suspected_or_drained_is_not_damped(status: LinkSta
         assert status_of(world, observer, origin) == LinkStatus.UP
 
 
+@pytest.mark.slow
 def test_the_last_way_of_a_class_is_never_damped() -> None:
     world = GossipWorld.converged(3)
     origin, observer = world.nodes[0], world.nodes[2]
@@ -244,6 +251,7 @@ def test_the_last_way_of_a_class_is_never_damped() -> None:
     assert status_of(world, observer, origin) == LinkStatus.UP
 
 
+@pytest.mark.slow
 def test_a_flapping_node_blames_nobody_and_ends_well() -> None:
     world = GossipWorld.converged(12)
     world.run(2)
@@ -259,6 +267,7 @@ def test_a_flapping_node_blames_nobody_and_ends_well() -> None:
     assert not any(world.database(node).isolated(victim) for node in world.nodes)
 
 
+@pytest.mark.slow
 def test_a_storm_of_good_news_does_not_delay_a_withdrawal() -> None:
     world = GossipWorld.converged(40)
     rng = random.Random(1)
@@ -326,6 +335,7 @@ def test_nobody_believes_what_waited_at_a_node_before_its_restart() -> None:
     assert heard() == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.3, 1.0])
 def test_a_mass_restart_ends_with_equal_databases(share: float) -> None:
     world = GossipWorld.converged(40)
@@ -390,6 +400,7 @@ def _load() -> object:
 # -- partitions --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [2, 3])
 def test_a_partition_heals_to_equal_databases(parts: int) -> None:
     world = GossipWorld.converged(18)
@@ -507,6 +518,7 @@ def test_a_record_with_a_flipped_bit_is_refused() -> None:
     assert world.database(world.nodes[0]).get(record.key) == record
 
 
+@pytest.mark.slow
 def test_a_peer_that_reads_slowly_costs_one_record_for_each_key_and_gets_the_newest() -> None:
     world = GossipWorld.converged(5)
     world.run(2)
@@ -541,6 +553,7 @@ def test_a_peer_that_stops_reading_is_dropped_and_equal_again_when_it_reads() ->
     assert world.run_until(lambda: not any(world.knows_dead(node, slow) for node in world.nodes), 60, every_s=1)
 
 
+@pytest.mark.slow
 def test_ten_thousand_next_hops_of_one_node_reach_all() -> None:
     world = GossipWorld.converged(5)
     world.run(1)
@@ -555,6 +568,7 @@ def test_ten_thousand_next_hops_of_one_node_reach_all() -> None:
 # -- growing and changing ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_many_joins_in_five_seconds() -> None:
     joins = 500 if os.environ.get("SMTPMESH_E2E_FULL") else 40  # the cost is the square: 500 take some minutes
     world = GossipWorld.converged(8, settings=GossipSettings(track_reach=False))
@@ -570,6 +584,7 @@ def test_many_joins_in_five_seconds() -> None:
     assert max(len(world.by_id[node].streams) for node in world.nodes) < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deaf", [False, True])
 def test_a_newcomer_fetches_everything_once_and_waits_for_no_silent_source(deaf: bool) -> None:
     world = GossipWorld.converged(150)

@@ -36,6 +36,7 @@ def test_any_bytes_are_a_frame_or_a_wire_error(raw: bytes) -> None:
         assert decode_frame(encode_frame(frame)) == frame or getattr(frame, "faults", ())
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=300), st.binary(max_size=80))
 def test_any_bytes_are_a_record_or_a_wire_error(body: bytes, signature: bytes) -> None:
@@ -64,6 +65,7 @@ def test_hellos_arrive_as_they_were(hello: Hello) -> None:
     assert decode_frame(encode_frame(hello)) == hello
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=1200))
 def test_no_sequence_of_frames_sessions_and_times_harms_a_machine(data: bytes) -> None:
@@ -104,6 +106,7 @@ RECORDS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(RECORDS, max_size=25), st.randoms(use_true_random=False), st.integers(1, 3))
 def test_whatever_the_order_duplicates_and_delays_the_newest_version_stays(
@@ -129,6 +132,7 @@ def test_whatever_the_order_duplicates_and_delays_the_newest_version_stays(
     assert results[0] == results[1] == {key: record.mark for key, record in expected.items()}
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(st.lists(st.tuples(RECORDS, st.floats(0, 500)), min_size=1, max_size=25))
 def test_what_has_expired_comes_back_in_no_order(deliveries: list[tuple[Record, float]]) -> None:

@@ -32,6 +32,7 @@ def test_reasons_are_in_our_words(line: bytes, reason: str | None) -> None:
     assert parse_refusal(line) == reason
 
 
+@pytest.mark.slow
 def test_the_pump_sorts_what_the_core_writes() -> None:
     """In a process of its own, because it takes over descriptor 2."""
     code = (

@@ -125,6 +125,7 @@ async def test_what_a_dead_member_had_waiting_is_known_after_its_records_and_a_r
     assert seen(first, "n3") is None
 
 
+@pytest.mark.slow
 async def test_a_cloned_machine_is_refused_and_named_and_the_first_one_keeps_its_sessions(
     nodes: list[Node], tmp_path: Path
 ) -> None:

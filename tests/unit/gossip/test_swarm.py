@@ -12,16 +12,18 @@ import pytest
 from tests.unit.gossip.swarm import Swarm
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 24))])
 def test_random_faults_then_healing_end_with_equal_databases(seed: int) -> None:
     Swarm(seed).run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 11])
 def test_a_seed_replays_to_the_byte(seed: int) -> None:
     assert Swarm(seed).run() == Swarm(seed).run()
 
 
+@pytest.mark.slow
 def test_a_seed_replays_to_the_byte_in_another_process() -> None:
     told = set()
     for hash_seed in ("1", "2"):

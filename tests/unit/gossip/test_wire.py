@@ -93,6 +93,7 @@ def encode(kind: Kind, payload: Payload, *, lifetime_s: int = 60) -> bytes:
     )
 
 
+@pytest.mark.slow
 @given(payloads)
 def test_every_payload_survives_the_wire(given_payload: tuple[Kind, Payload]) -> None:
     kind, payload = given_payload
@@ -109,6 +110,7 @@ def test_garbage_is_only_ever_a_wire_error(garbage: bytes) -> None:
         pass
 
 
+@pytest.mark.slow
 @given(payloads, st.integers(0, 10**6), st.integers(0, 255))
 def test_a_flipped_byte_is_a_record_or_a_wire_error(given_payload: tuple[Kind, Payload], place: int, byte: int) -> None:
     body = bytearray(encode(*given_payload))

@@ -101,6 +101,7 @@ def test_what_an_earlier_server_of_that_name_accepted_is_not_measured() -> None:
     assert engine.record_accepted(A, [0.005], 0, 11, 11)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 20), st.floats(0.001, 0.04), st.floats(0.001, 2)), min_size=1, max_size=30))
 def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[int, float, float]]) -> None:
     together, singly, now = build_warm(), build_warm(), 10.0

@@ -96,6 +96,7 @@ class Relays:
         return sum(at > since for at in self.taken), sum(at > since for at in self.refused)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [last_minute, clock_minute])
 @pytest.mark.parametrize("reply", [SAYS_WHY, SAYS_NOTHING])
 def test_six_relays_use_what_a_host_takes_and_hardly_run_into_its_limit(
@@ -108,6 +109,7 @@ def test_six_relays_use_what_a_host_takes_and_hardly_run_into_its_limit(
     assert taken >= 0.95 * LIMIT * 11
 
 
+@pytest.mark.slow
 def test_mail_of_a_single_sender_shows_the_limit_too() -> None:
     relays = Relays(last_minute(LIMIT), senders=1)
     relays.run(300)
@@ -116,6 +118,7 @@ def test_mail_of_a_single_sender_shows_the_limit_too() -> None:
     assert taken >= 0.95 * LIMIT * 4
 
 
+@pytest.mark.slow
 def test_a_host_that_takes_more_by_now_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(learned_rate, "TRIES_S", (30.0, 30.0, 30.0))
     relays = Relays(last_minute(LIMIT))
@@ -163,6 +166,7 @@ def test_a_host_that_deferred_everything_for_a_while_is_not_held_to_what_it_took
     assert relays.count_since(ends + 20) == (6 * 5 * 10, 0)
 
 
+@pytest.mark.slow
 def test_greylisting_is_no_limit() -> None:
     rng = random.Random(1)
     relays = Relays(lambda _: rng.random() < 0.7, SAYS_NOTHING)

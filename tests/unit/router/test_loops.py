@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.router.loops import walk_graphs
 
 
+@pytest.mark.slow
 def test_no_relay_is_entered_again_but_for_a_step_back() -> None:
     tally = walk_graphs(60, seed=1)
     assert tally.faults == []

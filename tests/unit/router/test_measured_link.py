@@ -45,6 +45,7 @@ def test_every_begun_transaction_takes_a_slot_until_its_end() -> None:
     assert edge.inflight == 0
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(list(OutcomeKind)), st.booleans(), st.floats(0, 20)), max_size=120))
 def test_whatever_happens_the_numbers_stay_within_bounds(story: list[tuple[OutcomeKind, bool, float]]) -> None:
     edge, now = build(), 0.0

@@ -288,6 +288,7 @@ def test_a_pin_may_not_break_the_policy_of_the_route() -> None:
 # -- explained and recorded --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_terms_of_decisions_under_orders_lead_to_the_same_choice() -> None:
     decisions: list[Decision] = []
     for seed in range(60):

@@ -31,6 +31,7 @@ def decisions() -> list[Decision]:
     return found
 
 
+@pytest.mark.slow
 def test_the_terms_of_a_thousand_decisions_lead_to_the_same_choice(decisions: list[Decision]) -> None:
     assert len(decisions) > 1000
     for decision in decisions:

@@ -434,6 +434,7 @@ def test_the_next_timer_is_the_end_of_the_shortest_pause() -> None:
     assert engine.next_timer(1.1) == pytest.approx(1.1, abs=0.17)  # the trial's probe
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 7), st.integers(0, 2**32))
 def test_walks_end_within_twice_the_relays_however_views_differ(count: int, seed: int) -> None:

@@ -42,6 +42,7 @@ def test_low_load_needs_no_transfers() -> None:
     assert world.waiting() == 0
 
 
+@pytest.mark.slow
 def test_overload_is_not_passed_to_and_fro() -> None:
     world = three_relays(200)
     world.run(40)
@@ -49,6 +50,7 @@ def test_overload_is_not_passed_to_and_fro() -> None:
     assert world.throughput(10, 40) == pytest.approx(140, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_dead_host_is_left_by_every_relay_and_taken_up_again() -> None:
     world = three_relays(55, until=60)
     world.at(20, lambda: world.dead.add("c"))
@@ -77,6 +79,7 @@ def test_a_relay_without_living_exits_sends_through_its_peers() -> None:
     assert world.revisits == 0
 
 
+@pytest.mark.slow
 def test_a_lopsided_load_uses_the_exits_of_the_other_relays() -> None:
     world = World([("a",), ("b",), ("c",)], {"a": 30.0, "b": 30.0, "c": 30.0})
     world.offer(0, 80, until=40)
@@ -86,6 +89,7 @@ def test_a_lopsided_load_uses_the_exits_of_the_other_relays() -> None:
     assert world.revisits == 0
 
 
+@pytest.mark.slow
 def test_hosts_of_which_each_relay_reaches_some_fill_up_in_proportion() -> None:
     world = World([("a", "c"), ("b", "c"), ("a", "b")], RATES)
     for relay in range(3):
@@ -98,6 +102,7 @@ def test_hosts_of_which_each_relay_reaches_some_fill_up_in_proportion() -> None:
     assert world.revisits == 0
 
 
+@pytest.mark.slow
 def test_a_host_that_turns_slow_and_faulty_gets_little_and_comes_back() -> None:
     world = three_relays(60, until=90)
     world.at(20, lambda: world.rates.update(c=8.0))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 HANGING = """
 import asyncio, os, signal
 from smtp_edge.node import process
@@ -21,6 +23,7 @@ asyncio.run(process._serve(None, None, process.ONLY_WORKER))
 """
 
 
+@pytest.mark.slow
 def test_a_stop_that_hangs_is_cut_off_and_says_where() -> None:
     done = subprocess.run([sys.executable, "-c", HANGING], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 1

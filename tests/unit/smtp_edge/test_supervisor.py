@@ -65,6 +65,7 @@ def script(code: str) -> Sequence[str]:
     return [sys.executable, "-c", code]
 
 
+@pytest.mark.slow
 def test_a_refused_first_start_ends_all_with_the_same_code() -> None:
     """One refuses, the other would run for ever."""
     sleeps = "import time; time.sleep(600)"
@@ -75,6 +76,7 @@ def test_a_refused_first_start_ends_all_with_the_same_code() -> None:
         assert supervisor.run(signals) == 78
 
 
+@pytest.mark.slow
 def test_what_dies_is_started_again_until_all_is_told_to_stop(tmp_path: Path) -> None:
     """The third life of the worker tells the supervisor to stop, and is told to stop itself."""
     lives = tmp_path / "lives"
@@ -91,6 +93,7 @@ def test_what_dies_is_started_again_until_all_is_told_to_stop(tmp_path: Path) ->
     assert lives.read_text() == "xxx!"
 
 
+@pytest.mark.slow
 def test_a_hang_up_reaches_every_worker(tmp_path: Path) -> None:
     code = (
         "import os, pathlib, signal, sys, time\n"
@@ -123,6 +126,7 @@ def test_signals_are_put_back_as_they_were() -> None:
     assert [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD)] == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_stop_that_came_early_is_not_lost(number: signal.Signals) -> None:
     with Signals() as signals:
@@ -130,6 +134,7 @@ def test_a_stop_that_came_early_is_not_lost(number: signal.Signals) -> None:
         assert Supervisor([Worker()], lambda worker: script("import time; time.sleep(600)")).run(signals) == 0
 
 
+@pytest.mark.slow
 def test_a_worker_that_falls_silent_is_killed_and_started_again(tmp_path: Path) -> None:
     """Its first life reports once and hangs; the second one ends the test."""
     code = (

@@ -46,6 +46,7 @@ def test_a_body_has_the_hash_that_dkimpy_gives_it(body: bytes, step: int, relaxe
     assert hashed.size_bytes == len(canonical)
 
 
+@pytest.mark.slow
 def test_a_flood_of_blanks_or_line_ends_costs_no_more_than_other_bytes() -> None:
     for relaxed in (True, False):
         for piece in (b" " * 65536, b"\r\n" * 32768, b"\t\r" * 32768):

@@ -90,6 +90,7 @@ def test_what_may_not_be_said_is_refused_with_the_reason(text: object, reason: s
         parse_changes(text if isinstance(text, bytes) else json.dumps(text).encode(), TABLES)
 
 
+@pytest.mark.slow
 @given(
     st.binary()
     | st.recursive(st.none() | st.booleans() | st.integers() | st.floats() | st.text(), st.lists).map(

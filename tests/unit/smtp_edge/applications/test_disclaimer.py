@@ -192,6 +192,7 @@ async def test_what_it_leaves_alone(mail: bytes) -> None:
     assert (await send(mail)).content == mail
 
 
+@pytest.mark.slow
 async def test_a_large_attachment_streams_through() -> None:
     mail = build(html=True).replace(b"\r\n--", b"\r\n--", 1)
     large = single("MIME-Version: 1.0\r\nContent-Type: multipart/mixed; boundary=big\r\n", b"--big\r\n")
@@ -210,6 +211,7 @@ PIECES = [
 ]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.sampled_from(PIECES), max_size=25), st.integers(1, 9))
 def test_any_multipart_keeps_its_delimiters(pieces: list[bytes], step: int) -> None:

@@ -31,6 +31,7 @@ async def run(
     return await ask([binding], mail, sender="sue@example.net", recipients=("ann@a.test", "bob@b.test"))
 
 
+@pytest.mark.slow
 async def test_it_reads_the_message_and_adds_fields_in_its_order(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     outcome = await run(tmp_path, f"cat > {copy}\nprintf 'X-One: 1\\nX-Two: a\\n folded\\n'")
@@ -38,6 +39,7 @@ async def test_it_reads_the_message_and_adds_fields_in_its_order(tmp_path: Path)
     assert outcome.content == b"X-One: 1\r\nX-Two: a folded\r\n" + MAIL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "reply"),
     [
@@ -60,6 +62,7 @@ async def test_the_exit_code_is_the_verdict(tmp_path: Path, text: str, reply: st
     assert (await run(tmp_path, text)).reply == reply
 
 
+@pytest.mark.slow
 async def test_it_knows_the_envelope_and_nothing_of_us(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET", "x")
     seen = tmp_path / "seen"
@@ -70,11 +73,13 @@ async def test_it_knows_the_envelope_and_nothing_of_us(tmp_path: Path, monkeypat
     assert "SECRET" not in lines
 
 
+@pytest.mark.slow
 async def test_one_that_does_not_read_its_input_is_no_failure(tmp_path: Path) -> None:
     mail = b"Subject: x\r\n\r\n" + b"y" * 70 + b"\r\n" * 1_000_000
     assert (await run(tmp_path, "exit 0", mail)).content == mail
 
 
+@pytest.mark.slow
 async def test_one_that_outlives_its_time_is_killed_with_its_children(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     text = f"sleep 1000 & echo $! >> {pids}\necho $$ >> {pids}\nwait"

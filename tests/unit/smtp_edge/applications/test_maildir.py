@@ -361,6 +361,7 @@ async def test_what_is_visible_is_on_stable_storage_before_and_the_name_after(
     assert noting.asked == ["open new", "fsync new"], "whoever says that it is there has seen to it"
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_step_leaves_exactly_one_copy_when_it_is_asked_again(tmp_path: Path) -> None:
     """Each run is a process of its own that ends by SIGKILL at one system call; see `maildir_killed`."""
     words = [sys.executable, "-m", "tests.unit.smtp_edge.applications.maildir_killed", str(tmp_path)]

@@ -164,6 +164,7 @@ async def test_a_hook_replaces_the_body(hook: Hook) -> None:
     assert (await hook.judge(signed, signed="strip")).content.endswith("Grüße\r\n".encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer",
     [

@@ -107,6 +107,7 @@ async def test_a_large_message_has_the_time_that_it_needs_as_long_as_it_goes_on(
     await shelf.sink.stop()
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_step_leaves_exactly_one_copy_when_it_is_asked_again(tmp_path: Path) -> None:
     shelf = SQLiteShelf(tmp_path / "mail.db", mailboxes="any")
     steps = check_kills(shelf, f"sqlite+aiosqlite:///{tmp_path / 'mail.db'}", "", tmp_path)

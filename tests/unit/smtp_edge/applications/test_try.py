@@ -55,6 +55,7 @@ def test_each_sink_is_tried() -> None:
     assert set(SETTINGS) == set(BUILT_IN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SETTINGS)
 def test_try_shows_what_becomes_of_a_message(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

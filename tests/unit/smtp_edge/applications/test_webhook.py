@@ -162,6 +162,7 @@ Webhook(given["secret"]).verify(base64.b64decode(given["body"]), given["headers"
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not LIBRARY.exists(), reason="needs standardwebhooks (deploy/run.py test installs it)")
 @pytest.mark.parametrize("prefix", ["whsec_", "", "whsec_MDEyMzQ1Njc4OWFiY2RlZg== whsec_"])
 async def test_the_library_of_standard_webhooks_verifies_a_post(tmp_path: Path, prefix: str) -> None:

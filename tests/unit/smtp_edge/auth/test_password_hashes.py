@@ -52,6 +52,7 @@ def test_yescrypt_and_bcrypt() -> None:
     assert verify_hash("U*U", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW")
 
 
+@pytest.mark.slow
 async def test_files_of_other_programs_are_users_files(tmp_path: Path) -> None:
     path = tmp_path / "users"
     path.write_text(

@@ -42,6 +42,7 @@ def test_a_password_from_a_pipe_is_hashed_and_an_empty_one_is_not() -> None:
     assert CliRunner().invoke(cli, ["hash-password"], input="").exit_code == 1
 
 
+@pytest.mark.slow
 async def test_known_users_with_their_passwords(tmp_path: Path) -> None:
     users = UsersFile(write(tmp_path, f"# staff\n\nsue:{hash_password('secret')}\njörg:{hash_password('grün')}\n"))
     assert await users.verify("sue", "secret", CLIENT) == "sue"

@@ -35,6 +35,7 @@ def list_modules(*words: str) -> set[str]:
     return set(json.loads(done.stdout.splitlines()[-1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words", [["--help"], ["version"], ["routes", "--help"], ["queue", "list", "--help"], ["send", "--help"]]
 )
@@ -42,10 +43,12 @@ def test_help_and_version_import_nothing_heavy(words: list[str]) -> None:
     assert loaded(*words) == set()
 
 
+@pytest.mark.slow
 def test_a_question_to_a_socket_imports_what_a_call_needs() -> None:
     assert loaded("status", "--admin", "unix:/nowhere") == {"grpc", "google.protobuf"}
 
 
+@pytest.mark.slow
 def test_a_command_does_not_import_the_others() -> None:
     modules = list_modules("version")
     commands = {name for name in modules if name.startswith("smtp_edge.cli.")}
@@ -53,6 +56,7 @@ def test_a_command_does_not_import_the_others() -> None:
     assert "asyncio" not in modules
 
 
+@pytest.mark.slow
 def test_check_config_needs_no_grpc() -> None:
     assert loaded("check-config", "--config", "/nowhere/node.toml") == {"msgspec"}
 
@@ -65,6 +69,7 @@ def test_checking_a_configuration_and_writing_a_sink_need_no_networkx() -> None:
     assert done.stdout == "False\n"
 
 
+@pytest.mark.slow
 def test_the_module_runs_as_a_program() -> None:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'proto'}"}
     command = [sys.executable, "-m", "smtp_edge.cli", "--help"]

@@ -158,6 +158,7 @@ def test_a_caller_who_goes_gives_its_place_back(served: Served, stub: pb_grpc.Ad
     served.run(nobody_listens())
 
 
+@pytest.mark.slow
 def test_a_caller_who_does_not_read_loses_events_and_no_count_of_them(served: Served, stub: pb_grpc.AdminStub) -> None:
     """More than all buffers between take: the node keeps a backlog and no more, and the numbers still add up."""
 

@@ -119,6 +119,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SECTIONS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
 def test_any_value_of_toml_is_taken_or_named_as_a_mistake(kind: type[Section], data: st.DataObject) -> None:

@@ -6,6 +6,8 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from router.engine import RoutingEngine
 from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
@@ -29,6 +31,7 @@ def build(engine: RoutingEngine, now: Callable[[], float], _rng: random.Random) 
     return Counting(engine, now)
 
 
+@pytest.mark.slow
 def test_a_message_asks_few_times_for_its_way_while_all_connections_are_busy() -> None:
     with Mesh(seed=1, strategy=build, sample_s=0) as mesh:
         mesh.host("s1", 40, connections_max=4)

@@ -119,6 +119,7 @@ async def test_a_command_to_a_list_is_at_its_end(tmp_path: Path) -> None:
         assert not bench.client.attempts
 
 
+@pytest.mark.slow
 async def test_thousands_of_members_have_a_reverse_path_each_and_one_body(tmp_path: Path) -> None:
     members = to(*(f"m{number}@o.test" for number in range(2000)))
     async with bench_of(tmp_path, Table({LIST: Expansion(members, sender=BOUNCES, verp=True)})) as bench:

@@ -19,6 +19,7 @@ SLOW_S, QUICK_S = 30.0, 0.5
 PATIENT = QueueSettings(free_bytes_min=0, active_max=400)
 
 
+@pytest.mark.slow
 def test_mail_of_another_route_does_not_wait_for_a_slow_host() -> None:
     with Mesh(seed=1, queue=PATIENT, sample_s=0) as mesh:
         mesh.host("slow", reply_delay_s=SLOW_S)
@@ -35,6 +36,7 @@ def test_mail_of_another_route_does_not_wait_for_a_slow_host() -> None:
         assert max(mesh.ledger.arrived[name] - at for name, at in soon.items()) < QUICK_S
 
 
+@pytest.mark.slow
 def test_a_route_uses_its_quick_host_while_the_slow_one_is_busy() -> None:
     with Mesh(seed=1, queue=PATIENT, sample_s=0) as mesh:
         mesh.host("slow", reply_delay_s=SLOW_S, connections_max=20)

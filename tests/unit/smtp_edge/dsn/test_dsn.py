@@ -306,6 +306,7 @@ def test_a_header_beyond_ascii_comes_back_encoded() -> None:
     assert parts(new)[2].get_payload(decode=True) == header
 
 
+@pytest.mark.slow
 @given(header=st.binary(max_size=3000), reply=st.text(max_size=1500), ret=st.sampled_from(["FULL", ""]))
 @example(header=b"X: " + b"a" * 2000 + b"\r\n\r\n", reply="", ret="")
 @example(header="Subject: Grüße\r\n\r\n".encode() + b"word " * 400, reply="ü" * 1500, ret="FULL")
@@ -368,6 +369,7 @@ def test_long_host_name_keeps_the_boundary_legal() -> None:
     assert len(parse(new).get_boundary() or "") == 70
 
 
+@pytest.mark.slow
 @given(st.text(max_size=50), st.text(max_size=200), st.text(max_size=30))
 @pytest.mark.rfc("3464 2a")
 def test_whatever_others_said_the_report_parses(address: str, text: str, envid: str) -> None:

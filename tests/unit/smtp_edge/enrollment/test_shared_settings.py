@@ -5,6 +5,7 @@ from __future__ import annotations
 import tomllib
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ VALUES = st.recursive(
 SECTION = st.dictionaries(TEXTS, VALUES, max_size=4)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(TEXTS, SECTION | st.lists(SECTION, min_size=1, max_size=3), max_size=4))
 def test_sections_read_back_as_they_were(sections: dict[str, Any]) -> None:
     assert tomllib.loads(build_toml(sections)) == sections

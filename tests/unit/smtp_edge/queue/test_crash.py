@@ -61,6 +61,7 @@ async def check(store: SQLiteStore, stored: set[str], settled: set[str]) -> None
     assert (await store.summary()).corrupt == 0
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("5321 4.2.5", "5321 6.1a")
 async def test_killed_at_any_instant_nothing_acknowledged_is_missing(tmp_path: Path) -> None:
     seed = int(os.environ.get("SMTPMESH_SEED", random.randrange(2**32)))

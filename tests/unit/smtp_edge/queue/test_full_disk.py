@@ -19,6 +19,8 @@ from smtp_edge.queue.store import StoreFull
 from tests.unit.smtp_edge.queue.builders import AT, HEADER, build_end, build_new
 from tests.unit.smtp_edge.queue.test_sqlite_store import build_store, eventually_put
 
+pytestmark = pytest.mark.slow
+
 SIZE_BYTES = 3 * 1024 * 1024
 BODY = HEADER + b"x" * 50_000 + b"\r\n"
 

@@ -96,6 +96,7 @@ def test_two_messages_with_one_digest_both_wait(monkeypatch: pytest.MonkeyPatch)
     assert (memo.find_left(first, [ANN]), memo.find_left(second, [BOB])) == ((ANN,), (BOB,))
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.builds(Run, st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1)), max_size=5),
     st.dictionaries(

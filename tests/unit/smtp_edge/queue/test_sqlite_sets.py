@@ -65,6 +65,7 @@ def find_effect(batches, sets):
         )
 
 
+@pytest.mark.slow
 @given(PUTS, st.lists(ENDS, min_size=2, unique_by=lambda end: (end.queue_id, end.copy)), st.integers(1, 3))
 def test_a_set_has_the_effect_of_its_changes(puts, ends, size):
     settles = [Settle(ends[start : start + size], "me", AT) for start in range(0, len(ends), size)]

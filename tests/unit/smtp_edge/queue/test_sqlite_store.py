@@ -235,6 +235,7 @@ async def test_second_store_on_a_directory_names_the_holder(store: SQLiteStore, 
     await store.put(build_new())
 
 
+@pytest.mark.slow
 async def test_second_process_on_a_directory_is_refused(store: SQLiteStore, tmp_path: Path) -> None:
     code = (
         "import asyncio, sys; from pathlib import Path; from datetime import datetime, UTC\n"

@@ -13,6 +13,7 @@ import pytest
 from smtp_edge.runtime.service_manager import ChildReports, find_pause_s, notify
 
 
+@pytest.mark.slow
 def test_a_child_reports_and_the_kernel_says_who_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     reports = ChildReports()
     monkeypatch.setenv("NOTIFY_SOCKET", reports.address)

@@ -167,6 +167,7 @@ def test_ordinary_addresses_are_kept_as_written(address: str) -> None:
     assert parse_path_argument(f"TO:<{address}>", "TO", null_allowed=False).address == address
 
 
+@pytest.mark.slow
 @given(st.from_regex(PLAIN_PATH, fullmatch=True))
 @example(f"TO:<{'a' * 893}@b.test>")
 @example(f"TO:<{'a' * 894}@b.test>")

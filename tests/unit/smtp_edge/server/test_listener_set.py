@@ -125,6 +125,7 @@ async def test_sessions_of_a_listener_that_is_removed_go_on_and_nobody_else_come
         assert listeners.session_count == 0
 
 
+@pytest.mark.slow
 async def test_nobody_is_lost_while_a_listener_changes_the_way_it_accepts(tmp_path: Path) -> None:
     """By the loop's own server, or by hand (as with load balancers): 20 callers at a time, 80 changes."""
     async with opened(tmp_path, section()) as listeners:

@@ -136,6 +136,7 @@ class Model(RuleBasedStateMachine):
             self.ordeal.end()
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("5321 4.2a")
 def test_the_session_follows_its_model(loop: asyncio.AbstractEventLoop) -> None:
     Model.loop, Model.accepted_total = loop, 0
@@ -208,6 +209,7 @@ WORDS = [
 ]
 
 
+@pytest.mark.slow
 @settings(
     max_examples=400, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -222,6 +224,7 @@ def test_whatever_is_said_no_bug_no_hang_no_foreign_text(
     run(loop, bytes([flags]) + b"".join(words))
 
 
+@pytest.mark.slow
 @settings(
     max_examples=200, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

@@ -9,6 +9,7 @@ from tests.bench.routing_day import Pace, play
 HASTE = Pace(load_mps=6, every_s=12, lasts_s=(3, 40), quiet_s=30, lost_replies=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3], ids=["hosts", "relays and ways"])
 def test_a_day_of_failures_loses_nothing_and_doubles_nothing_inside(seed: int) -> None:
     day = play(5, 0.05, seed, pace=HASTE)

@@ -21,6 +21,7 @@ def mesh() -> Iterator[Mesh]:
         yield made
 
 
+@pytest.mark.slow
 def test_mail_leaves_by_all_hosts_in_proportion_to_what_they_carry(mesh: Mesh) -> None:
     mesh.load("a", rate_mps=27.5, even=True)
     mesh.run(20)
@@ -35,6 +36,7 @@ def test_mail_of_a_relay_without_exits_leaves_through_the_others(mesh: Mesh) -> 
     assert (mesh.lost, mesh.doubled, mesh.queued) == (0, 0, 0)
 
 
+@pytest.mark.slow
 def test_mail_that_waits_for_a_host_behind_another_relay_leaves_as_soon_as_that_is_back() -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("s1")
@@ -143,6 +145,7 @@ def test_relays_that_are_apart_stay_so_when_all_is_healed(mesh: Mesh) -> None:
     assert (mesh.taken("c", "a"), mesh.taken("c", "b")) == (0, mesh.accepted)
 
 
+@pytest.mark.slow
 def test_a_relay_that_dies_with_messages_on_their_way_out_sends_them_again_and_no_others() -> None:
     with Mesh(seed=5) as mesh:
         mesh.host("s1", capacity_mps=100)
@@ -164,6 +167,7 @@ def test_a_relay_that_dies_with_messages_on_their_way_out_sends_them_again_and_n
         assert mesh.doubled_inside == 0
 
 
+@pytest.mark.slow
 def test_clients_may_come_evenly_and_in_waves(mesh: Mesh) -> None:
     mesh.load("a", rate_mps=10, even=True, until=20)
     mesh.load("b", rate_mps=lambda now: 5 if now < 10 else 15, even=True, until=20)
@@ -183,6 +187,7 @@ def test_what_has_not_arrived_counts_among_the_delays_as_late_as_it_is_old(mesh:
     assert len(mesh.ledger.delays(0, 2, mesh.now)) == mesh.accepted
 
 
+@pytest.mark.slow
 def test_a_host_that_answers_half_with_errors_is_used_less_and_loses_nothing(mesh: Mesh) -> None:
     mesh.load("a", rate_mps=8, until=30)
     mesh.degrade("s2", speed=0.2, error_rate=0.5, at=10)
@@ -191,6 +196,7 @@ def test_a_host_that_answers_half_with_errors_is_used_less_and_loses_nothing(mes
     assert mesh.shares(since=15)["s1"] > 0.6
 
 
+@pytest.mark.slow
 def test_the_same_calls_are_the_same_run() -> None:
     def play(seed: int) -> tuple[object, ...]:
         with Mesh(seed=seed) as mesh:

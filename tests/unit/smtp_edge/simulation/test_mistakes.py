@@ -204,6 +204,7 @@ def test_there_is_no_time_to_reroute_of_what_has_not_failed_or_is_only_slow(mesh
         mesh.reroute_s  # noqa: B018
 
 
+@pytest.mark.slow
 def test_clients_try_the_next_relay(mesh: Mesh) -> None:
     mesh.load("a", 20, until=9, fallback=["b"])
     mesh.load("b", 5, until=9)
@@ -216,6 +217,7 @@ def test_clients_try_the_next_relay(mesh: Mesh) -> None:
     assert (mesh.delivered, mesh.lost) == (mesh.accepted, 0)
 
 
+@pytest.mark.slow
 def test_a_destroyed_relay_takes_its_queue_along_and_a_new_one_takes_its_place(mesh: Mesh) -> None:
     mesh.load("a", 150, until=5)
     mesh.destroy("a", at=5)

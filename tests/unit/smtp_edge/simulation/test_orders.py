@@ -41,6 +41,7 @@ def arrivals(mesh: Mesh, host: str, since: float, until: float) -> int:
 # -- relays ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_drained_relay_is_empty_soon_and_works_again_afterwards(mesh: Mesh) -> None:
     three(mesh)
     mesh.load("a", rate_mps=150, until=4)  # more than the hosts take: it has a queue
@@ -59,6 +60,7 @@ def test_a_drained_relay_is_empty_soon_and_works_again_afterwards(mesh: Mesh) ->
     assert before > 50
 
 
+@pytest.mark.slow
 def test_a_relay_that_drains_takes_nothing_from_clients_and_peers(mesh: Mesh) -> None:
     three(mesh)
     mesh.load("a", rate_mps=20)
@@ -99,6 +101,7 @@ def test_greylisted_mail_moves_with_its_time_and_its_attempts(mesh: Mesh) -> Non
     assert_sound(mesh)
 
 
+@pytest.mark.slow
 def test_a_kill_in_the_middle_of_a_drain_loses_and_doubles_nothing(mesh: Mesh) -> None:
     three(mesh, greylist_s=5)
     mesh.load("a", rate_mps=100, until=2)
@@ -114,6 +117,7 @@ def test_a_kill_in_the_middle_of_a_drain_loses_and_doubles_nothing(mesh: Mesh) -
     assert_sound(mesh)
 
 
+@pytest.mark.slow
 def test_where_all_relays_drain_they_use_their_exits(mesh: Mesh) -> None:
     mesh.host("s1", capacity_mps=40)
     mesh.host("s2", capacity_mps=80)
@@ -147,6 +151,7 @@ def test_what_nobody_else_can_deliver_waits_here_for_its_time(mesh: Mesh) -> Non
 # -- hosts and pins ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_drained_host_gets_nothing_new_from_anybody_until_the_order_is_taken_back(mesh: Mesh) -> None:
     three(mesh)
     mesh.load("a", rate_mps=30)
@@ -164,6 +169,7 @@ def test_a_drained_host_gets_nothing_new_from_anybody_until_the_order_is_taken_b
     assert mesh.doubled == mesh.ledger.unanswered.total(), "only mail whose reply the kill has cut off arrives twice"
 
 
+@pytest.mark.slow
 def test_pinned_mail_goes_one_way_and_waits_for_it(mesh: Mesh) -> None:
     three(mesh)
     mesh.load("a", rate_mps=20)
@@ -183,6 +189,7 @@ def test_pinned_mail_goes_one_way_and_waits_for_it(mesh: Mesh) -> None:
 # -- policies ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_mail_with_a_region_passes_no_relay_and_no_exit_outside_of_it(mesh: Mesh) -> None:
     mesh.host("eu1", capacity_mps=30, tags=["eu"])
     mesh.host("us1", capacity_mps=100, tags=["us"])
@@ -224,6 +231,7 @@ def test_mail_without_transit_waits_for_the_own_exit(mesh: Mesh) -> None:
     assert_sound(mesh)
 
 
+@pytest.mark.slow
 def test_large_mail_leaves_where_it_fits(mesh: Mesh) -> None:
     mesh.host("small", capacity_mps=60, size_bytes_max=65_536)
     mesh.host("large", capacity_mps=20)
@@ -241,6 +249,7 @@ def test_large_mail_leaves_where_it_fits(mesh: Mesh) -> None:
 # -- files and recordings ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_orders_are_part_of_a_recording(mesh: Mesh) -> None:
     mesh = Mesh(seed=2, records=True)
     with mesh:

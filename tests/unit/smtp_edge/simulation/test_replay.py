@@ -32,6 +32,7 @@ def recordings() -> list[list[str]]:
         return [list(recorder.lines()) for relay in mesh.relays.values() for recorder in relay.recordings]
 
 
+@pytest.mark.slow
 def test_every_answer_is_the_same_again(recordings: list[list[str]]) -> None:
     assert len(recordings) == 4, "b was started twice"
     decisions = 0

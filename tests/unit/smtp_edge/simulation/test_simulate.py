@@ -62,6 +62,7 @@ def simulate(*words: object) -> Result:
     return CliRunner().invoke(cli, ["simulate", *(str(word) for word in words)])
 
 
+@pytest.mark.slow
 def test_a_timeline_and_the_balance_are_printed(mesh: Path, scenario: Path) -> None:
     result = simulate(mesh, "--scenario", scenario)
     assert result.exit_code == 0, result.output
@@ -72,6 +73,7 @@ def test_a_timeline_and_the_balance_are_printed(mesh: Path, scenario: Path) -> N
     assert all(len(line) <= 120 for line in result.stdout.splitlines())
 
 
+@pytest.mark.slow
 def test_json_has_the_same_and_the_bound_follows_what_works(mesh: Path, scenario: Path) -> None:
     report = json.loads(simulate(mesh, "--scenario", scenario, "--json").stdout)
     assert [round(bound) for _, bound in report["bounds"]] == [40, 20, 40]
@@ -82,12 +84,14 @@ def test_json_has_the_same_and_the_bound_follows_what_works(mesh: Path, scenario
     assert middle["delivered_mps"] == pytest.approx(20, rel=0.1)
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_output_and_another_one_does_not(mesh: Path) -> None:
     first = simulate(mesh, "--duration", 5).stdout
     assert first == simulate(mesh, "--duration", 5).stdout
     assert first != simulate(mesh, "--duration", 5, "--seed", 9).stdout
 
 
+@pytest.mark.slow
 def test_another_process_gives_the_same_output(mesh: Path, scenario: Path) -> None:
     words = [sys.executable, "-m", "smtp_edge.cli", "simulate", str(mesh), "--scenario", str(scenario), "--json"]
     runs = [
@@ -97,6 +101,7 @@ def test_another_process_gives_the_same_output(mesh: Path, scenario: Path) -> No
     assert runs[0].stdout == runs[1].stdout
 
 
+@pytest.mark.slow
 def test_pictures_and_a_page_are_written(mesh: Path, scenario: Path, tmp_path: Path) -> None:
     picture, page = tmp_path / "x.png", tmp_path / "x.html"
     result = simulate(mesh, "--scenario", scenario, "--plot", picture, "--plot", page)
@@ -166,6 +171,7 @@ def test_files_that_are_not_there_are_named(tmp_path: Path) -> None:
     assert "nothing.toml: there is no such file" in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", ["herd", "flap", "slow"])
 def test_the_stories_of_the_readme_stay_at_the_bound_and_lose_nothing(story: str, tmp_path: Path) -> None:
     """No herding, no oscillation: what piled up is carried off at the speed of everything, and no host is left out."""
@@ -190,6 +196,7 @@ def test_the_stories_of_the_readme_stay_at_the_bound_and_lose_nothing(story: str
     assert max(item[3] for item in report["rerouted"] or [[0] * 4]) < 1
 
 
+@pytest.mark.slow
 def test_an_event_can_happen_again_and_again(mesh: Path, tmp_path: Path) -> None:
     flap = tmp_path / "flap.toml"
     flap.write_text('[[event]]\nat = 1\ndo = "kill"\nwhat = "s2"\nevery_s = 2\ntimes = 3\n')

@@ -10,6 +10,8 @@ from router.decision import Hop, HopKind
 from router.explain.whatif import Hypothesis, WhatIfAnswer
 from smtp_edge.simulation import Mesh
 
+pytestmark = pytest.mark.slow
+
 LOAD = {"a": 25.0, "b": 20.0, "c": 20.0}
 BUSY_S, SETTLED_S, END_S = 15.0, 20.0, 40.0
 

@@ -13,6 +13,7 @@ WORDS = st.text(st.sampled_from("abc .:é\t"), max_size=12)
 VALUES = st.lists(WORDS, min_size=1, max_size=3).map("\r\n ".join)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(NAMES, VALUES), max_size=6), st.binary(max_size=40))
 def test_what_is_made_is_told_apart_again(pairs: list[tuple[str, str]], body: bytes) -> None:
     fields = tuple(make_field(name, value) for name, value in pairs)

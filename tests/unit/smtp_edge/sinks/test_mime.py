@@ -49,6 +49,7 @@ def walk(text: bytes, step: int, media_type: MediaType = MIXED) -> list[tuple[Pi
     return found
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=500)
 @given(st.lists(st.sampled_from(LINES), max_size=25), st.integers(1, 9))
 def test_nothing_is_lost_however_it_is_cut(lines: list[bytes], step: int) -> None:

@@ -8,6 +8,8 @@ import sys
 import types
 from pathlib import Path
 
+import pytest
+
 from smtp_edge.demo.cluster import SOURCE_ROOT
 from smtp_edge.sinks import api, testing
 from tests.unit.smtp_edge.sinks.page import PAGE, blocks
@@ -34,6 +36,7 @@ async def test_the_tests_on_the_page_pass(tmp_path: Path) -> None:
     assert answer == api.Route((api.NextHop("host:a", 4.5), api.NextHop("host:b", 0.5)), weighted=True)
 
 
+@pytest.mark.slow
 def test_the_examples_pass_mypy_strict(tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(CODE)
     command = [sys.executable, "-m", "mypy", "--strict", "--config-file", str(SOURCE_ROOT / "pyproject.toml")]
