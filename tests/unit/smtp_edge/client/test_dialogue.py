@@ -12,6 +12,7 @@ from smtp_edge.client.transaction.mail_data import CHUNK_BYTES, read_chunks, rea
 from smtp_edge.client.transaction.result import TransactionProgress
 from smtp_edge.envelope import MailData, Recipient
 from smtp_edge.reply import Reply
+from smtp_edge.smtp.dot_stuffing import stuff
 from tests.unit.smtp_edge.client.test_delivery_client import HOST, job
 
 MAIL, RCPT = b"MAIL FROM:<sue@example.net>\r\n", b"RCPT TO:<ann@example.org>\r\n"
@@ -45,6 +46,11 @@ def test_without_pipelining_each_command_is_a_write() -> None:
 
 def test_a_single_bdat_that_begins_with_a_dot_is_unstuffed() -> None:
     assert converse(DOTS, ("CHUNKING",), 250, 250) == [MAIL, RCPT, MessageEnd(DOTS_BY_BDAT)]
+
+
+@pytest.mark.parametrize(("content", "stuffed"), [(b".\r\n", b"..\r\n"), (b".a\r\nb\r\n", b"..a\r\nb\r\n")])
+def test_a_dot_at_the_very_start_is_doubled_when_no_other_line_has_one(content: bytes, stuffed: bytes) -> None:
+    assert stuff(content) == stuffed
 
 
 def test_an_eager_transaction_is_one_write() -> None:

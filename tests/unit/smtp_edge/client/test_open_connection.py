@@ -172,3 +172,18 @@ async def test_a_message_that_may_be_another_relays_is_not_completed(
         assert result.reason.endswith("another relay may have taken over the message")
         await client.attempt(there, job())
         assert server.seen.bodies == [PREFIX + BODY] * 2
+
+
+async def test_an_acceptance_counts_only_after_the_socket_has_taken_the_final_dot(client: DeliveryClient) -> None:
+    async with smtp_server() as server:
+        await client.attempt(target(server), job())
+        server.script.final = HANG
+        attempt = asyncio.create_task(client.attempt(target(server), job()))
+        await until(lambda: client.awaits_verdicts)
+        (transaction,) = client._transactions
+        stream = transaction.connection.stream
+        stream.pause_writing()
+        stream.data_received(b"250 2.0.0 early\r\n")
+        assert client.awaits_verdicts
+        stream.resume_writing()
+        assert (await attempt).kind is OutcomeKind.ACCEPTED

@@ -142,6 +142,17 @@ async def test_mail_that_is_lost_to_another_relay_before_the_write_is_not_sent(l
     assert link.acceptor.messages == []
 
 
+@pytest.mark.parametrize("lost", range(3))
+async def test_a_frame_that_is_lost_to_another_relay_is_not_sent_along_with_others(link: Link, lost: int) -> None:
+    await link.open_stream()
+    own = [True] * 3
+    attempts = [link.send(replace(job(), is_own=lambda number=number: own[number])) for number in range(3)]
+    own[lost] = False
+    assert OutcomeKind.ACCEPTED not in [(await attempt).kind for attempt in attempts]
+    await until(lambda: not link.door.listener.session_count)
+    assert link.acceptor.messages == []
+
+
 async def test_a_refusal_is_that_of_a_transaction(link: Link) -> None:
     await link.open_stream()
     partly = await link.send(job(Recipient("ann@example.org"), Recipient("bob@nowhere.test")))
