@@ -141,13 +141,13 @@ class PeerStreams(pb_grpc.GossipServicer):
     async def Recall(
         self, request: pb.RecallRequest, context: grpc.aio.ServicerContext[pb.RecallRequest, pb.RecallResponse]
     ) -> pb.RecallResponse:
-        """Return the memo that the calling member has stored here."""
+        """Return the memos that the calling member has stored here."""
         try:
             author = self.member_of(context)
         except IdentityError:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
-        memo = self._memos.by_node.get(author.node_id)
-        return pb.RecallResponse(memo=encode_memo(memo) if memo is not None else None)
+        memos = [encode_memo(memo) for memo in self._memos.by_node.get(author.node_id, ())]
+        return pb.RecallResponse(memo=memos[-1] if memos else None, earlier=memos[:-1])
 
     async def _read(self, stream: PeerStream, frames: AsyncIterator[pb.Frame]) -> None:
         reason = "the peer closed the session"

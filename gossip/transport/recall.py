@@ -26,7 +26,7 @@ OTHERS_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Recalled:
-    """One node's answer to a request for this node's memo."""
+    """One memo of this node, as another node has returned it."""
 
     keeper: str
     """The name of the answering node."""
@@ -35,7 +35,7 @@ class Recalled:
 
 
 async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]:
-    """Ask the nodes at these addresses for this node's memo, and return the answers that arrive in time.
+    """Ask the nodes at these addresses for this node's memos, and return the answers that arrive in time.
 
     Nodes that are down, or run a release without memos, give no answer.
     """
@@ -45,7 +45,7 @@ async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]
     deadline = loop.time() + FIRST_S
     while waiting and (left_s := deadline - loop.time()) > 0:
         done, waiting = await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-        found = [answer for task in done if (answer := task.result()) is not None]
+        found = [answer for task in done for answer in task.result()]
         if found and not answers:
             deadline = min(deadline, loop.time() + OTHERS_S)
         answers += found
@@ -55,15 +55,15 @@ async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]
     return answers
 
 
-async def _ask(identity: Identity, address: str) -> Recalled | None:
+async def _ask(identity: Identity, address: str) -> list[Recalled]:
     at = datetime.now(UTC)
     try:
         keeper = identity.member(await fetch_certificate(identity, address), at=at)
         if keeper.node_id == identity.node_id:
-            return None
+            return []
         async with open_channel(identity, keeper.node_id, address) as channel:
             answer: pb.RecallResponse = await pb_grpc.GossipStub(channel).Recall(pb.RecallRequest(), timeout=FIRST_S)
-        memo = decode_memo(answer.memo) if answer.HasField("memo") else None
+        memos = [decode_memo(memo) for memo in (*answer.earlier, answer.memo)]
     except (OSError, ssl.SSLError, grpc.RpcError, IdentityError, WireError):
-        return None
-    return Recalled(keeper.name, memo.body if memo is not None and is_written_by(identity, memo, at) else b"")
+        return []
+    return [Recalled(keeper.name, memo.body if is_written_by(identity, memo, at) else b"") for memo in memos]

@@ -44,7 +44,8 @@ def load_state(path: Path) -> SavedState:
         revocations = ((base64.b64decode(body), base64.b64decode(sign)) for body, sign in raw.get("revocations", []))
         forgotten = ((NodeId(node), (int(epoch), int(at))) for node, epoch, at in raw.get("forgotten", []))
         lost = ((NodeId(node), _decode_lost(item)) for node, item in raw.get("lost", {}).items())
-        memos = ((NodeId(node), Memo(*map(base64.b64decode, memo))) for node, memo in raw.get("memos", {}).items())
+        kept = (*raw.get("earlier_memos", []), *raw.get("memos", {}).items())
+        memos = ((NodeId(node), Memo(*map(base64.b64decode, memo))) for node, memo in kept)
         return SavedState(
             int(raw["epoch"]), tuple(records), tuple(revocations), tuple(forgotten), tuple(lost), tuple(memos)
         )
@@ -72,7 +73,12 @@ def encode_state(machine: Machine, lost: LostMembers, memos: KeptMemos) -> bytes
         "revocations": [_encode_signed(*item) for item in machine.revocations.values()],
         "forgotten": [[node, epoch, at] for node, (epoch, at) in machine.notices.ordered.items()],
         "lost": {node: dataclasses.asdict(item) for node, item in lost.by_node.items()},
-        "memos": {node: _encode_signed(memo.body, memo.signature) for node, memo in memos.by_node.items()},
+        "memos": {node: _encode_signed(kept[-1].body, kept[-1].signature) for node, kept in memos.by_node.items()},
+        "earlier_memos": [
+            [node, _encode_signed(memo.body, memo.signature)]
+            for node, kept in memos.by_node.items()
+            for memo in kept[:-1]
+        ],
     }
     return json.dumps(state).encode("ascii")
 

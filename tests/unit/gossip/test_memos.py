@@ -18,6 +18,7 @@ from gossip.transport.recall import Recalled
 from gossip.wire.codec import MEMO_BYTES_MAX, decode_frame, encode_frame
 from gossip.wire.frames import Memo
 from gossip.wire.payloads import WireError
+from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from tests.unit.gossip.test_service import Node, running, three, until
 
 
@@ -46,8 +47,23 @@ async def test_a_node_without_its_data_folder_gets_its_last_memo_back(tmp_path: 
 
 
 def kept(by: Node, author: Node) -> bytes:
-    memo = by.service._memos.by_node.get(author.identity.node_id)
-    return memo.body if memo is not None else b""
+    memos = by.service._memos.by_node.get(author.identity.node_id)
+    return memos[-1].body if memos else b""
+
+
+async def test_a_memo_outlives_those_of_another_data_folder_and_a_restart_of_its_keeper(tmp_path: Path) -> None:
+    first, _, author = nodes = await three(tmp_path, Authority.create("test", at=datetime.now(UTC)))
+    bodies = [pb.QueueMemo(runs=runs).SerializeToString() for runs in ([1], [1, 2], [7], [7, 8, 9])]
+    async with running(*nodes):
+        for body in bodies:
+            author.service.leave_memo(body)
+            await until(lambda body=body: kept(first, author) == body)
+        await first.service.stop()
+        first.settings = GossipSettings(listen=first.address)
+        first.service = first.build()
+        await first.start()
+        answers = await author.service.recall()
+        assert [answer.body for answer in answers if answer.keeper == "n1"] == [bodies[1], bodies[3]]
 
 
 async def test_an_invented_memo_is_not_believed(tmp_path: Path) -> None:

@@ -38,18 +38,24 @@ class RecallResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MEMO_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def memo(self) -> Global___Memo:
         """absent: there is none"""
+
+    @_builtins.property
+    def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___Memo]:
+        """the last memos of data folders that the caller has used before, the oldest first"""
 
     def __init__(
         self,
         *,
         memo: Global___Memo | None = ...,
+        earlier: _abc.Iterable[Global___Memo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["memo", b"memo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["memo", b"memo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "memo", b"memo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -504,7 +510,7 @@ class Memo(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
-    """only its author reads it"""
+    """a QueueMemo; others than its author read only the runs"""
     signature: _builtins.bytes
     """of the body after the word that gossip/transport/memos.py puts before it"""
     def __init__(
