@@ -88,8 +88,9 @@ class Feed:
         self._store, self._directory, self.record = store, directory, record
         self._cluster, self._name, self._settings = cluster, name, settings
         self._on_taken, self._on_sure = on_taken, on_sure
+        self._now = asyncio.get_running_loop().time
         self.wanted = settings().copies > 1
-        self._owner = Owner(record.keepers, settings().in_doubt_hold_s, _now())
+        self._owner = Owner(record.keepers, settings().in_doubt_hold_s, self._now())
         self._owner.surveying = record.session > 0
         self._lineage: list[Mark] = []
         self._serving: NodeId | None = None
@@ -137,12 +138,12 @@ class Feed:
 
     def may_send(self) -> bool:
         """Return False while a keeper may have taken over, or is too far behind."""
-        return self._owner.may_send(_now())
+        return self._owner.may_send(self._now())
 
     @property
     def asks(self) -> bool:
         """True while another relay may have taken over."""
-        return self._owner.is_unsure(_now())
+        return self._owner.is_unsure(self._now())
 
     async def confirm(self) -> bool:
         """Return True if no relay would deliver from copies that lack the changes so far. Waits `CONFIRM_S` at most.
@@ -199,7 +200,7 @@ class Feed:
 
     def close(self) -> None:
         """Release everybody who waits for a keeper. Call it when the tasks have ended."""
-        self._owner.lose(_now())
+        self._owner.lose(self._now())
         self._owner.go_alone()
         self._confirmed.set()
 
@@ -209,7 +210,7 @@ class Feed:
         """Decide several times a second whether the stored mail is certainly still this relay's."""
         sure = False
         while True:
-            now, owner = _now(), self._owner
+            now, owner = self._now(), self._owner
             alone = self._settings().copies_takeover == "alone"
             owner.judge(find_sure_until(self._cluster.standing(), alone=alone), now)
             owner.check_patience(now)
@@ -244,10 +245,10 @@ class Feed:
             if node is not None:
                 try:
                     if not await self._try(node, self._hold_session):
-                        self._owner.avoid(node, _now())
+                        self._owner.avoid(node, self._now())
                 finally:
                     self._serving = None
-                    self._owner.lose(_now())
+                    self._owner.lose(self._now())
             await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
 
     async def _survey(self) -> None:
@@ -269,7 +270,7 @@ class Feed:
 
     def _choose(self) -> NodeId | None:
         candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates())
-        return self._owner.choose(candidates, [node for node in candidates if self._is_preferred(node)], _now())
+        return self._owner.choose(candidates, [node for node in candidates if self._is_preferred(node)], self._now())
 
     def _is_preferred(self, node: NodeId) -> bool:
         same = self._cluster.zone_of(node) == self._cluster.zone_of(self._cluster.node_id)
@@ -303,7 +304,7 @@ class Feed:
 
     async def _open(self, node: NodeId, connection: Connection) -> Stream:
         """Begin a session, and give up what the keeper has taken over."""
-        asked_at = _now()
+        asked_at = self._now()
         session = self.record.session = self.record.session + 1
         await self._save()
         stream = connection.keep()
@@ -325,10 +326,10 @@ class Feed:
 
     async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
         """Await a call for as long as gossip hears the relay, but for `OPEN_S` at most."""
-        task, deadline = asyncio.create_task(call), _now() + OPEN_S
+        task, deadline = asyncio.create_task(call), self._now() + OPEN_S
         try:
             while not (await asyncio.wait({task}, timeout=TICK_S))[0]:
-                if node not in self._cluster.standing().heard_at or _now() >= deadline:
+                if node not in self._cluster.standing().heard_at or self._now() >= deadline:
                     raise ConnectionError("the relay does not answer")
         finally:
             task.cancel()
@@ -362,7 +363,7 @@ class Feed:
                 groups, self._outbox = self._outbox, deque()
                 changes = replace(merge(group.changes for group in groups), mark=self._mark)
                 for group in groups:
-                    group.sent_at = _now()
+                    group.sent_at = self._now()
                     if changes.missed:
                         group.changes = replace(group.changes, missed=False)  # the next session copies all mail
                 if changes.missed:
@@ -376,7 +377,7 @@ class Feed:
     async def _receive(self, node: NodeId, stream: Stream) -> None:
         while True:
             receipt = await stream.read()
-            self._owner.confirm(node, receipt.number, _now())
+            self._owner.confirm(node, receipt.number, self._now())
             self._awaits = False
             self._confirmed.set()
             self._news.set()
@@ -404,13 +405,13 @@ class Feed:
 
     async def _watch(self, node: NodeId) -> None:
         """Raise KeeperError if the keeper is silent, or if it is away, draining or full and there is another one."""
-        check_at = _now() + CHECK_S
+        check_at = self._now() + CHECK_S
         while True:
             await asyncio.sleep(TICK_S)
-            if self._owner.is_silent(_now()):
+            if self._owner.is_silent(self._now()):
                 raise KeeperError("it confirms nothing")
-            if _now() >= check_at:
-                check_at, candidates = _now() + CHECK_S, self._cluster.find_candidates()
+            if self._now() >= check_at:
+                check_at, candidates = self._now() + CHECK_S, self._cluster.find_candidates()
                 if candidates and node not in candidates:
                     raise KeeperError("it takes no mail now")
 
@@ -421,7 +422,3 @@ class Feed:
     async def _save(self) -> None:
         self.record.keepers = tuple(self._owner.keepers)
         await asyncio.get_running_loop().run_in_executor(self._saving, replace(self.record).save, self._directory)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

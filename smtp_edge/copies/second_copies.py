@@ -74,7 +74,8 @@ class SecondCopies:
     ) -> None:
         self._cluster, self._store, self._observer = cluster, store, observer
         self._record, self._settings, self._clock = record, settings, clock
-        self.keeper = Keeper(data_dir / FOLDER, cluster, self, problems or Problems(), name=name)
+        self.problems = problems or Problems()
+        self.keeper = Keeper(data_dir / FOLDER, cluster, self, self.problems, name=name)
         if not settings().store:
             store.adopted = self.keeper.taken
         self.feed: Feed | None = None
