@@ -3,16 +3,12 @@
     async with within(300):
         ...                     TimeoutError
 
-    async with within(300, again=until_when):
-        ...                     TimeoutError, unless `until_when` then returns a later deadline
-
 A timer of the event loop for each message would cost more than the rest of its handling. Here one timer checks all
 timeouts of a loop ten times a second, while there are any."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from types import TracebackType
 
 TICK_S = 0.1
@@ -32,9 +28,6 @@ class _Watch:
     def _look(self) -> None:
         now = self.loop.time()
         for limit in [limit for limit in self.limits if limit.until <= now]:
-            if limit.again is not None and (later := limit.again()) > now:
-                limit.until = later
-                continue
             self.limits.discard(limit)
             limit.expire()
         self.timer = self.loop.call_later(TICK_S, self._look) if self.limits else None
@@ -43,12 +36,11 @@ class _Watch:
 class within:
     """A timeout; use each object once."""
 
-    __slots__ = ("_cancelling", "_expired", "_task", "_watch", "again", "delay_s", "until")
+    __slots__ = ("_cancelling", "_expired", "_task", "_watch", "delay_s", "until")
     _current: _Watch | None = None
 
-    def __init__(self, delay_s: float, again: Callable[[], float] | None = None) -> None:
-        """Set the timeout. When it is over, `again` may extend it by returning a later time of the loop's clock."""
-        self.delay_s, self.again, self._expired = delay_s, again, False
+    def __init__(self, delay_s: float) -> None:
+        self.delay_s, self._expired = delay_s, False
 
     async def __aenter__(self) -> None:
         task = asyncio.current_task()

@@ -13,6 +13,7 @@ from router.decision import Hop, OutcomeKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.test_delivery_client import PREFIX, job
 from tests.unit.smtp_edge.server.listening import build_identity, open_peer_listener
 
@@ -41,7 +42,7 @@ async def transfer(tmp_path: Path, envelope: Envelope, body: bytes) -> tuple[Env
             envelope=envelope,
             transfer=Transfer(f"{us.node_id}/Q1/0", (us.node_id,), 3),
         )
-        result = await client.attempt(target, what)
+        result = await send_and_wait(client, target, what)
         assert result.kind is OutcomeKind.ACCEPTED, result
         (message,) = door.acceptor.messages
         (arrived,) = door.acceptor.bodies()

@@ -17,6 +17,7 @@ from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import DROP, HANG, KEYWORDS, Script, SmtpServer, smtp_server
 from tests.unit.smtp_edge.server.listening import build_identity, write_certificate
 
@@ -59,7 +60,7 @@ def codes(result: AttemptResult) -> list[int | None]:
 @pytest.mark.rfc("5321 3.6.3", "5321 4.4a", "5321 4.5.2a")
 async def test_a_message_arrives_byte_for_byte_behind_its_trace_field(client: DeliveryClient) -> None:
     async with smtp_server() as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, codes(result)) == (OutcomeKind.ACCEPTED, [250])
         assert server.seen.bodies == [PREFIX + BODY]
         assert server.seen.said("MAIL") == [f"MAIL FROM:<sue@example.net> SIZE={len(PREFIX + BODY)}"]
@@ -70,20 +71,20 @@ async def test_a_message_arrives_byte_for_byte_behind_its_trace_field(client: De
 async def test_the_connection_is_used_again(client: DeliveryClient) -> None:
     async with smtp_server() as server:
         for _ in range(3):
-            await client.attempt(target(server), job())
+            await send_and_wait(client, target(server), job())
         assert (server.seen.connections, len(server.seen.bodies)) == (1, 3)
 
 
 async def test_a_used_up_connection_is_replaced(client: DeliveryClient) -> None:
     async with smtp_server() as server:
         for _ in range(4):
-            await client.attempt(target(server, messages_per_connection_max=2), job())
+            await send_and_wait(client, target(server, messages_per_connection_max=2), job())
         assert server.seen.connections == 2
 
 
 async def test_a_stale_connection_is_replaced_without_anyone_noticing(client: DeliveryClient) -> None:
     async with smtp_server(Script(drop_after_messages=1)) as server:
-        results = [await client.attempt(target(server), job()) for _ in range(3)]
+        results = [await send_and_wait(client, target(server), job()) for _ in range(3)]
         assert [result.kind for result in results] == [OutcomeKind.ACCEPTED] * 3
         assert server.seen.connections == 3
 
@@ -91,7 +92,7 @@ async def test_a_stale_connection_is_replaced_without_anyone_noticing(client: De
 @pytest.mark.rfc("2920 3.1a", "3461 5.2.2b")
 async def test_without_pipelining_each_command_waits_for_its_reply(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=())) as server:
-        result = await client.attempt(target(server), job(ANN, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, BOB))
         assert codes(result) == [250, 250]
         assert server.seen.said("MAIL") == ["MAIL FROM:<sue@example.net>"]
 
@@ -104,7 +105,7 @@ def some(refused: str) -> Callable[[str], str]:
 @pytest.mark.rfc("2920 3.1c", "5321 4.5.4.1d")
 async def test_each_recipient_gets_its_own_reply(client: DeliveryClient, keywords: tuple[str, ...]) -> None:
     async with smtp_server(Script(rcpt=some("450 4.2.0 later"), keywords=keywords)) as server:
-        result = await client.attempt(target(server), job(ANN, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, BOB))
         assert (result.kind, codes(result)) == (OutcomeKind.ACCEPTED, [250, 450])
 
 
@@ -127,7 +128,7 @@ async def test_refusals(
     client: DeliveryClient, script: Script, kind: OutcomeKind, answers: list[int], keywords: tuple[str, ...]
 ) -> None:
     async with smtp_server(replace(script, keywords=keywords)) as server:
-        result = await client.attempt(target(server), job(ANN, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, BOB))
         assert (result.kind, codes(result)) == (kind, answers)
         assert result.reason
 
@@ -139,9 +140,9 @@ async def test_after_a_refusal_the_connection_is_in_step_again(
 ) -> None:
     script = Script(rcpt=lambda line: "550 5.1.1 who", keywords=keywords)
     async with smtp_server(script) as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         script.rcpt = lambda line: "250 2.1.5 Ok"
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, server.seen.connections) == (OutcomeKind.ACCEPTED, 1)
         assert server.seen.said("RSET") == ["RSET"]
         assert server.seen.bodies == [PREFIX + BODY]
@@ -173,7 +174,7 @@ async def test_broken_sessions_and_the_instant_of_doubt(
     client: DeliveryClient, script: Script, kind: OutcomeKind
 ) -> None:
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert result.kind is kind
         assert all(reply is None or reply.code >= 400 for reply in result.replies)
         script.mail = script.data = script.greeting = "250 2.0.0 unused"
@@ -182,13 +183,13 @@ async def test_broken_sessions_and_the_instant_of_doubt(
 async def test_nobody_listening(client: DeliveryClient) -> None:
     async with smtp_server() as server:
         gone = target(server)
-    result = await client.attempt(gone, job())
+    result = await send_and_wait(client, gone, job())
     assert (result.kind, result.reason) == (OutcomeKind.CONNECT_FAILED, "connect: Connection refused")
 
 
 async def test_control_characters_of_a_remote_reach_no_log(client: DeliveryClient) -> None:
     async with smtp_server(Script(final="554 5.6.0 a\x1b[31mred\x07")) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert result.reply is not None
         assert result.reply.text == "a?[31mred?"
 
@@ -201,7 +202,7 @@ async def test_large_mail_is_streamed(patient_client: DeliveryClient, tmp_path: 
     header = b"Subject: large\r\n\r\n"
     data = MailData(len(body), path=path, header=header) if in_file else MailData(len(body), body, header=header)
     async with smtp_server() as server:
-        result = await patient_client.attempt(target(server), replace(job(), data=data))
+        result = await send_and_wait(patient_client, target(server), replace(job(), data=data))
         assert result.kind is OutcomeKind.ACCEPTED
         assert server.seen.bodies == [PREFIX + body]
 
@@ -222,7 +223,7 @@ async def test_what_the_remote_does_not_take_is_not_sent(
     client: DeliveryClient, keywords: tuple[str, ...], what: DeliveryJob, status: str
 ) -> None:
     async with smtp_server(Script(keywords=keywords)) as server:
-        result = await client.attempt(target(server), what)
+        result = await send_and_wait(client, target(server), what)
         assert result.kind is OutcomeKind.MESSAGE_REFUSED
         assert [reply.status if reply else "" for reply in result.replies] == [status]
         assert server.seen.said("MAIL") == []
@@ -241,9 +242,9 @@ async def test_doubled_dots_do_not_count_against_the_size_that_a_remote_takes(
         what = replace(what, data=MailData(len(dotted), path=tmp_path / "spooled", header=b"Subject: x\r\n\r\n"))
     size = len(PREFIX + dotted) - 50
     async with smtp_server(Script(keywords=(*keywords, f"SIZE {size}"))) as server:
-        assert (await client.attempt(target(server), what)).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), what)).kind is OutcomeKind.ACCEPTED
     async with smtp_server(Script(keywords=(*keywords, f"SIZE {size - 1}"))) as server:
-        result = await client.attempt(target(server), what)
+        result = await send_and_wait(client, target(server), what)
         assert (str(result.reply), server.seen.said("MAIL")) == (
             "552 5.3.4 message is larger than the next hop takes",
             [],
@@ -253,7 +254,7 @@ async def test_doubled_dots_do_not_count_against_the_size_that_a_remote_takes(
 @pytest.mark.parametrize("said", ["SIZE", "SIZE 0", "SIZE x", "SIZE ٣", "SIZE " + "9" * 5000])
 async def test_a_size_that_makes_no_sense_is_no_limit(client: DeliveryClient, said: str) -> None:
     async with smtp_server(Script(keywords=(said,))) as server:
-        assert (await client.attempt(target(server), job())).kind is not OutcomeKind.MESSAGE_REFUSED
+        assert (await send_and_wait(client, target(server), job())).kind is not OutcomeKind.MESSAGE_REFUSED
 
 
 @pytest.mark.rfc("1870 5", "3461 5.2.1a", "6152 3b")
@@ -261,7 +262,7 @@ async def test_extensions_are_used_where_they_are_offered(client: DeliveryClient
     ann = Recipient("j\xf6rg@example.org", "rfc822;x@y", Notify.SUCCESS)
     what = job(ann, body_type=BodyType.EIGHT_BIT_MIME, smtputf8=True, ret="HDRS", envid="E1")
     async with smtp_server() as server:
-        await client.attempt(target(server), what)
+        await send_and_wait(client, target(server), what)
         (mail,) = server.seen.said("MAIL")
         assert mail.split(" ")[2:] == [
             f"SIZE={len(PREFIX + BODY)}",
@@ -277,7 +278,7 @@ async def test_extensions_are_used_where_they_are_offered(client: DeliveryClient
 async def test_wishes_that_nobody_stated_are_not_stated_to_the_next_hop(client: DeliveryClient) -> None:
     stated = Recipient("bob@example.org", notify=Notify.FAILURE | Notify.DELAY | Notify.STATED)
     async with smtp_server(Script(keywords=("DSN",))) as server:
-        await client.attempt(target(server), job(ANN, stated))
+        await send_and_wait(client, target(server), job(ANN, stated))
         assert server.seen.said("MAIL") == ["MAIL FROM:<sue@example.net>"]
         assert server.seen.said("RCPT") == [
             "RCPT TO:<ann@example.org>",
@@ -285,7 +286,7 @@ async def test_wishes_that_nobody_stated_are_not_stated_to_the_next_hop(client: 
         ]
     async with smtp_server(Script(keywords=())) as server:
         wishes = job(Recipient("bob@example.org", "rfc822;x@y", Notify.NEVER), ret="HDRS", envid="E1")
-        await client.attempt(target(server), wishes)
+        await send_and_wait(client, target(server), wishes)
         assert [*server.seen.said("MAIL"), *server.seen.said("RCPT")] == [
             "MAIL FROM:<sue@example.net>",
             "RCPT TO:<bob@example.org>",
@@ -300,9 +301,11 @@ async def test_mail_marked_8bit_that_is_ascii_goes_out_as_7bit(client: DeliveryC
     spooled = replace(plain, data=MailData(len(BODY), path=path, header=plain.data.header))
     async with smtp_server(Script(keywords=())) as server:
         for what in (plain, spooled):
-            assert (await client.attempt(target(server), what)).kind is OutcomeKind.ACCEPTED
+            assert (await send_and_wait(client, target(server), what)).kind is OutcomeKind.ACCEPTED
         path.write_bytes(EIGHT_BIT)
-        result = await client.attempt(target(server), replace(spooled, data=replace(spooled.data, size_bytes=20)))
+        result = await send_and_wait(
+            client, target(server), replace(spooled, data=replace(spooled.data, size_bytes=20))
+        )
         assert (result.replies[0] or Reply(250, "")).status == "5.6.3"
         assert server.seen.said("MAIL") == ["MAIL FROM:<sue@example.net>"] * 2
 
@@ -313,25 +316,25 @@ async def test_an_original_recipient_beyond_ascii_is_escaped_for_a_session_witho
 ) -> None:
     ann = Recipient("ann@example.org", "utf-8;j\xf6rg@example.org")
     async with smtp_server(Script(keywords=("DSN",))) as server:
-        await client.attempt(target(server), job(ann, smtputf8=True))
+        await send_and_wait(client, target(server), job(ann, smtputf8=True))
         assert server.seen.said("RCPT") == ["RCPT TO:<ann@example.org> ORCPT=utf-8;j\\x{F6}rg@example.org"]
 
 
 @pytest.mark.rfc("6531 3.4")
 async def test_an_ascii_message_marked_smtputf8_goes_out_without(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=())) as server:
-        assert (await client.attempt(target(server), job(smtputf8=True))).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), job(smtputf8=True))).kind is OutcomeKind.ACCEPTED
 
 
 async def test_a_cancelled_attempt_leaves_no_connection_behind(client: DeliveryClient) -> None:
     async with smtp_server(Script(final=HANG)) as server:
-        task = asyncio.create_task(client.attempt(target(server), job()))
+        task = asyncio.create_task(send_and_wait(client, target(server), job()))
         while not server.seen.bodies:  # noqa: ASYNC110
             await asyncio.sleep(0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         server.script.final = "250 2.0.0 Ok"
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         assert server.seen.connections == 2
 
 
@@ -356,7 +359,7 @@ def server_context(tmp_path: Path) -> ssl.SSLContext:
 
 async def test_opportunistic_tls_takes_what_is_offered(client: DeliveryClient, server_context: ssl.SSLContext) -> None:
     async with smtp_server(Script(keywords=("STARTTLS",), context=server_context)) as server:
-        result = await client.attempt(target(server, tls="opportunistic"), job())
+        result = await send_and_wait(client, target(server, tls="opportunistic"), job())
         assert result.kind is OutcomeKind.ACCEPTED
         assert result.tls.startswith("TLSv1.3")
 
@@ -364,7 +367,7 @@ async def test_opportunistic_tls_takes_what_is_offered(client: DeliveryClient, s
 @pytest.mark.parametrize("answer", ["454 4.7.0 not now", "220 but nothing follows"])
 async def test_broken_opportunistic_tls_falls_back_on_a_fresh_connection(client: DeliveryClient, answer: str) -> None:
     async with smtp_server(Script(keywords=("STARTTLS",), starttls=answer)) as server:
-        result = await client.attempt(target(server, tls="opportunistic"), job())
+        result = await send_and_wait(client, target(server, tls="opportunistic"), job())
         assert (result.kind, result.tls, server.seen.connections) == (OutcomeKind.ACCEPTED, "", 2)
 
 
@@ -374,7 +377,7 @@ async def test_demanded_tls_is_never_left_out(
     client: DeliveryClient, server_context: ssl.SSLContext, keywords: tuple[str, ...]
 ) -> None:
     async with smtp_server(Script(keywords=keywords, context=server_context)) as server:
-        result = await client.attempt(target(server, tls="starttls"), job())
+        result = await send_and_wait(client, target(server, tls="starttls"), job())
         assert result.kind is OutcomeKind.TLS_FAILED  # not offered, or a certificate of nobody we know
         assert server.seen.said("MAIL") == []
 
@@ -387,11 +390,11 @@ async def test_passwords_come_from_a_file_and_a_refusal_is_the_hosts(
     script = Script(keywords=("STARTTLS", "AUTH PLAIN"), context=server_context)
     async with smtp_server(script) as server:
         chosen = target(server, user="sue", password_file=secret, tls="encrypted")
-        assert (await client.attempt(chosen, job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, chosen, job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.said("AUTH") == ["AUTH PLAIN AHN1ZQBzZWNyZXQ="]
         client.forget(HOST)
         script.auth = "535 5.7.8 no"
-        result = await client.attempt(chosen, job())
+        result = await send_and_wait(client, chosen, job())
         assert (result.kind, result.reason[:5]) == (OutcomeKind.LOGIN_REFUSED, "AUTH:")
 
 
@@ -401,14 +404,14 @@ async def test_a_password_never_goes_out_in_the_clear(client: DeliveryClient, tm
     secret = tmp_path / "password"
     write_new(secret, b"secret\n", mode=0o600)
     async with smtp_server(Script(keywords=("AUTH PLAIN",))) as server:
-        result = await client.attempt(target(server, user="sue", password_file=secret, tls=tls), job())
+        result = await send_and_wait(client, target(server, user="sue", password_file=secret, tls=tls), job())
         assert result.kind is OutcomeKind.TLS_FAILED
         assert server.seen.said("AUTH") == server.seen.said("MAIL") == []
 
 
 async def test_a_verdict_that_is_given_up_leaves_the_message_in_doubt(client: DeliveryClient) -> None:
     async with smtp_server(Script(final=HANG)) as server:
-        attempt = asyncio.create_task(client.attempt(target(server), job()))
+        attempt = asyncio.create_task(send_and_wait(client, target(server), job()))
         assert not client.awaits_verdicts
         while not client.awaits_verdicts:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
@@ -429,18 +432,18 @@ async def test_a_peer_is_known_by_its_certificate_and_told_token_trace_and_age()
     what = replace(job(), transfer=Transfer(f"{us.node_id}/Q1/0", (us.node_id,), 3))
     async with smtp_server(script, implicit=them.server_context()) as server:
         there = target(server, tls="mesh", hop=Hop.parse(f"peer:{them.node_id}"))
-        result = await client.attempt(there, what)
+        result = await send_and_wait(client, there, what)
         assert (result.kind, result.peer_backlogs) == (OutcomeKind.ACCEPTED, {"default": 7})
         (mail,) = server.seen.said("MAIL")
         assert mail.split(" ")[2:] == [f"XTOKEN={us.node_id}/Q1/0", f"XTRACE={us.node_id}", "XAGE=3"]
         deferred = replace(what, transfer=Transfer(f"{us.node_id}/Q1/0", (), 3, 2, 600, True))
-        await client.attempt(there, deferred)
+        await send_and_wait(client, there, deferred)
         assert server.seen.said("MAIL")[-1].split(" ")[2:] == [f"XTOKEN={us.node_id}/Q1/0", "XAGE=3"]
         client.forget(there.hop)
         script.keywords = ("XSMTPMESH STATE", "PIPELINING")
-        await client.attempt(there, deferred)
+        await send_and_wait(client, there, deferred)
         assert server.seen.said("MAIL")[-1].split(" ")[3:] == ["XAGE=3", "XATTEMPTS=2", "XDUE=600", "XDELAYED"]
-        other = await client.attempt(replace(there, hop=Hop.parse("peer:" + "0" * 32)), what)
+        other = await send_and_wait(client, replace(there, hop=Hop.parse("peer:" + "0" * 32)), what)
         assert other.kind is OutcomeKind.TLS_FAILED
         assert them.node_id in other.reason
     await client.close()

@@ -33,6 +33,7 @@ from smtp_edge.config.settings import MxSettings, OutboundSettings, TlsSettings
 from smtp_edge.envelope import BodyType, MailData
 from tests.unit.smtp_edge.client.certificates import Pair, issue, row, server_context, tlsa
 from tests.unit.smtp_edge.client.names import SERVFAIL, Table, names
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import (
     DROP,
     HANG,
@@ -77,7 +78,7 @@ class Lab:
         what = job(**changes)  # type: ignore[arg-type]
         if header:
             what = replace(what, data=replace(what.data, header=header))
-        return await self.client.attempt(self.target(domain), what)
+        return await send_and_wait(self.client, self.target(domain), what)
 
     def target(self, domain: str = DOMAIN) -> DeliveryTarget:
         return DeliveryTarget(Hop.parse(f"mx:{domain}"), domain, self.port)
@@ -283,7 +284,7 @@ async def test_a_spool_file_that_breaks_off_halfway_goes_to_the_next_exchanger(t
         smtp_servers(Script(body=DROP, keywords=keywords), Script(keywords=keywords)) as servers,
         lab(TWO, servers[0].port, attempt_timeout_s=120) as made,
     ):
-        result = await made.client.attempt(made.target(), replace(job(), data=data))
+        result = await send_and_wait(made.client, made.target(), replace(job(), data=data))
         assert (result.kind, len(servers[1].seen.bodies[0])) == (ACCEPTED, len(body) + len(PREFIX))
 
 
@@ -639,7 +640,7 @@ async def test_a_smart_host_is_held_to_its_tlsa_records(keys: Keys) -> None:
             lab(dane(row(record)), servers[0].port, secure=ALL) as made,
         ):
             host = DeliveryTarget(Hop.parse("host:up"), "a.test", made.port, tls="dane")
-            assert (await made.client.attempt(host, job())).kind is kind
+            assert (await send_and_wait(made.client, host, job())).kind is kind
 
 
 # -- MTA-STS -----------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from smtp_edge.client.connection.connector import ConnectTimeouts
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.transaction.result import Subject, find_fault, read_subject
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target
 
@@ -105,7 +106,7 @@ async def test_when_a_hop_is_down_what_hangs_there_ends_unless_it_is_in_doubt(sc
     client = DeliveryClient(hostname="client.test", identity=None, connect_timeout_s=5, attempt_timeout_s=1.5)
     async with smtp_server(script) as server:
         hop = target(server).hop
-        attempt = asyncio.create_task(client.attempt(target(server), job()))
+        attempt = asyncio.create_task(send_and_wait(client, target(server), job()))
         for _ in range(100):
             await asyncio.sleep(0.01)
             if server.seen.commands and not attempt.done():

@@ -11,6 +11,7 @@ import pytest
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, MailData
 from smtp_edge.queue.spool_read import MailDataLost
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target
 
@@ -48,7 +49,7 @@ async def test_damaged_mail_data_is_never_completed(
     damaged = replace(job(), data=MailData(len(BODY), path=path, header=HEADER))
     async with smtp_server(script) as server:
         with pytest.raises(MailDataLost) as raised:
-            await client.attempt(target(server), damaged)
+            await send_and_wait(client, target(server), damaged)
         assert str(raised.value) == reason
         assert server.seen.bodies == []
 
@@ -61,5 +62,5 @@ async def test_a_file_that_is_gone_cannot_be_scanned_for_eight_bit_either(
     gone = replace(gone, envelope=replace(gone.envelope, body_type=BodyType.EIGHT_BIT_MIME))
     async with smtp_server(SEVEN_BIT) as server:
         with pytest.raises(MailDataLost):
-            await client.attempt(target(server), gone)
+            await send_and_wait(client, target(server), gone)
         assert server.seen.said("MAIL") == []

@@ -20,6 +20,7 @@ from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.connection.access_tokens import RETRY_S, AccessTokens, TokenFault
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import OAuthSettings
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job
 from tests.unit.smtp_edge.server.listening import write_certificate
@@ -139,7 +140,7 @@ async def test_tokens_that_expire_in_the_middle_of_a_burst_refuse_nothing(
         target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
         target = replace(target, oauth=endpoint.settings)
         while len(endpoint.forms) < 4:
-            results = await asyncio.gather(*(client.attempt(target, job()) for _ in range(5)))
+            results = await asyncio.gather(*(send_and_wait(client, target, job()) for _ in range(5)))
             client.forget(target.hop)
             assert {result.kind for result in results} == {OutcomeKind.ACCEPTED}, results
     await client.close()
@@ -157,14 +158,14 @@ async def test_a_revoked_token_is_replaced_once(endpoint: Endpoint, tmp_path: Pa
     async with smtp_server(script) as server:
         target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
         target = replace(target, oauth=endpoint.settings)
-        assert (await client.attempt(target, job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target, job())).kind is OutcomeKind.ACCEPTED
         good.clear()
         good.add("t2")
         client.forget(target.hop)
-        assert (await client.attempt(target, job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target, job())).kind is OutcomeKind.ACCEPTED
         good.clear()
         client.forget(target.hop)
-        result = await client.attempt(target, job())
+        result = await send_and_wait(client, target, job())
         assert result.kind is not OutcomeKind.ACCEPTED
         assert "535" in result.reason
         assert len(endpoint.forms) == 3

@@ -13,6 +13,7 @@ from smtp_edge.client import delivery_client
 from smtp_edge.client.connection.reply_stream import ReplyStream
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import DROP, HANG, KEYWORDS, SLOW, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, HOST, PREFIX, codes, job, some, target
 from tests.unit.smtp_edge.dispatch.fakes import until
@@ -29,7 +30,7 @@ async def client() -> AsyncIterator[DeliveryClient]:
 
 async def test_the_message_arrives_byte_for_byte_on_the_connection_that_is_open(client: DeliveryClient) -> None:
     async with smtp_server() as server:
-        usual = await client.attempt(target(server), job(ANN, BOB))
+        usual = await send_and_wait(client, target(server), job(ANN, BOB))
         ended, tasks = asyncio.get_running_loop().create_future(), asyncio.all_tasks()
         client.send(target(server), job(ANN, BOB), lambda result: ended.set_result((result, asyncio.all_tasks())))
         assert asyncio.all_tasks() == tasks
@@ -73,17 +74,17 @@ async def test_a_pooled_connection_is_replaced_only_if_the_remote_cannot_have_th
     client: DeliveryClient, change: dict[str, object], kind: OutcomeKind, answers: list[int], connections: int
 ) -> None:
     async with smtp_server(Script()) as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         vars(server.script).update(change)
-        result = await client.attempt(target(server), job(ANN, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, BOB))
         assert (result.kind, codes(result), server.seen.connections) == (kind, answers, connections)
 
 
 async def test_a_hop_that_is_down_ends_it_at_once_unless_it_may_have_the_message(client: DeliveryClient) -> None:
     async with smtp_server() as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         server.script.rcpt = lambda _line: HANG
-        attempt = asyncio.create_task(client.attempt(target(server), job()))
+        attempt = asyncio.create_task(send_and_wait(client, target(server), job()))
         await until(lambda: len(server.seen.said("RCPT")) == 2)
         client.forget(HOST)
         result = await asyncio.wait_for(attempt, 1)
@@ -93,9 +94,9 @@ async def test_a_hop_that_is_down_ends_it_at_once_unless_it_may_have_the_message
 
 async def test_a_hop_that_is_down_may_still_answer_the_final_dot(client: DeliveryClient) -> None:
     async with smtp_server() as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         server.script.final = SLOW
-        attempt = asyncio.create_task(client.attempt(target(server), job()))
+        attempt = asyncio.create_task(send_and_wait(client, target(server), job()))
         await until(lambda: len(server.seen.bodies) == 2)
         assert client.awaits_verdicts
         client.forget(HOST)
@@ -108,12 +109,12 @@ async def peer(client, monkeypatch):
     """One that has just answered, however slow this machine is."""
     monkeypatch.setattr(delivery_client, "JUST_ANSWERED_S", 60)
     async with smtp_server(Script(keywords=(*KEYWORDS, "CHUNKING"))) as server:
-        await client.attempt(target(server, hop=PEER), job())
+        await send_and_wait(client, target(server, hop=PEER), job())
         yield server
 
 
 async def test_a_peer_gets_the_mail_data_with_the_envelope(client, peer):
-    result = await client.attempt(target(peer, hop=PEER), job(body=b"Subject: x\r\n\r\n..\r\n"))
+    result = await send_and_wait(client, target(peer, hop=PEER), job(body=b"Subject: x\r\n\r\n..\r\n"))
     assert result.kind is OutcomeKind.ACCEPTED
     assert (len(peer.seen.chunks), peer.seen.bodies[1]) == (1, PREFIX + b"Subject: x\r\n\r\n.\r\n")
 
@@ -131,9 +132,9 @@ async def test_a_peer_gets_the_mail_data_with_the_envelope(client, peer):
 )
 async def test_its_refusals_mean_what_they_mean_with_data(client, peer, monkeypatch, change):
     vars(peer.script).update(change)
-    at_once = await client.attempt(target(peer, hop=PEER), job(ANN, BOB))
+    at_once = await send_and_wait(client, target(peer, hop=PEER), job(ANN, BOB))
     monkeypatch.setattr(delivery_client, "JUST_ANSWERED_S", 0)
-    usual = await client.attempt(target(peer, hop=PEER), job(ANN, BOB))
+    usual = await send_and_wait(client, target(peer, hop=PEER), job(ANN, BOB))
     assert (at_once.kind, at_once.replies, at_once.reason) == (usual.kind, usual.replies, usual.reason)
 
 
@@ -141,7 +142,7 @@ async def test_its_refusals_mean_what_they_mean_with_data(client, peer, monkeypa
 async def test_a_peer_that_answers_nothing_may_have_only_what_was_sent(client, peer, monkeypatch, just_s, kind):
     monkeypatch.setattr(delivery_client, "JUST_ANSWERED_S", just_s)
     peer.script.mail = DROP
-    assert (await client.attempt(target(peer, hop=PEER), job())).kind is kind
+    assert (await send_and_wait(client, target(peer, hop=PEER), job())).kind is kind
 
 
 @pytest.mark.parametrize("lost", ["before", "at the last moment"])
@@ -159,7 +160,7 @@ async def test_a_message_that_may_be_another_relays_is_not_completed(
     monkeypatch.setattr(delivery_client, "JUST_ANSWERED_S", 60)
     async with smtp_server(Script(keywords=(*KEYWORDS, "CHUNKING", "BINARYMIME"))) as server:
         there = replace(target(server), hop=PEER if way == "peer" else HOST)
-        await client.attempt(there, job())
+        await send_and_wait(client, there, job())
         if way == "new":
             client.forget(HOST)
         what = job(
@@ -167,18 +168,18 @@ async def test_a_message_that_may_be_another_relays_is_not_completed(
             body_type=BodyType.BINARY_MIME if "binary" in way else BodyType.SEVEN_BIT,
         )
         monkeypatch.setattr(ReplyStream, "write_soon", lose_before_the_write)
-        result = await client.attempt(there, replace(what, is_own=lambda: own[0]))
+        result = await send_and_wait(client, there, replace(what, is_own=lambda: own[0]))
         assert result.kind is OutcomeKind.CANCELLED
         assert result.reason.endswith("another relay may have taken over the message")
-        await client.attempt(there, job())
+        await send_and_wait(client, there, job())
         assert server.seen.bodies == [PREFIX + BODY] * 2
 
 
 async def test_an_acceptance_counts_only_after_the_socket_has_taken_the_final_dot(client: DeliveryClient) -> None:
     async with smtp_server() as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         server.script.final = HANG
-        attempt = asyncio.create_task(client.attempt(target(server), job()))
+        attempt = asyncio.create_task(send_and_wait(client, target(server), job()))
         await until(lambda: client.awaits_verdicts)
         (transaction,) = client._transactions
         stream = transaction.connection.stream

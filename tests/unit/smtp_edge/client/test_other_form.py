@@ -15,6 +15,7 @@ from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, MailData, Recipient
 from smtp_edge.smtp.dot_stuffing import DotStuffing
 from tests.e2e.test_corpora import FOLDERS, files_of
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import Script, SmtpServer, smtp_server
 
 LINE_REFUSED = "550 5.6.0 maximum line length exceeded"
@@ -50,7 +51,7 @@ async def test_odd_messages_arrive_or_are_refused_with_a_reason(keywords: tuple[
         for path in (path for name in FOLDERS for path in files_of(name)):
             content = re.sub(rb"\r\n|\r|\n", b"\r\n", path.read_bytes()).rstrip(b"\r\n") + b"\r\n"
             job = build_job(content, smtputf8=not content.partition(b"\r\n\r\n")[0].isascii())
-            result = await client.attempt(target(server), job)
+            result = await send_and_wait(client, target(server), job)
             taken = server.seen.bodies[-1] if server.seen.bodies else b""
             if result.kind is OutcomeKind.ACCEPTED:
                 assert "8BITMIME" in keywords or taken.isascii(), path
@@ -68,7 +69,9 @@ async def test_odd_messages_arrive_or_are_refused_with_a_reason(keywords: tuple[
 async def test_another_hop_is_asked_before_a_message_is_converted() -> None:
     client = build_client()
     async with smtp_server(Script(keywords=())) as server:
-        result = await client.attempt(target(server), replace(build_job("Grüße\r\n".encode()), last_resort=False))
+        result = await send_and_wait(
+            client, target(server), replace(build_job("Grüße\r\n".encode()), last_resort=False)
+        )
         assert (result.unable, server.seen.bodies) == (True, [])
     await client.close()
 
@@ -77,9 +80,9 @@ async def test_domains_of_the_envelope_become_a_labels() -> None:
     client = build_client()
     async with smtp_server(Script(keywords=())) as server:
         job = build_job(b"Subject: x\r\n\r\nx\r\n", smtputf8=True, recipient="ann@straße.example")
-        assert (await client.attempt(target(server), job)).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), job)).kind is OutcomeKind.ACCEPTED
         assert server.seen.said("RCPT") == ["RCPT TO:<ann@xn--strae-oqa.example>"]
         job = build_job(b"Subject: x\r\n\r\nx\r\n", smtputf8=True, recipient="jürgen@example.org")
-        result = await client.attempt(target(server), job)
+        result = await send_and_wait(client, target(server), job)
         assert result.reason.endswith("; jürgen@example.org has no form in ASCII")
     await client.close()

@@ -19,6 +19,7 @@ from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import MailData
 from smtp_edge.server.data.parser import DataReader, LineEnds, TextChunks
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, PREFIX, codes, job, target
 from tests.unit.smtp_edge.client.test_dialogue import converse
@@ -57,7 +58,7 @@ async def test_no_answer_to_data_but_354_lets_a_message_go_or_counts_as_its_acce
     client: DeliveryClient, keywords: tuple[str, ...], answer: str
 ) -> None:
     async with smtp_server(Script(data=answer, keywords=keywords)) as server:
-        result = await client.attempt(target(server), job(ANN, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, BOB))
         assert (result.kind, result.replies) == (OutcomeKind.DISCONNECTED, ())
         assert server.seen.accepted == []
 
@@ -69,7 +70,7 @@ async def test_a_greeting_with_one_reply_too_many_is_no_session(
 ) -> None:
     hello = "\r\n".join([f"250-{word}" for word in ("sink.test", *keywords)] + ["250 HELP", "250 2.1.0 Ok"])
     async with smtp_server(Script(ehlo=hello)) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, result.reason) == (
             OutcomeKind.CONNECT_FAILED,
             "EHLO: the remote answered what was not asked yet",
@@ -83,7 +84,7 @@ async def test_replies_that_come_twice_are_not_taken_for_those_to_the_next_comma
     client: DeliveryClient, keywords: tuple[str, ...]
 ) -> None:
     async with smtp_server(Script(mail=TWICE, rcpt=lambda line: "550 5.1.1 who", keywords=keywords)) as server:
-        result = await client.attempt(target(server), job(ANN, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, BOB))
         assert result.kind is not OutcomeKind.ACCEPTED
         assert not any(reply is not None and reply.positive for reply in result.replies)
         assert server.seen.accepted == []
@@ -92,16 +93,16 @@ async def test_replies_that_come_twice_are_not_taken_for_those_to_the_next_comma
 async def test_a_reply_behind_the_last_one_ends_the_use_of_the_connection(client: DeliveryClient) -> None:
     async with smtp_server(Script(final=TWICE)) as server:
         for _ in range(2):
-            assert (await client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+            assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.connections == 2
 
 
 async def test_a_remote_that_will_not_begin_afresh_is_left_for_a_new_connection(client: DeliveryClient) -> None:
     script = Script(rcpt=lambda line: "550 5.1.1 who", rset="502 5.5.1 what")
     async with smtp_server(script) as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         script.rcpt = lambda line: "250 2.1.5 Ok"
-        assert (await client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.connections == 2
 
 
@@ -114,16 +115,16 @@ async def test_a_refusal_in_the_middle_of_the_mail_data_counts_and_the_session_i
 ) -> None:
     script = Script(body=f"{code} {code // 100}.3.4 enough", keywords=UNBOUND)
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server), large)
+        result = await send_and_wait(client, target(server), large)
         assert (codes(result), server.seen.bodies) == ([code], [])
         script.body = ""
-        assert (await client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert (server.seen.connections, server.seen.bodies) == (2, [PREFIX + BODY])
 
 
 async def test_an_acceptance_in_the_middle_of_the_mail_data_is_none(client: DeliveryClient, large: DeliveryJob) -> None:
     async with smtp_server(Script(body="250 2.0.0 taken", keywords=UNBOUND)) as server:
-        result = await client.attempt(target(server), large)
+        result = await send_and_wait(client, target(server), large)
         assert (result.kind, result.replies) == (OutcomeKind.DISCONNECTED, ())
         assert server.seen.accepted == []
 

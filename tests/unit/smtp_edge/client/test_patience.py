@@ -12,6 +12,7 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.client.connection.connector import Connector, ServerAddress
 from smtp_edge.client.delivery_client import DeliveryClient
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import Script, SmtpServer, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, job, target
 
@@ -47,14 +48,14 @@ class LimitsMessages(Script):
 @pytest.mark.parametrize("step", ["mail", "rcpt", "data"])
 async def test_a_421_on_a_used_connection_is_followed_by_a_new_one(step: str) -> None:
     async with client_of() as client, smtp_server(LimitsMessages(step)) as server:
-        results = [await client.attempt(target(server), job()) for _ in range(3)]
+        results = [await send_and_wait(client, target(server), job()) for _ in range(3)]
         assert [result.kind for result in results] == [OutcomeKind.ACCEPTED] * 3
         assert (server.seen.connections, len(server.seen.accepted)) == (2, 3)
 
 
 async def test_a_421_on_a_new_connection_is_a_fault_of_the_host() -> None:
     async with client_of() as client, smtp_server(Script(mail="421 4.3.2 closing")) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, server.seen.connections) == (OutcomeKind.HOP_TEMPFAIL, 1)
 
 
@@ -101,11 +102,11 @@ async def test_a_transaction_that_moves_is_never_cut() -> None:
     async with client_of() as client, slow_server(replying) as port, slow_server(taking) as other:
         sink = SmtpServer(Script())
         sink.port = port
-        result = await client.attempt(target(sink), job(ANN, BOB))
+        result = await send_and_wait(client, target(sink), job(ANN, BOB))
         assert (result.kind, replying.bodies) == (OutcomeKind.ACCEPTED, 1)
         sink.port = other
         large = b"Subject: x\r\n\r\n" + 40_000_000 // 64 * (b"x" * 62 + b"\r\n")
-        result = await client.attempt(target(sink), job(body=large))
+        result = await send_and_wait(client, target(sink), job(body=large))
         assert result.latency_s > SILENCE_S
         assert (result.kind, taking.bodies) == (OutcomeKind.ACCEPTED, 1)
 
@@ -116,7 +117,7 @@ async def test_the_reply_to_the_final_dot_may_take_longer() -> None:
     async with client_of(final_timeout_s=60) as client, slow_server(slow) as port:
         sink = SmtpServer(Script())
         sink.port = port
-        result = await client.attempt(target(sink), job())
+        result = await send_and_wait(client, target(sink), job())
         assert (result.kind, slow.bodies) == (OutcomeKind.ACCEPTED, 1)
 
 
@@ -126,7 +127,7 @@ async def test_a_host_that_greets_late_gets_its_mail_after_some_attempts() -> No
     async with client_of(connect_timeout_s=0.2, greeting_timeout_s=60) as client, slow_server(slow) as port:
         sink = SmtpServer(Script())
         sink.port = port
-        results = [await client.attempt(target(sink), job()) for _ in range(3)]
+        results = [await send_and_wait(client, target(sink), job()) for _ in range(3)]
         assert results[0].reason == "greeting: timeout"
         assert results[-1].kind is OutcomeKind.ACCEPTED
 

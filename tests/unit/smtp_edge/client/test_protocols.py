@@ -18,6 +18,7 @@ from smtp_edge.client.transaction.mail_data import CHUNK_BYTES
 from smtp_edge.envelope import BodyType, MailData, Recipient
 from smtp_edge.smtp.dot_stuffing import Unstuff
 from tests.unit.smtp_edge.client.certificates import issue, server_context
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import DROP, KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, BODY, HOST, PREFIX, codes, job, target
 
@@ -45,11 +46,11 @@ def answer(**replies: str) -> Callable[[str], str]:
 async def test_lmtp_answers_for_each_recipient(client: DeliveryClient, keywords: tuple[str, ...]) -> None:
     script = Script(keywords=keywords, finals=answer(bob="452 4.2.2 over quota", carol="550 5.2.1 disabled"))
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server, protocol="lmtp"), job(ANN, BOB, CAROL))
+        result = await send_and_wait(client, target(server, protocol="lmtp"), job(ANN, BOB, CAROL))
         assert (result.kind, codes(result), result.delivered) == (OutcomeKind.ACCEPTED, [250, 452, 550], True)
         assert server.seen.said("LHLO") == ["LHLO relay.test"]
         assert server.seen.said("EHLO") == []
-        again = await client.attempt(target(server, protocol="lmtp"), job(ANN))
+        again = await send_and_wait(client, target(server, protocol="lmtp"), job(ANN))
         assert (again.kind, server.seen.connections) == (OutcomeKind.ACCEPTED, 1)
 
 
@@ -57,38 +58,38 @@ async def test_lmtp_answers_for_each_recipient(client: DeliveryClient, keywords:
 async def test_lmtp_waits_for_no_reply_for_those_refused_at_rcpt(client: DeliveryClient) -> None:
     script = Script(keywords=LMTP_WORDS, rcpt=lambda line: "550 5.1.1 who" if "bob" in line else TAKEN, finals=answer())
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server, protocol="lmtp"), job(ANN, BOB, CAROL))
+        result = await send_and_wait(client, target(server, protocol="lmtp"), job(ANN, BOB, CAROL))
         assert codes(result) == [250, 550, 250]
 
 
 @pytest.mark.rfc("2033 4.2b")
 async def test_a_connection_lost_among_the_replies_leaves_the_rest_in_doubt(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=LMTP_WORDS, finals=answer(bob=DROP))) as server:
-        result = await client.attempt(target(server, protocol="lmtp"), job(ANN, BOB, CAROL))
+        result = await send_and_wait(client, target(server, protocol="lmtp"), job(ANN, BOB, CAROL))
         assert (result.kind, codes(result)) == (OutcomeKind.IN_DOUBT, [250, None, None])
 
 
 async def test_all_refused_after_the_dot(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=LMTP_WORDS, finals=lambda _: "452 4.2.2 over quota")) as server:
-        result = await client.attempt(target(server, protocol="lmtp"), job(ANN, BOB))
+        result = await send_and_wait(client, target(server, protocol="lmtp"), job(ANN, BOB))
         assert (result.kind, codes(result)) == (OutcomeKind.MESSAGE_REFUSED, [452, 452])
 
 
 async def test_lmtp_over_a_unix_socket(client: DeliveryClient, tmp_path: Path) -> None:
     path = tmp_path / "lmtp"
     async with smtp_server(Script(keywords=LMTP_WORDS, finals=answer()), path=path) as server:
-        result = await client.attempt(DeliveryTarget(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
+        result = await send_and_wait(client, DeliveryTarget(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
         assert (result.kind, result.remote) == (OutcomeKind.ACCEPTED, str(path))
         assert server.seen.bodies == [PREFIX + BODY]
     client.forget(HOST)
-    result = await client.attempt(DeliveryTarget(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
+    result = await send_and_wait(client, DeliveryTarget(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
     assert result.kind is OutcomeKind.CONNECT_FAILED
 
 
 @pytest.mark.rfc("2033 4.1")
 async def test_a_server_that_speaks_no_lmtp_is_not_greeted_otherwise(client: DeliveryClient) -> None:
     async with smtp_server(Script(ehlo="500 5.5.1 what")) as server:
-        result = await client.attempt(target(server, protocol="lmtp"), job())
+        result = await send_and_wait(client, target(server, protocol="lmtp"), job())
         assert (result.kind, result.reason) == (OutcomeKind.HOP_TEMPFAIL, "LHLO: 500 5.5.1 what")
         assert server.seen.said("HELO") == []
 
@@ -111,7 +112,7 @@ async def test_bdat_is_used_where_it_must_be_and_where_it_saves_a_round_trip(
     client: DeliveryClient, keywords: tuple[str, ...], body_type: BodyType, chunks: list[str]
 ) -> None:
     async with smtp_server(Script(keywords=keywords)) as server:
-        result = await client.attempt(target(server), job(body_type=body_type))
+        result = await send_and_wait(client, target(server), job(body_type=body_type))
         assert (result.kind, server.seen.chunks) == (OutcomeKind.ACCEPTED, chunks)
         assert server.seen.bodies == [UNSTUFFED if chunks else PREFIX + BODY]
         assert ("BODY=BINARYMIME" in server.seen.said("MAIL")[0]) is (body_type is BodyType.BINARY_MIME)
@@ -127,7 +128,7 @@ def spooled(tmp_path: Path, body: bytes, **changes: object) -> DeliveryJob:
 async def test_a_spool_file_goes_out_in_chunks_unstuffed(client: DeliveryClient, tmp_path: Path) -> None:
     body = b"Subject: large\r\n\r\n" + b"..dots\r\nplain\r\n" * 40_000
     async with smtp_server(Script(keywords=("CHUNKING",))) as server:
-        result = await client.attempt(target(server), spooled(tmp_path, body))
+        result = await send_and_wait(client, target(server), spooled(tmp_path, body))
         assert result.kind is OutcomeKind.ACCEPTED
         assert server.seen.bodies == [PREFIX + body.replace(b"\r\n..", b"\r\n.")]
         assert len(server.seen.chunks) >= 2
@@ -141,17 +142,17 @@ async def test_a_chunk_that_is_refused_ends_the_transfer(client: DeliveryClient,
     body = b"Subject: large\r\n\r\n" + b"0123456789\r\n" * 60_000
     script = Script(keywords=("CHUNKING",), data=reply)
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server), spooled(tmp_path, body))
+        result = await send_and_wait(client, target(server), spooled(tmp_path, body))
         assert (result.kind, codes(result)) == (OutcomeKind.MESSAGE_REFUSED, [int(reply[:3])])
         assert server.seen.bodies == []
         script.data = "354 again"
-        assert (await client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.connections == 1
 
 
 async def test_doubt_begins_with_the_last_chunk(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=("CHUNKING",), final=DROP)) as server:
-        assert (await client.attempt(target(server), job())).kind is OutcomeKind.IN_DOUBT
+        assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.IN_DOUBT
 
 
 @given(st.lists(st.sampled_from([b"\r\n", b"\r", b"\n", b".", b"..", b"x", b""]), max_size=20), st.data())
@@ -202,7 +203,7 @@ async def test_more_recipients_than_a_transaction_takes_follow_at_once(
     client: DeliveryClient, keywords: tuple[str, ...]
 ) -> None:
     async with smtp_server(Script(keywords=(*keywords, "LIMITS RCPTMAX=3"))) as server:
-        result = await client.attempt(target(server), job(*CROWD))
+        result = await send_and_wait(client, target(server), job(*CROWD))
         assert (result.kind, codes(result), result.left_out) == (OutcomeKind.ACCEPTED, [250] * 7, ())
         assert [len(group) for group in server.seen.accepted] == [3, 3, 1]
         assert server.seen.connections == 1
@@ -211,11 +212,11 @@ async def test_more_recipients_than_a_transaction_takes_follow_at_once(
 @pytest.mark.rfc("9422 4.3")
 async def test_domains_beyond_the_limit_get_another_session(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=(*KEYWORDS, "LIMITS RCPTDOMAINMAX=1"))) as server:
-        result = await client.attempt(target(server), job(ANN, CAROL, BOB))
+        result = await send_and_wait(client, target(server), job(ANN, CAROL, BOB))
         assert codes(result) == [250, 250, 250]
         assert server.seen.accepted == [("ann@example.org", "bob@example.org"), ("carol@other.test",)]
         assert server.seen.connections == 2
-        await client.attempt(target(server), job(CAROL))
+        await send_and_wait(client, target(server), job(CAROL))
         assert server.seen.connections == 2, "a session that has named the domain takes more of it"
 
 
@@ -223,7 +224,7 @@ async def test_domains_beyond_the_limit_get_another_session(client: DeliveryClie
 async def test_a_session_ends_after_as_many_messages_as_the_remote_wants(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=(*KEYWORDS, "LIMITS MAILMAX=2"))) as server:
         for _ in range(4):
-            await client.attempt(target(server), job())
+            await send_and_wait(client, target(server), job())
         assert server.seen.connections == 2
 
 
@@ -237,14 +238,14 @@ async def test_recipients_that_were_too_many_follow_at_once(client: DeliveryClie
         return "250 2.1.5 Ok" if len(server.seen.accepted) * 2 + 2 > taken.index(line) else too_many
 
     async with smtp_server(Script(rcpt=two_at_a_time)) as server:
-        result = await client.attempt(target(server), job(*CROWD[:5]))
+        result = await send_and_wait(client, target(server), job(*CROWD[:5]))
         assert codes(result) == [250] * 5
         assert [len(group) for group in server.seen.accepted] == [2, 2, 1]
 
 
 async def test_nobody_taken_is_no_reason_to_ask_again(client: DeliveryClient) -> None:
     async with smtp_server(Script(rcpt=lambda line: "452 4.5.3 too many recipients")) as server:
-        result = await client.attempt(target(server), job(*CROWD))
+        result = await send_and_wait(client, target(server), job(*CROWD))
         assert (result.kind, codes(result)) == (OutcomeKind.MESSAGE_REFUSED, [452] * 7)
         assert len(server.seen.said("MAIL")) == 1
 
@@ -259,7 +260,7 @@ async def test_a_later_transaction_that_breaks_leaves_only_its_own_recipients(cl
 
     script.rcpt = third_time_lost
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server), job(*CROWD))
+        result = await send_and_wait(client, target(server), job(*CROWD))
         assert (result.kind, codes(result)) == (OutcomeKind.IN_DOUBT, [250] * 3 + [None] * 4)
         assert server.seen.connections == 1
 
@@ -272,7 +273,7 @@ async def test_a_host_sees_the_address_and_the_name_that_are_set_for_it(client: 
         plain = target(server)
         chosen = replace(plain, hop=Hop.parse("host:b"), source=("127.0.0.3",), helo="out.example.org")
         for one in (plain, chosen):
-            assert (await client.attempt(one, job())).kind is OutcomeKind.ACCEPTED
+            assert (await send_and_wait(client, one, job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.clients == ["127.0.0.1", "127.0.0.3"]
         assert server.seen.said("EHLO") == ["EHLO relay.test", "EHLO out.example.org"]
 
@@ -281,14 +282,14 @@ async def test_a_host_sees_the_address_and_the_name_that_are_set_for_it(client: 
 @pytest.mark.rfc("5321 3.2b")
 async def test_helo_where_ehlo_is_unknown(client: DeliveryClient, answer: str) -> None:
     async with smtp_server(Script(ehlo=answer)) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert result.kind is OutcomeKind.ACCEPTED
         assert server.seen.said("MAIL") == ["MAIL FROM:<sue@example.net>"]
 
 
 async def test_refused_by_helo_as_well(client: DeliveryClient) -> None:
     async with smtp_server(Script(ehlo="500 what", helo="501 no")) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, result.reason) == (OutcomeKind.HOP_TEMPFAIL, "HELO: 501 no")
 
 
@@ -296,7 +297,7 @@ async def test_refused_by_helo_as_well(client: DeliveryClient) -> None:
 async def test_an_ehlo_answer_of_many_words_is_read_to_its_end(client: DeliveryClient) -> None:
     words = tuple(f"X-WORD-{number} with some arguments" for number in range(60))
     async with smtp_server(Script(keywords=(*words, "DSN"))) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert result.takes_reports
 
 
@@ -319,7 +320,7 @@ async def test_authentication_takes_what_is_offered(
     script = Script(keywords=("STARTTLS",), keywords_tls=(offered,), context=context)
     async with smtp_server(script) as server:
         chosen = target(server, user="sue", password_file=secret, tls="encrypted")
-        result = await client.attempt(chosen, job())
+        result = await send_and_wait(client, chosen, job())
         assert server.seen.said("AUTH") == said
         if not said:
             assert (result.kind, result.reason) == (

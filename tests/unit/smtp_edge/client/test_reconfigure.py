@@ -20,6 +20,7 @@ from smtp_edge.client.tls.mta_sts_cache import FILE
 from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
 from smtp_edge.envelope import Envelope, MailData, Recipient
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import HANG, Script, SmtpServer, smtp_server
 from tests.unit.smtp_edge.server.listening import build_identity
 
@@ -59,9 +60,9 @@ def job() -> DeliveryJob:
 async def test_idle_connections_are_closed_and_the_next_one_goes_by_the_new_settings(tmp_path: Path) -> None:
     outbound = build_outbound(build_settings(tmp_path))
     async with smtp_server() as server:
-        assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(outbound.client, target(server), job())).kind is OutcomeKind.ACCEPTED
         outbound.configure(build_settings(tmp_path), hostname="after.test", cache=None)
-        assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(outbound.client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.connections == 2
         assert server.seen.said("EHLO") == ["EHLO before.test", "EHLO after.test"]
     await outbound.close()
@@ -71,13 +72,13 @@ async def test_what_is_under_way_ends_as_it_began_and_its_connection_with_it(tmp
     outbound = build_outbound(build_settings(tmp_path))
     script = Script(final=HANG)
     async with smtp_server(script) as server:
-        attempt = asyncio.create_task(outbound.client.attempt(target(server), job()))
+        attempt = asyncio.create_task(send_and_wait(outbound.client, target(server), job()))
         async with asyncio.timeout(5):
             while not server.seen.bodies:  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
         shorter = build_settings(tmp_path, queue={"attempt_timeout_s": 0.1, "final_timeout_s": 0.1})
         outbound.configure(shorter, hostname="after.test", cache=None)
-        assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.IN_DOUBT
+        assert (await send_and_wait(outbound.client, target(server), job())).kind is OutcomeKind.IN_DOUBT
         assert not attempt.done()  # 300 s, as it began
         attempt.cancel()
         await asyncio.gather(attempt, return_exceptions=True)
@@ -93,7 +94,7 @@ async def test_a_connection_that_was_busy_is_not_used_again(tmp_path: Path) -> N
 
     async with smtp_server(Script(rcpt=configure_meanwhile)) as server:
         for _ in range(2):
-            assert (await outbound.client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+            assert (await send_and_wait(outbound.client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert server.seen.connections == 2
     await outbound.close()
 
@@ -108,11 +109,11 @@ async def test_the_file_of_an_authority_is_read_again(tmp_path: Path) -> None:
     outbound = build_outbound(build_settings(tmp_path))
     async with smtp_server(Script(context=context, keywords=("STARTTLS",))) as server:
         ca.write_bytes(old.certificate_pem)
-        failed = await outbound.client.attempt(target(server, "starttls", ca), job())
+        failed = await send_and_wait(outbound.client, target(server, "starttls", ca), job())
         ca.write_bytes(new.certificate_pem)
-        again = await outbound.client.attempt(target(server, "starttls", ca), job())
+        again = await send_and_wait(outbound.client, target(server, "starttls", ca), job())
         outbound.configure(build_settings(tmp_path), hostname="before.test", cache=None)
-        result = await outbound.client.attempt(target(server, "starttls", ca), job())
+        result = await send_and_wait(outbound.client, target(server, "starttls", ca), job())
         assert [failed.kind, again.kind, result.kind] == [
             OutcomeKind.TLS_FAILED,
             OutcomeKind.TLS_FAILED,

@@ -11,6 +11,7 @@ from smtp_edge.client.connection.reply_stream import build_reply
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import codes, job, target
 
@@ -43,7 +44,7 @@ async def test_replies_are_judged_by_their_code_alone(
     client: DeliveryClient, said: str, kind: OutcomeKind, code: int
 ) -> None:
     async with smtp_server(Script(final=said)) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, codes(result)) == (kind, [code])
     await client.close()
 
@@ -69,7 +70,7 @@ def test_a_reply_of_ours_is_one_line_with_one_status() -> None:
 async def test_to_a_host_without_dsn_nothing_of_it_is_said(client: DeliveryClient, keywords: tuple[str, ...]) -> None:
     ann = Recipient("ann@example.org", "rfc822;x@y", Notify.SUCCESS | Notify.STATED)
     async with smtp_server(Script(keywords=keywords)) as server:
-        result = await client.attempt(target(server), job(ann, ret="HDRS", envid="E1"))
+        result = await send_and_wait(client, target(server), job(ann, ret="HDRS", envid="E1"))
         assert result.kind is ACCEPTED
         assert server.seen.said("MAIL") == ["MAIL FROM:<sue@example.net>"]
         assert server.seen.said("RCPT") == ["RCPT TO:<ann@example.org>"]
@@ -79,7 +80,7 @@ async def test_to_a_host_without_dsn_nothing_of_it_is_said(client: DeliveryClien
 @pytest.mark.rfc("5321 3.8b")
 async def test_a_connection_that_was_used_ends_with_quit(client: DeliveryClient) -> None:
     async with smtp_server(Script(quit=HANG)) as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         assert server.seen.said("QUIT") == []
         await client.close()
         async with asyncio.timeout(5):
@@ -91,7 +92,7 @@ async def test_a_connection_that_was_used_ends_with_quit(client: DeliveryClient)
 async def test_a_go_ahead_for_nobody_is_answered_by_a_lone_dot(client: DeliveryClient) -> None:
     script = Script(rcpt=lambda line: "550 5.1.1 who", data="354 go on", final="554 5.5.1 no valid recipients")
     async with smtp_server(script) as server:
-        result = await client.attempt(target(server), job())
+        result = await send_and_wait(client, target(server), job())
         assert (result.kind, codes(result)) == (REFUSED, [550])
         assert server.seen.bodies == [b""]
     await client.close()

@@ -10,6 +10,7 @@ from router.decision import OutcomeKind
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.transaction import dialogue, driver
 from smtp_edge.envelope import BodyType
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target
 from tests.unit.smtp_edge.dispatch.fakes import until
@@ -36,7 +37,7 @@ async def test_the_result_comes_once_and_later_on_a_new_and_on_an_open_connectio
 async def test_a_message_that_the_remote_cannot_take_is_refused_later_too(client: DeliveryClient) -> None:
     results: asyncio.Queue = asyncio.Queue()
     async with smtp_server() as server:
-        await client.attempt(target(server), job())
+        await send_and_wait(client, target(server), job())
         client.send(target(server), job(body_type=BodyType.BINARY_MIME), results.put_nowait)
         assert results.empty()
         assert (await results.get()).unable
@@ -53,14 +54,14 @@ async def test_an_exception_of_our_own_code_is_passed_on_and_the_next_message_go
     results: asyncio.Queue = asyncio.Queue()
     async with smtp_server() as server:
         if pooled:
-            await client.attempt(target(server), job())
+            await send_and_wait(client, target(server), job())
         with pytest.MonkeyPatch.context() as patch:
             if where != "is_own":
                 patch.setattr(dialogue if where == "build_mail" else driver, where, fail)
             client.send(target(server), replace(job(), is_own=fail) if where == "is_own" else job(), results.put_nowait)
             assert results.empty()
             assert isinstance(await results.get(), ZeroDivisionError)
-        assert (await client.attempt(target(server), job())).kind is OutcomeKind.ACCEPTED
+        assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert len(server.seen.bodies) == 1 + pooled + (where == "build_result")
     assert results.empty()
 
@@ -73,13 +74,13 @@ async def test_a_cancelled_attempt_has_no_result_and_its_connection_is_not_used_
     results: list[object] = []
     async with smtp_server(Script()) as server:
         if pooled:
-            await client.attempt(target(server), job())
+            await send_and_wait(client, target(server), job())
         server.script.final = HANG
         handle = client.send(target(server), job(), results.append)
         if when == "after the dot":
             await until(lambda: len(server.seen.bodies) == 1 + pooled)
         handle.cancel()
         server.script.final = "250 2.0.0 Ok"
-        assert (await client.attempt(target(server), job())).new_connection
+        assert (await send_and_wait(client, target(server), job())).new_connection
         assert (results, client.awaits_verdicts) == ([], False)
         assert len(server.seen.bodies) == 1 + pooled + (when == "after the dot")

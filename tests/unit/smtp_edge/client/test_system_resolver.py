@@ -11,6 +11,7 @@ import uvloop
 from router.decision import OutcomeKind
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.client.dns.system_resolver import STALE_MAX_S, SystemResolver
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target
 
@@ -51,9 +52,11 @@ def test_a_name_that_gets_no_answer_delays_no_other(names, run):
     async def deliver():
         client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=30, attempt_timeout_s=30)
         async with smtp_server() as server:
-            stuck = asyncio.gather(*(client.attempt(target(server, host="gone.test"), job()) for _ in range(100)))
+            stuck = asyncio.gather(
+                *(send_and_wait(client, target(server, host="gone.test"), job()) for _ in range(100))
+            )
             await asyncio.sleep(0)
-            result = await asyncio.wait_for(client.attempt(target(server, host="well.test"), job()), 30)
+            result = await asyncio.wait_for(send_and_wait(client, target(server, host="well.test"), job()), 30)
             assert (result.kind, stuck.done()) == (OutcomeKind.ACCEPTED, False)
             names.over.set()
             assert {failed.reason for failed in await stuck} == {"it has no address: no answer"}

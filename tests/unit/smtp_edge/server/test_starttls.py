@@ -22,6 +22,7 @@ from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from tests.conftest import find_command
 from tests.unit.smtp_edge.client.certificates import DAY, NOW, Pair, issue
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.test_delivery_client import job
 from tests.unit.smtp_edge.server.listening import OpenListener, open_listener, write_certificate
 
@@ -95,7 +96,7 @@ async def _attempt(tmp_path: Path, pair: Pair | None, tls: str, demand: str) -> 
     try:
         async with open_listener(tmp_path, tls=tls, certificate=certificate) as door:
             target = DeliveryTarget(Hop.parse("host:up"), HOST, door.port, tls=demand, tls_ca=authority)  # type: ignore[arg-type]
-            result = await client.attempt(target, job())
+            result = await send_and_wait(client, target, job())
             assert len(door.acceptor.messages) == int(result.kind is OutcomeKind.ACCEPTED)
             return result.kind
     finally:
