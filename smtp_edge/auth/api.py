@@ -43,14 +43,14 @@ class Authenticator:
     """Base of all authenticators. The constructor's arguments are the settings; it may raise AuthError."""
 
     async def start(self) -> None:
-        """Called once before the first question, on the node's loop. AuthError if it can never work."""
+        """Prepare for the first login. Called once, on the node's event loop. Raise AuthError if it can never work."""
 
     async def stop(self) -> None:
-        """Called once after the last question."""
+        """Release resources. Called once, after the last login."""
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
-        """The name under which the user is known from here on, or None if user or password is wrong.
+        """Return the name by which the user is known from now on, or None if the user or the password is wrong.
 
-        AuthUnavailable if the password cannot be checked now.
+        Raise AuthUnavailable if the password cannot be checked now.
         """
         raise NotImplementedError

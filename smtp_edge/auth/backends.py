@@ -1,4 +1,7 @@
-"""From the configuration to authenticators: `file` and `dovecot` are built in, others come by entry point or class."""
+"""Builds authenticators from the configuration.
+
+`file` and `dovecot` are built in; others are named by an entry point or as `module:Class`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ BUILT_IN: Mapping[str, type[Authenticator]] = {"file": UsersFile, "dovecot": Dov
 
 
 def load_authenticator(section: AuthSettings) -> Authenticator:
-    """Build what an [[auth]] names. AuthError says what is wrong with it."""
+    """Build the authenticator of an [[auth]] section. Raises AuthError."""
     factory = _find(section.use)
     arguments: dict[str, Any] = dict(section.with_)
     if section.path is not None:
@@ -26,12 +29,12 @@ def load_authenticator(section: AuthSettings) -> Authenticator:
 
 
 def load_users(path: Path) -> Authenticator:
-    """What a listener's `auth_users` names. AuthError."""
+    """Build the authenticator for a listener's `auth_users` file. Raises AuthError."""
     return UsersFile(path)
 
 
 def load_for(listener: ListenerSettings, named: Mapping[str, Authenticator]) -> Authenticator | None:
-    """The authenticator of a listener; None if it offers no AUTH. AuthError."""
+    """Return the authenticator of a listener, or None if it offers no AUTH. Raises AuthError."""
     if listener.auth:
         return named[listener.auth]
     return load_users(listener.auth_users) if listener.auth_users is not None else None

@@ -1,10 +1,10 @@
-"""Passwords checked by Dovecot, over its auth client socket (`auth-client`), one connection for all questions.
+"""Passwords checked by Dovecot, over its auth client socket (`auth-client`), one connection for all requests.
 
     VERSION 1 2, CPID PID                                     each side says hello; theirs ends with DONE
-    AUTH 7 PLAIN service=smtp secured rip=ADDRESS resp=...    a question with a number; words are separated by tabs
+    AUTH 7 PLAIN service=smtp secured rip=ADDRESS resp=...    a request with a number; words are separated by tabs
     OK 7 user=...   or   FAIL 7 code=temp_fail                its answer, in any order (`temp` before Dovecot 2.3)
 
-If the connection is lost, open questions fail (454, the client tries again), and the next one opens a new connection.
+If the connection is lost, open requests fail (454, the client retries), and the next one opens a new connection.
 Protocol: https://doc.dovecot.org/2.3/developer_manual/design/auth_protocol/
 """
 
@@ -24,17 +24,17 @@ log = structlog.get_logger()
 
 SERVICE = "smtp"
 LINE_BYTES_MAX = 8192
-QUESTIONS_MAX = 1000
-"""Open questions."""
+REQUESTS_MAX = 1000
+"""Most requests that may wait for Dovecot's answer."""
 MAJOR = "1"
 
 
 class Dovecot(Authenticator):
-    """Checks passwords with a Dovecot server. `path`: its socket."""
+    """Checks passwords with the Dovecot server whose socket is at `path`."""
 
     def __init__(self, path: Path, service: str = SERVICE) -> None:
         if not service.isalnum():
-            raise AuthError(f"service {service!r} is no name of a Dovecot service")
+            raise AuthError(f"service {service!r} is not the name of a Dovecot service")
         self._path, self._service = path, service
         self._connecting = asyncio.Lock()
         self._writer: asyncio.StreamWriter | None = None
@@ -49,7 +49,7 @@ class Dovecot(Authenticator):
             await asyncio.gather(self._reading, return_exceptions=True)
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
-        """The user's name as Dovecot has it; None if Dovecot refuses the login."""
+        """Return the user's name as Dovecot has it, or None if Dovecot refuses the login. Raises AuthUnavailable."""
         answer = await self._ask(user, password, client)
         fields = dict(word.partition("=")[::2] for word in answer[2:])
         if answer[0] == "OK":
@@ -59,8 +59,8 @@ class Dovecot(Authenticator):
         raise AuthUnavailable(f"Dovecot answers {answer[0]} {fields.get('reason', 'for now')}")
 
     async def _ask(self, user: str, password: str, client: Client) -> list[str]:
-        if len(self._answers) >= QUESTIONS_MAX:
-            raise AuthUnavailable("too many questions are open")
+        if len(self._answers) >= REQUESTS_MAX:
+            raise AuthUnavailable("too many requests to Dovecot are open")
         writer = await self._connect()
         self._asked += 1
         number = str(self._asked % 2**31)
@@ -112,7 +112,7 @@ class Dovecot(Authenticator):
 
 
 async def _read_hello(reader: asyncio.StreamReader) -> None:
-    """Until DONE. ValueError if it is not this protocol, or knows no PLAIN."""
+    """Read Dovecot's handshake up to DONE. Raises ValueError for another protocol, or if PLAIN is not offered."""
     mechanisms: set[str] = set()
     for _ in range(100):
         words = (await reader.readuntil(b"\n")).decode("utf-8", "replace").rstrip("\n").split("\t")
@@ -124,4 +124,4 @@ async def _read_hello(reader: asyncio.StreamReader) -> None:
             if "PLAIN" not in mechanisms:
                 raise ValueError("it offers no PLAIN")
             return
-    raise ValueError("no end of its hello")
+    raise ValueError("its handshake does not end")

@@ -1,7 +1,7 @@
-"""Blocks clients that guess passwords for a while. Pure; `now` in seconds.
+"""Temporarily blocks clients that guess passwords. Pure; `now` in seconds.
 
     failures of one client    (an address, an IPv6 /64) beyond `per_client` an hour: no login from there
-    failures for one user     beyond `per_user` an hour: that user can log in only from where he recently has
+    failures for one user     beyond `per_user` an hour: that user can log in only from clients used recently
 
 So a stranger can neither try a million passwords nor lock a user out. A blocked client gets 454, and its password is
 not checked.
@@ -12,19 +12,19 @@ from __future__ import annotations
 HOUR_S = 3600.0
 REMEMBERED_S = 30 * 86400.0
 """How long a client from which a user has logged in is remembered."""
-PLACES_MAX = 50_000
+LOGINS_MAX = 50_000
 NAMES_MAX = 50_000
 
 
 class Failures:
-    """Failures by name. They decay evenly within an hour."""
+    """Counts failed logins by user or client name. A full count decays evenly within an hour."""
 
     def __init__(self, count_max: int) -> None:
         self.count_max = count_max
         self._levels: dict[str, tuple[float, float]] = {}
 
     def count(self, name: str, now: float) -> float:
-        """Failures that still count."""
+        """Return the number of failures that have not decayed yet."""
         level, at = self._levels.get(name, (0.0, now))
         return max(0.0, level - (now - at) * self.count_max / HOUR_S)
 
@@ -37,7 +37,7 @@ class Failures:
         self._levels[name] = min(level, self.count_max + 1.0), now
 
     def exceeds(self, name: str, now: float) -> bool:
-        """Another failure would exceed the limit."""
+        """Return True if another failure would exceed the limit."""
         return bool(self.count_max) and self.count(name, now) > self.count_max - 1
 
 
@@ -47,27 +47,30 @@ class Guard:
     def __init__(self, *, per_client: int, per_user: int) -> None:
         self.bounds = per_client, per_user
         self._clients, self._users = Failures(per_client), Failures(per_user)
-        self._places: dict[tuple[str, str], float] = {}
+        self._logins: dict[tuple[str, str], float] = {}
 
     def may_try(self, user: str, client: str, now: float) -> bool:
-        """False if the client is blocked."""
+        """Return False if the client is blocked, or if the user is blocked for this client."""
         if self._clients.exceeds(client, now):
             return False
         return self._is_known(user, client, now) or not self._users.exceeds(user, now)
 
     def record_failure(self, user: str, client: str, now: float) -> None:
-        """Count a wrong password. From a client where the user has logged in before, it does not count for the user."""
+        """Count a wrong password.
+
+        It does not count against the user if the user has logged in from this client before.
+        """
         self._clients.add(client, now)
         if not self._is_known(user, client, now):
             self._users.add(user, now)
 
     def record_success(self, user: str, client: str, now: float) -> None:
         """Remember where the user has logged in."""
-        self._places.pop((user, client), None)
-        if len(self._places) >= PLACES_MAX:
-            del self._places[next(iter(self._places))]
-        self._places[user, client] = now
+        self._logins.pop((user, client), None)
+        if len(self._logins) >= LOGINS_MAX:
+            del self._logins[next(iter(self._logins))]
+        self._logins[user, client] = now
 
     def _is_known(self, user: str, client: str, now: float) -> bool:
-        at = self._places.get((user, client))
+        at = self._logins.get((user, client))
         return at is not None and now - at < REMEMBERED_S

@@ -1,4 +1,4 @@
-"""The authenticators of a node, by name: started before the first question, stopped after the last."""
+"""Starts and stops the authenticators of a node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STOP_S = 5.0
 
 
 async def start_authenticators(sections: Sequence[AuthSettings]) -> dict[str, Authenticator]:
-    """Build and start them all. AuthError names the section; then none of them runs."""
+    """Build and start all authenticators. Raises AuthError with the name of the section, and then none is running."""
     started: dict[str, Authenticator] = {}
     try:
         for section in sections:
@@ -36,14 +36,14 @@ async def _start(section: AuthSettings) -> Authenticator:
             await authenticator.start()
     except AuthError as error:
         raise AuthError(f"auth {section.name}: {error}") from error
-    except Exception as error:  # of a class that is not ours
+    except Exception as error:  # a user's class may raise anything
         reason = str(error) or type(error).__name__
         raise AuthError(f"auth {section.name}: {section.use} does not start: {reason}") from error
     return authenticator
 
 
 async def stop_authenticators(authenticators: Mapping[str, Authenticator]) -> None:
-    """Stop them all. Errors are logged."""
+    """Stop all authenticators. Errors are logged."""
     for name, authenticator in authenticators.items():
         try:
             async with asyncio.timeout(STOP_S):

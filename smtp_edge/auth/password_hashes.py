@@ -39,22 +39,22 @@ _DIGESTS = {
 _SCRAM = {"SCRAM-SHA-1": "sha1", "SCRAM-SHA-256": "sha256"}
 
 Check = Callable[[bytes], bool]
-"""Tells whether a password made the hash."""
+"""Returns True if a password matches one hash."""
 
 
 def verify_hash(password: str, hashed: str) -> bool:
-    """The password made the hash. ValueError for an unknown or damaged hash."""
+    """Return True if the password matches the hash. Raises ValueError for an unknown or damaged hash."""
     check = parse_hash(hashed)
     return "\0" not in password and check(password.encode())
 
 
 def parse_hash(hashed: str) -> Check:
-    """The check of a hash. ValueError names what is wrong."""
+    """Return a function that checks passwords against a hash. Raises ValueError for an unknown or damaged hash."""
     if hashed.startswith("$"):
         return _parse_crypt(hashed)
     scheme, closed, value = hashed.removeprefix("{").partition("}")
     if not hashed.startswith("{") or not closed:
-        raise ValueError("it is no password hash")
+        raise ValueError("it is not a password hash")
     scheme, _, encoding = scheme.upper().partition(".")
     if scheme in _CRYPT_SCHEMES:
         return _parse_crypt(value)
@@ -89,7 +89,7 @@ def _parse_digest(algorithm: str, salted: bool, raw: bytes) -> Check:
 
 
 def _parse_scram(algorithm: str, value: str) -> Check:
-    """RFC 5802 section 3: the stored key."""
+    """Parse a SCRAM hash. Passwords are checked against its stored key (RFC 5802 section 3)."""
     count, salt, stored, _ = value.split(",")
     iterations, salt_bytes, stored_key = int(count), _decode(salt, "B64"), _decode(stored, "B64")
 
@@ -102,7 +102,7 @@ def _parse_scram(algorithm: str, value: str) -> Check:
 
 
 def _parse_pbkdf2(value: str) -> Check:
-    """`$1$SALT$ROUNDS$HEX`: PBKDF2 with HMAC-SHA1."""
+    """Parse `$1$SALT$ROUNDS$HEX`, which is PBKDF2 with HMAC-SHA1."""
     _, version, salt, rounds, digest = value.split("$")
     if version != "1":
         raise ValueError(f"its version is {version}, not 1")
@@ -113,7 +113,7 @@ def _parse_pbkdf2(value: str) -> Check:
 
 
 def _parse_argon2(value: str) -> Check:
-    """`$argon2id$v=19$m=65536,t=3,p=1$SALT$HASH`."""
+    """Parse `$argon2id$v=19$m=65536,t=3,p=1$SALT$HASH`."""
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
@@ -143,7 +143,7 @@ def _parse_crypt(hashed: str) -> Check:
 
 
 def _crypt(password: bytes, setting: bytes) -> bytes:
-    """crypt_rn(3), which is safe with threads; empty for an unknown setting."""
+    """Call crypt_rn(3), which is thread-safe. Return empty bytes for an unknown setting."""
     import ctypes
 
     memory = ctypes.create_string_buffer(CRYPT_DATA_BYTES)

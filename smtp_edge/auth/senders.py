@@ -1,9 +1,9 @@
-"""Which reverse-paths a user may use: a file of `user: address, @domain` lines. Pure but for reading it.
+"""Which reverse-paths a user may use: a file of `user: address, @domain` lines.
 
     sue: sue@example.org, @sue.example.org
     robot: *
 
-A user who is not in the file may use none. The null reverse-path is everybody's: reports and receipts come from it.
+A user who is not in the file may use none. Everybody may use the null reverse-path, for bounces and receipts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class SenderMap:
 
     @classmethod
     def load(cls, path: Path) -> SenderMap:
-        """Read a file. AuthError names the line."""
+        """Read a senders file. Raises AuthError with the number of the bad line."""
         allowed: dict[str, frozenset[str]] = {}
         for number, line in enumerate(read_lines(path), 1):
             if not line.strip() or line.lstrip().startswith("#"):
@@ -37,7 +37,7 @@ class SenderMap:
         return cls(allowed)
 
     def permits(self, user: str, sender: str) -> bool:
-        """True if the user may send as the reverse-path."""
+        """Return True if the user may send mail with this reverse-path."""
         words = self._allowed.get(user, frozenset())
         address = sender.lower()
         return not address or EVERY in words or address in words or f"@{address.rpartition('@')[2]}" in words

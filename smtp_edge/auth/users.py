@@ -26,9 +26,9 @@ COST_LOG2_MAX = 18
 SALT_BYTES, KEY_BYTES = 16, 32
 SCHEME = "scrypt"
 LOCKED = ("!", "*")
-"""Begin of a hash in /etc/shadow whose user cannot log in."""
+"""In /etc/shadow, a hash that begins with one of these belongs to a user who cannot log in."""
 VERIFICATIONS_MAX = 4
-"""Simultaneous verifications, so that guessed passwords cannot take the CPU that delivers mail."""
+"""Most simultaneous verifications, so that password guessing cannot use up the processor time that mail needs."""
 
 
 USERS_MAX = 100_000
@@ -36,7 +36,7 @@ USER_CHARACTERS_MAX = 255
 
 
 def hash_password(password: str) -> str:
-    """`scrypt$N$r$p$salt$key`, for a line of the users file."""
+    """Hash a password as `scrypt$N$r$p$salt$key`, for a line of the users file."""
     salt = os.urandom(SALT_BYTES)
     key = _derive(password.encode(), salt, COST_LOG2, BLOCK, PARALLEL)
     words = (SCHEME, COST_LOG2, BLOCK, PARALLEL, _encode(salt), _encode(key))
@@ -44,7 +44,7 @@ def hash_password(password: str) -> str:
 
 
 def verify_password(password: str, hashed: str) -> bool:
-    """True if the password made the hash; blocks for some 50 ms. ValueError for a malformed hash."""
+    """Return True if the password matches the hash. Blocks for some 50 ms. Raises ValueError for a malformed hash."""
     if not hashed.startswith(f"{SCHEME}$"):
         return verify_hash(password, hashed)
     cost, block, parallel, salt, key = _parse_hash(hashed)
@@ -52,30 +52,33 @@ def verify_password(password: str, hashed: str) -> bool:
 
 
 class UsersFile(Authenticator):
-    """The users of a file."""
+    """Checks passwords against a file of `user:hash` lines."""
 
     def __init__(self, path: Path) -> None:
-        """Read the file. AuthError for a line that is not `user:hash`."""
+        """Read the file. Raises AuthError for a line that is not `user:hash`."""
         self._hashes = read_users(path)
         self._decoys = tuple(self._hashes.values()) or (hash_password(""),)
         self._seed = os.urandom(16)
         self._slots = asyncio.Semaphore(VERIFICATIONS_MAX)
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
-        """See Authenticator. Takes as long for an unknown user."""
+        """Return the user's name if the password is right, else None. An unknown user takes just as long."""
         hashed = self._hashes.get(user)
         async with self._slots:
             right = await asyncio.to_thread(verify_password, password, hashed or self._find_decoy(user))
         return user if right and hashed is not None else None
 
     def _find_decoy(self, user: str) -> str:
-        """The hash of some user, always the same for a name: kinds of hashes differ in the time that they take."""
+        """Return a real user's hash to check in place of an unknown user's.
+
+        A name always gets the same hash, because kinds of hashes differ in the time that they take.
+        """
         digest = hashlib.blake2b(user.encode("utf-8", "replace"), key=self._seed).digest()
         return self._decoys[int.from_bytes(digest[:8]) % len(self._decoys)]
 
 
 def read_users(path: Path) -> dict[str, str]:
-    """User -> hash. AuthError names file, line and the way out."""
+    """Read a users file and return each user's hash. Raises AuthError with the file, the line and the fix."""
     hashes: dict[str, str] = {}
     for number, line in enumerate(read_lines(path), 1):
         if not line.strip() or line.lstrip().startswith("#"):
@@ -98,7 +101,7 @@ def read_users(path: Path) -> dict[str, str]:
 
 
 def read_lines(path: Path) -> list[str]:
-    """The lines of a text file. AuthError."""
+    """Return the lines of a text file. Raises AuthError."""
     try:
         return read_text(path).split("\n")
     except TextFileError as error:

@@ -21,7 +21,7 @@ from smtp_edge.server.session.options import Acceptor
 from smtp_edge.sinks.engine.chain import SinkChain
 
 MESH_SIZE_BYTES = 50 * 1024 * 1024
-"""Largest message from peers, for a node without client listeners."""
+"""Largest message accepted from peers if the node has no client listeners."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +49,11 @@ class Inbound:
         sinks: SinkChain | None = None,
     ) -> None:
         self._memory = ReceiveMemory(settings.limits.buffer_bytes_max)
-        self._listeners = ListenerSet(clients)
+        self._listener_set = ListenerSet(clients)
         self._authenticators: Mapping[str, Authenticator] = {}
         self._retired: list[Mapping[str, Authenticator]] = []
-        """From earlier settings; sessions that began with them may still use these."""
-        self._mesh = MeshListener(
+        """Authenticators from earlier settings, which older sessions may still use."""
+        self._mesh_listener = MeshListener(
             settings.mesh.listen,
             identity,
             peers,
@@ -65,13 +65,13 @@ class Inbound:
         )
 
     async def start_mesh(self) -> str:
-        """Start the listener for peers; returns host:port. ListenerError."""
-        return await self._mesh.start()
+        """Start the listener for peers and return its host:port. Raises ListenerError."""
+        return await self._mesh_listener.start()
 
     async def start(
         self, settings: Settings, table: RouteTable, *, hostname: str, sinks: SinkChain | None = None
     ) -> None:
-        """Start the client listeners. After a ListenerError or AuthError none of them is open."""
+        """Start the client listeners. Raises ListenerError or AuthError, and then none is open."""
         change = await self.prepare(settings, table, hostname=hostname, sinks=sinks)
         self.switch(change)
         await self.finish(change)
@@ -79,7 +79,7 @@ class Inbound:
     async def prepare(
         self, settings: Settings, table: RouteTable, *, hostname: str, sinks: SinkChain | None = None
     ) -> ListenerChange:
-        """First step: everything that can fail. After a ListenerError or AuthError nothing has changed."""
+        """Do the parts of a change that can fail. Raises ListenerError or AuthError, and then nothing has changed."""
         authenticators = await start_authenticators(settings.auth)
         shared = SharedListenerOptions(
             hostname=hostname,
@@ -93,7 +93,7 @@ class Inbound:
             reuse_port=settings.node.workers > 1,
         )
         try:
-            plan = await self._listeners.prepare(limit_sizes(settings.listener, table), shared)
+            plan = await self._listener_set.prepare(limit_sizes(settings.listener, table), shared)
         except BaseException:
             await stop_authenticators(authenticators)
             raise
@@ -101,63 +101,63 @@ class Inbound:
 
     async def discard(self, change: ListenerChange) -> None:
         """Undo `prepare` instead of calling `switch`."""
-        await self._listeners.discard(change.plan)
+        await self._listener_set.discard(change.plan)
         await stop_authenticators(change.authenticators)
 
     def switch(self, change: ListenerChange) -> None:
-        """Second step: new sessions use the new settings. It cannot fail."""
+        """Make new sessions use the prepared settings. This cannot fail."""
         settings = change.settings
         self._memory.bytes_max = settings.limits.buffer_bytes_max
         size_bytes_max = find_largest(settings)
-        self._mesh.configure(change.hostname, settings.queue, size_bytes_max, change.sinks)
-        self._listeners.switch(change.plan)
+        self._mesh_listener.configure(change.hostname, settings.queue, size_bytes_max, change.sinks)
+        self._listener_set.switch(change.plan)
         if self._authenticators:
             self._retired.append(self._authenticators)
         self._authenticators = change.authenticators
 
     async def finish(self, change: ListenerChange) -> None:
-        """Third step: new listeners begin to accept, removed ones stop."""
-        await self._listeners.finish(change.plan)
+        """Complete a change after `switch`: start the new listeners and close the removed ones."""
+        await self._listener_set.finish(change.plan)
         await self.tidy()
 
     async def tidy(self) -> None:
-        """Release what no session uses any more. Called periodically."""
-        await self._listeners.tidy()
-        if self._retired and not self._listeners.stale_count:
+        """Release the listeners and authenticators that no session uses any more. Called periodically."""
+        await self._listener_set.tidy()
+        if self._retired and not self._listener_set.stale_count:
             retired, self._retired = self._retired, []
             for authenticators in retired:
                 await stop_authenticators(authenticators)
 
     def drain(self, draining: bool) -> None:
-        """See `Listener.drain`."""
-        self._listeners.drain(draining)
+        """Refuse new clients with 421 and end sessions after their transactions; False revokes the request."""
+        self._listener_set.drain(draining)
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting clients, give transactions `grace_s` to finish, then close all connections."""
-        await self._listeners.stop(grace_s)
+        await self._listener_set.stop(grace_s)
         for authenticators in (*self._retired, self._authenticators):
             await stop_authenticators(authenticators)
 
     async def stop_mesh(self, grace_s: float) -> None:
-        """Stop the listener for peers in the same way."""
-        await self._mesh.stop(grace_s)
+        """Stop accepting peers, give transactions `grace_s` to finish, then close their connections."""
+        await self._mesh_listener.stop(grace_s)
 
     @property
     def bound(self) -> Mapping[str, str]:
-        """Name of a listener -> host:port."""
-        return self._listeners.bound
+        """The host:port of each listener, by name."""
+        return self._listener_set.bound
 
     @property
     def session_count(self) -> int:
-        """Open sessions of clients."""
-        return self._listeners.session_count
+        """Number of open client sessions."""
+        return self._listener_set.session_count
 
     @property
     def stale_count(self) -> int:
-        """Sessions that began before the last change."""
-        return self._listeners.stale_count
+        """Number of sessions that began before the last change."""
+        return self._listener_set.stale_count
 
 
 def find_largest(settings: Settings) -> int:
-    """The largest message that any listener accepts; it is the limit for peers too."""
+    """Return the size of the largest message that any listener accepts, which is also the limit for peers."""
     return max((section.size_bytes_max for section in settings.listener), default=MESH_SIZE_BYTES)

@@ -104,7 +104,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Reject:
-    """A permanent refusal. ValueError for a code that is not 5yz or a status that does not match it."""
+    """A permanent refusal. Raises ValueError for a code that is not 5yz or a status that does not match it."""
 
     text: str
     code: int = 550
@@ -121,8 +121,7 @@ class Reject:
 
 @dataclass(frozen=True, slots=True)
 class TempFail:
-    """A transient refusal: the client may try again. ValueError for a code that is not 4yz or a status that does not
-    match it."""
+    """A temporary refusal. Raises ValueError for a code that is not 4yz or a status that does not match it."""
 
     text: str
     code: int = 451
@@ -182,13 +181,13 @@ class Verb:
     name: str
     """Upper-case letters and digits, at most 12."""
     keyword: str = ""
-    """Its line in the EHLO reply; empty = the command is not advertised."""
+    """The verb's line in the EHLO reply. If empty, the command is not advertised."""
     argument_max: int = 512
-    """Octets of the argument; a longer one is answered with 501."""
+    """Longest argument in octets; a longer one gets 501."""
     hello_first: bool = True
-    """Before EHLO or HELO the command is answered with 503."""
+    """If True, the command gets 503 before EHLO or HELO."""
     in_transaction: bool = False
-    """False: between MAIL and the end of the message the command is answered with 503."""
+    """If False, the command gets 503 between MAIL and the end of the message."""
     peers_only: bool = False
     """Only relays of this cluster may use it, after mutual TLS; for all other clients the command does not exist.
     Relays of the cluster do not see the other verbs."""
@@ -224,21 +223,21 @@ class RankedHop:
     hop: str
     """Hop id, as in `NextHop`."""
     label: str = ""
-    """Name for people: of the smart host, or of the relay."""
+    """The name of the smart host or relay, for display."""
     tags: tuple[str, ...] = ()
     """`tags` of the smart host or relay in the configuration."""
     weight: float = 0.0
     """Share of this destination's mail that the router plans for it, 0 to 1."""
     free: bool = True
-    """The router would use it now: it is up, has a free connection, and leads to the destination."""
+    """True if the router would use the hop now: it is up, has a free connection, and leads to the destination."""
     reason: str = ""
-    """Why the router chose it or not, for people."""
+    """Why the router chose the hop or not, for display."""
     cost: int = 0
     """`cost` of the smart host."""
     reliability: float = 1.0
     """Share of attempts that ended in a final 2yz reply, 0 to 1."""
     latency_s: float | None = None
-    """From MAIL to the final reply; None = not measured yet."""
+    """Time from MAIL to the final reply; None if not measured yet."""
     backlog: int = 0
     """Messages for this destination that wait at that relay; 0 for a smart host."""
 
@@ -270,7 +269,7 @@ class RouteRequest:
     trace: tuple[str, ...]
     """Node ids of the relays that had the message before, oldest first."""
     attempts: int
-    """Earlier attempts."""
+    """Number of earlier attempts."""
     avoid: tuple[str, ...] = ()
     """Hop ids that failed for this delivery a moment ago."""
     prefer: str = ""
@@ -282,9 +281,9 @@ class RouteRequest:
     user: str = ""
     """Who authenticated to submit the message. Empty if nobody did, and at relays that got it from another relay."""
     refused_by: tuple[str, ...] = ()
-    """Hop ids of exits that refused it a moment ago, for a reason that may be theirs: another exit may take it."""
+    """Hop ids of exits that refused this delivery a moment ago, for a reason that another exit may not share."""
     rank: Callable[[RouteRequest], tuple[RankedHop, ...]] = field(default=_unranked, repr=False, compare=False)
-    """Behind `ranking`; tests may set it."""
+    """The function that `ranking` calls; tests may set it."""
     graph_of: Callable[[RouteRequest], MeshGraph] = field(default=_build_lone_relay, repr=False, compare=False)
     """The function that `graph` calls; tests may set it."""
 
@@ -297,7 +296,7 @@ class RouteRequest:
         return self.graph_of(self)
 
     def ranking(self) -> tuple[RankedHop, ...]:
-        """Every next hop of this relay, the router's own choice first. It costs a fraction of a millisecond."""
+        """Return every next hop of this relay, the router's own choice first. Takes a fraction of a millisecond."""
         return self.rank(self)
 
 
@@ -308,14 +307,15 @@ class NextHop:
     hop: str
     """`peer:NODE_ID`, `host:NAME` (a `[[smart_host]]`) or `mx:DOMAIN`."""
     weight: float = 1.0
-    """Counts in a `Route` that is `weighted`: 0 = only if no other hop can take the mail."""
+    """Used in a `weighted` route. A hop of weight 0 is taken only if no other hop can take the mail."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Next hops. The delivery goes to the first one that has a free connection; if none has, it is asked about again.
+    """Next hops for a delivery, which goes to the first one that has a free connection.
 
-    ValueError for a `weighted` route with a negative or infinite weight.
+    If none has one, the sinks are asked again later. Raises ValueError for a `weighted` route with a negative or
+    infinite weight.
     """
 
     hops: tuple[NextHop, ...]
@@ -331,7 +331,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Avoid:
-    """Leave these hops out and ask the next sink. ValueError for an invalid hop id."""
+    """Leave these hops out and ask the next sink. Raises ValueError for an invalid hop id."""
 
     hops: tuple[str, ...]
     """Hop ids."""
@@ -340,7 +340,7 @@ class Avoid:
         for hop in self.hops:
             kind, _, name = hop.partition(":")
             if kind not in ("peer", "host", "mx") or not name:
-                raise ValueError(f"{hop!r} is no hop id, as host:uplink-1")
+                raise ValueError(f"{hop!r} is not a hop id such as host:uplink-1")
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,14 +349,14 @@ class Unreachable:
 
     reason: str
     for_good: bool = False
-    """Report the failure to the sender now."""
+    """Bounce the message now."""
     status: str = "5.4.4"
-    """Enhanced status code of that report."""
+    """Enhanced status code of the bounce."""
     retry_in_s: float | None = None
     """When to ask again; None = when a connection becomes free, or a link or a backlog changes."""
     whole_class: bool = False
-    """The same holds now for all mail of this `class_id` that has the same `trace`, `avoid`, `refused_by` and `prefer`:
-    the sink is not asked about each message."""
+    """If True, the answer also applies now to all mail with the same `class_id`, `trace`, `avoid`, `refused_by` and
+    `prefer`, so that the sink is not asked about each message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,13 +384,14 @@ class Expansion:
     """
 
     recipients: tuple[Recipient, ...] = ()
-    """They get the message instead, with the sink's edits. Each is expanded again: an alias may name another."""
+    """The new recipients, who get the message with the sink's edits. Each is expanded again, so aliases may be
+    nested."""
     sender: str | None = None
-    """Reverse-path of their copies; None = unchanged, so that reports go to the original sender."""
+    """Reverse-path of the new recipients' copies. With None it is unchanged, and bounces go to the original sender."""
     verp: bool = False
-    """As in `Mail`; needs a `sender`."""
+    """Give each recipient a reverse-path of its own, as `Mail.verp` does. Needs a `sender`."""
     verp_key: str = ""
-    """As in `Mail`."""
+    """Key for reverse-paths that cannot be guessed; see `Mail.verp_key`."""
     also: tuple[Mail, ...] = ()
     """Other mail to send."""
 
@@ -401,7 +402,7 @@ class DeliveryOutcome:
 
     queue_id: str
     key: str
-    """As in `Delivery.key`."""
+    """Identifies the message on every relay and in every attempt, as `Delivery.key` does."""
     sender: str
     hop: str
     """Hop id; empty if there was none."""
@@ -409,7 +410,7 @@ class DeliveryOutcome:
     """`relayed`, `deferred`, `failed`, `expired` or `held`."""
     reply: str = ""
     recipients: tuple[Recipient, ...] = field(default=())
-    """Those of the delivery; after `deferred` those that are still to be served."""
+    """The recipients of the delivery; after `deferred`, only those that will be retried."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -443,11 +444,17 @@ class NodeServices(Protocol):
         ...
 
     async def submit(self, mail: Mail) -> str:
-        """Send a message. Returns its queue id once it is on stable storage. StoreError: nothing was queued."""
+        """Send a message, and return its queue id once it is on stable storage.
+
+        Raises StoreError if it is not queued.
+        """
         ...
 
     async def flush(self, domains: Sequence[str]) -> int:
-        """Try deferred mail to these domains now (`.example.org`: and to all below it). Returns how many deliveries."""
+        """Retry deferred mail to these domains now, and return the number of deliveries.
+
+        A domain with a leading dot, such as `.example.org`, includes its subdomains.
+        """
         ...
 
 
@@ -460,54 +467,57 @@ class Sink:
     node: NodeServices
     """Available from `start` on, not in the constructor."""
     verbs: Sequence[Verb] = ()
-    """Commands that it answers (`command`)."""
+    """The SMTP commands that the sink answers in `command`."""
     events: Sequence[str] = ()
-    """The overridden events that it wants with its present settings; empty = all of them."""
+    """The overridden events that the sink wants with its present settings. If empty, it gets all that it overrides."""
 
     signs: bool = False
-    """It signs messages at `data`: only other signers may be asked after it."""
+    """True if the sink signs messages at `data`. Only other signers may be asked after it."""
     alone: bool = False
-    """It keeps state that several processes would not share: it needs `node.workers = 1`."""
+    """True if the sink keeps state that several processes would not share, and so needs `node.workers = 1`."""
     owns: Sequence[str] = ()
     """Header fields that only this sink may write. They are removed from incoming messages before any `data` sink is
     asked, also if this sink then fails."""
 
     async def start(self) -> None:
-        """Called once before the first event, on the node's event loop. An exception keeps the node from starting, or
-        makes it refuse a reload."""
+        """Prepare the sink. Called once before the first event, on the node's event loop.
+
+        An exception keeps the node from starting, or makes it refuse a reload.
+        """
 
     async def stop(self) -> None:
-        """Called once after the last event."""
+        """Release the sink's resources. Called once after the last event."""
 
     async def connect(self, client: Client) -> Verdict | None:
-        """A client connected."""
+        """Judge a client that has connected, before the greeting."""
         return None
 
     async def helo(self, client: Client) -> Verdict | None:
-        """HELO or EHLO."""
+        """Judge a client that has sent HELO or EHLO."""
         return None
 
     async def auth(self, client: Client) -> Verdict | None:
-        """Authentication succeeded."""
+        """Judge a client that has logged in."""
         return None
 
     async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
-        """MAIL FROM."""
+        """Judge a transaction at MAIL FROM."""
         return None
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
-        """RCPT TO; the verdict is about this recipient."""
+        """Judge one recipient at RCPT TO."""
         return None
 
     async def command(self, command: Command) -> Reply | Become | Disconnect | None:
-        """One of its `verbs`. None: this client may not use it, and gets 500 as for an unknown command.
+        """Answer a command that is in `verbs`. With None the client gets 500, as for an unknown command.
 
-        The reply is 2yz, 4yz or 5yz in printable ASCII; for anything else, and for an exception, the client gets 451.
+        The reply must be 2yz, 4yz or 5yz in printable ASCII. For anything else, and for an exception, the client gets
+        451.
         """
         return None
 
     async def data(self, message: Message) -> Verdict | None:
-        """After the final dot; nothing is stored yet."""
+        """Judge or edit a message after its final dot, before anything is stored."""
         return None
 
     async def expand(self, message: Message) -> Expansion | None:
@@ -531,18 +541,18 @@ class Sink:
         return None
 
     async def deliver(self, delivery: Delivery) -> Reply | Sequence[Reply | Quarantine] | None:
-        """Final delivery: one reply for all recipients, or one for each in their order; None = delivered to all.
+        """Deliver a message. Return one reply for all recipients, one for each in order, or None if all have it.
 
-        2yz: delivered; 4yz: try again later; 5yz: report to the sender; Quarantine: hold for an operator. After a crash
-        it may be asked about a message that it has delivered: `delivery.key` is the same then.
+        2yz means delivered, 4yz is retried, 5yz bounces, and `Quarantine` holds the message for an operator. After a
+        crash the sink may be asked about a message that it has delivered, with the same `delivery.key`.
         """
         return None
 
     async def outcome(self, outcome: DeliveryOutcome) -> None:
-        """An attempt ended. A notification without guarantee: a node that crashes sends none."""
+        """Take note of an attempt that has ended. Notifications are not guaranteed: a node that crashes sends none."""
 
     async def link(self, outcome: LinkOutcome) -> None:
-        """The state of a next hop changed. Without guarantee, as `outcome`."""
+        """Take note of a change in a next hop's state. Notifications are not guaranteed."""
 
     async def disconnect(self, client: Client) -> None:
-        """A session ended."""
+        """Take note of a session that has ended."""

@@ -1,9 +1,7 @@
-"""Watches how long a sink holds the event loop in one step, and takes its blocking work off it.
+"""Measures how long a sink blocks the event loop, and offers threads for blocking work.
 
-work = steps(question, on_held)             each step of `await question` is timed
-if work.begin(): work.result                its first step was its last: no time limit was needed
-else: await work                            the others
-result = await offload(function, *args)     for sinks: a thread of their own, never those of the queue
+`steps` times each step of a coroutine, that is, each stretch between two waits. Most sinks answer in their first step,
+and then the caller needs no timeout. `offload` uses threads of its own, so that sinks cannot hold up the queue's.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 HELD_S = 0.1
-"""For so long everybody else may wait for one sink without it being named."""
+"""A sink that blocks the event loop for longer than this is named in the log."""
 THREADS_MAX = 16
 _threads = MarkingExecutor(THREADS_MAX, thread_name_prefix="sink")
 
@@ -34,11 +32,11 @@ class steps(Awaitable[T]):
         self._waited_for: Any = None
 
     def begin(self) -> bool:
-        """Take the first step, in the task that will await the others. True if it is over: see `result`."""
+        """Run the first step, in the task that will await the rest. Return True if `result` is already set."""
         return self._step(None)
 
     def __await__(self) -> Generator[Any, Any, T]:
-        """Each of our steps is followed by one of the question."""
+        """Run and time the remaining steps."""
         over = False
         while not over:
             thrown: BaseException | None = None
@@ -63,5 +61,5 @@ class steps(Awaitable[T]):
 
 
 async def offload(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run something that blocks in a thread of the sinks. A time limit ends the wait for it, not the work."""
+    """Run a blocking function in a thread for sinks. A timeout ends the wait for the function, but not its work."""
     return await asyncio.get_running_loop().run_in_executor(_threads, lambda: function(*args, **kwargs))

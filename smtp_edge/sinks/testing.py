@@ -85,7 +85,7 @@ class FakeNode:
 
 @asynccontextmanager
 async def running(sink: Sink, data_dir: Path) -> AsyncIterator[FakeNode]:
-    """Start a sink as a node does, and stop it at the end. Gives its node."""
+    """Start a sink as a node does, yield its `FakeNode`, and stop the sink at the end."""
     node = FakeNode(data_dir)
     sink.node = node
     await sink.start()
@@ -113,9 +113,9 @@ class Outcome:
     sender: str = ""
     """Reverse-path, as it would be stored."""
     refused: tuple[tuple[str, str], ...] = ()
-    """(recipient, reply) for those who are refused in a report to an authenticated sender."""
+    """(recipient, reply) for refused recipients that are named in a bounce to an authenticated sender."""
     body_type: str = "7BIT"
-    """As it would be declared to the next hop; the message came as 7BIT."""
+    """The body type that would be declared to the next hop. The message arrives as 7BIT."""
     expanded: tuple[tuple[str, Expanded], ...] = ()
     """(recipient, what replaces it) for those that an `expand` sink replaces, if that was asked for."""
 
@@ -130,10 +130,10 @@ async def ask(
     rule: str = "",
     with_expansion: bool = False,
 ) -> Outcome:
-    """Send one message whose lines end in CRLF. `rule` is for a single sink. RuleError, SinkError.
+    """Ask sinks about a session with one message, whose lines end in CRLF. Raises RuleError or SinkError.
 
-    `with_expansion`: also ask the `expand` sinks about each recipient that gets the message; SinkFailure. A sink
-    without a node gets a `FakeNode` with an empty directory.
+    `rule` applies to a single sink. With `with_expansion`, the `expand` sinks are also asked about each recipient that
+    gets the message, which may raise SinkFailure. A sink without a node gets a `FakeNode` with an empty directory.
     """
     chain = SinkChain(sinks if not isinstance(sinks, Sink) else [_bind(sinks, rule)])
     with tempfile.TemporaryDirectory() as folder, _give_nodes(chain, Path(folder)):
@@ -152,7 +152,7 @@ async def ask(
 
 @contextmanager
 def _give_nodes(chain: SinkChain, folder: Path) -> Iterator[None]:
-    """A node for each sink that has none, as long as its directory exists."""
+    """Give a `FakeNode` to each sink that has no node, for the duration of the block."""
     given = [binding.sink for binding in chain.bindings if not hasattr(binding.sink, "node")]
     for number, sink in enumerate(given):
         (data_dir := folder / f"sink-{number}").mkdir()
@@ -240,7 +240,7 @@ async def expand(
     key: str = "node/message",
     limit_s: float = 30.0,
 ) -> Expanded | None:
-    """Ask a sink to expand one recipient; None: not an address of this sink. SinkFailure."""
+    """Ask a sink to expand one recipient. Return None if the sink leaves it alone. Raises SinkFailure."""
     content = await Content.load(_store(message))
     envelope = Envelope(sender, (Recipient(recipient),))
     seen = Message(CLIENT, envelope, content, content.header.fields, key=key)
@@ -259,7 +259,7 @@ async def originate(
     sender: str = "sender@example.net",
     recipients: Sequence[str] = ("recipient@example.org",),
 ) -> bytes:
-    """Ask a sink about a message that begins at this relay; the message with its edits. SinkFailure."""
+    """Return a message that begins at this relay, as a sink edits it. Raises SinkFailure."""
     content = await Content.load(_store(message))
     envelope = Envelope(sender, tuple(map(Recipient, recipients)))
     seen = Message(CLIENT, envelope, content, content.header.fields)
@@ -318,7 +318,10 @@ async def deliver(
     attempts: int = 0,
     limit_s: float = 30.0,
 ) -> tuple[str, ...]:
-    """Deliver a message. For each recipient the reply, or `held: REASON`. SinkFailure, ValueError."""
+    """Have a sink deliver a message.
+
+    Return each recipient's reply or `held: REASON`. Raises SinkFailure or ValueError.
+    """
     envelope = Envelope(sender, tuple(map(Recipient, recipients)))
     content = await Content.load(_store(message))
     delivery = Delivery("Q1", key, envelope, datetime.now(UTC), attempts, "192.0.2.1 client", content, b"")
@@ -329,7 +332,7 @@ async def deliver(
 
 
 def _store(message: bytes) -> MailData:
-    """The message as mail data in memory."""
+    """Convert a message to mail data in memory."""
     stuffed = DotStuffing().feed(message)
     header = stuffed[: stuffed.find(b"\r\n\r\n") + 4] if b"\r\n\r\n" in stuffed else stuffed
     return MailData(len(stuffed), inline=stuffed, header=header)

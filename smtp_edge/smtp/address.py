@@ -14,7 +14,7 @@ from functools import lru_cache
 import idna
 
 ADDRESS_BYTES_MAX = 900
-"""An address, with the name of a header field, fits in a line of 998 octets."""
+"""With this limit, an address and the name of a header field fit in a line of 998 octets."""
 DOMAIN_BYTES_MAX = 253
 LABEL_BYTES_MAX = 63
 ENVID_MAX, ORCPT_MAX = 100, 500
@@ -23,9 +23,9 @@ XTEXT = r"(?:[!-*,-<>-~]|\+[0-9A-Fa-f]{2})+"
 
 
 def beyond_ascii(characters: str) -> str:
-    """A regular expression for one of these ASCII characters, or any that is not ASCII.
+    """Return a regular expression for one of the given ASCII characters, or any character that is not ASCII.
 
-    It names what is excluded: `re` needs a hundred times longer to compile a range up to U+10FFFF.
+    The expression lists what is excluded, because `re` needs a hundred times longer to compile a range up to U+10FFFF.
     """
     excluded = "".join(re.escape(chr(code)) for code in range(128) if chr(code) not in characters)
     return f"[^{excluded}]"
@@ -56,9 +56,9 @@ class SyntaxFault(ValueError):
 
 
 def parse_mailbox(text: str, *, lenient: bool = False) -> str:
-    """Check `local@domain` (or the bare `postmaster`); returns it with the domain's final dot removed.
+    """Check `local@domain` or a bare `postmaster`, and return it without the domain's final dot. Raises SyntaxFault.
 
-    `lenient` allows dots anywhere in the local part and returns it quoted: `"ups."@example.org`.
+    `lenient` allows dots anywhere in the local part, which is then returned in quotes: `"ups."@example.org`.
     """
     if text.lower() == "postmaster":
         return text
@@ -79,7 +79,7 @@ def parse_mailbox(text: str, *, lenient: bool = False) -> str:
 
 @lru_cache(maxsize=4096)
 def can_exist(domain: str) -> bool:
-    """False for a domain that the DNS cannot hold: a label or name that is too long, or an address without brackets."""
+    """Return False for a domain that DNS cannot hold: a label or name is too long, or an address lacks brackets."""
     if not domain or domain.startswith("["):
         return True
     labels = domain.split(".")
@@ -90,9 +90,10 @@ def can_exist(domain: str) -> bool:
 
 
 def to_dns_name(domain: str) -> str:
-    """A domain in lower case, as A-labels (IDNA 2008) and without a final dot. Not ASCII if it has no such form.
+    """Return a domain in lower case, as A-labels (IDNA 2008) and without a final dot.
 
-    Python's own codec follows IDNA 2003, in which `faß.de` is `fass.de`: somebody else's domain.
+    The result is not ASCII if the domain has no such form. Python's own codec is not used, because it follows IDNA
+    2003, in which `faß.de` becomes `fass.de`, somebody else's domain.
     """
     labels = domain.rstrip(".").lower().split(".")
     try:

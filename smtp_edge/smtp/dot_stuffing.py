@@ -1,4 +1,4 @@
-"""Dots at the beginning of lines (RFC 5321 section 4.5.2): doubling, counting and undoubling, of data in chunks. Pure.
+"""Dot-stuffing (RFC 5321 section 4.5.2): adds, counts and removes the extra dot at the beginning of lines. Pure.
 
 A line begins after CRLF and at the very start of mail data, also where a CRLF is cut in two by chunks.
 """
@@ -6,21 +6,21 @@ A line begins after CRLF and at the very start of mail data, also where a CRLF i
 from __future__ import annotations
 
 DOT_LINE = b"\r\n."
-"""How a line with a dot in front begins. Most data has none: `rfind` shows that sooner than `find` and `count`."""
+"""The start of a line that begins with a dot. Most data has none, which `rfind` shows faster than `find` or `count`."""
 
 
 def stuff(whole: bytes) -> bytes:
-    """Mail data in one piece, with each dot that begins a line doubled."""
+    """Double each dot that begins a line of complete mail data."""
     return DotStuffing().feed(whole) if whole.startswith(b".") or whole.rfind(DOT_LINE) >= 0 else whole
 
 
 def is_stuffed(whole: bytes) -> bool:
-    """True if mail data ends in CRLF, and has no line that DATA would take for its end."""
+    """Return True if mail data ends in CRLF and has no line that DATA would take for its end."""
     return whole.endswith(b"\r\n") and not whole.startswith(b".\r\n") and whole.rfind(b"\r\n.\r\n") < 0
 
 
 def unstuff(whole: bytes) -> bytes:
-    """Mail data in one piece, without the dots that begin its lines."""
+    """Remove the dot from each line of complete mail data that begins with one."""
     return (whole.replace(DOT_LINE, b"\r\n") if whole.rfind(DOT_LINE) >= 0 else whole).removeprefix(b".")
 
 
@@ -31,7 +31,7 @@ class DotStuffing:
         self._tail = b"\r\n"
 
     def feed(self, chunk: bytes) -> bytes:
-        """The chunk, stuffed. A line begins after CRLF, also after one that two chunks share, and at the very start."""
+        """Return the next chunk with its dots stuffed. A CRLF may be split between two chunks."""
         joined = self._tail + chunk
         skip = len(self._tail)
         self._tail = joined[-2:]
@@ -46,26 +46,26 @@ class DotCount:
         self._tail = b"\r\n"
 
     def feed(self, chunk: bytes) -> None:
-        """Mail data, in order."""
+        """Count the stuffed dots in the next chunk of mail data."""
         self.count += self.peek(chunk)
         self._tail = (self._tail + chunk[-2:])[-2:]
 
     def peek(self, chunk: bytes) -> int:
-        """How many are in a chunk that would come next."""
+        """Return the number of stuffed dots that `feed` would count in a chunk."""
         within = chunk.count(DOT_LINE) if chunk.rfind(DOT_LINE) >= 0 else 0
         return within + (self._tail + chunk[:2]).count(DOT_LINE)
 
 
 class Unstuff:
-    """Takes the leading dot from each line of data that comes in chunks (RFC 5321 section 4.5.2)."""
+    """Removes the leading dot from each line of data that arrives in chunks (RFC 5321 section 4.5.2)."""
 
     def __init__(self) -> None:
         self._kept = b"\r\n"
-        """A line end whose next byte is not known yet; the first one is only thought."""
-        self._thought = 2
+        """A line end whose next byte is not known yet. The data begins with an imaginary one, which is not returned."""
+        self._imaginary_bytes = 2
 
     def feed(self, chunk: bytes) -> bytes:
-        """What is certain so far."""
+        """Return the next chunk without its stuffed dots. A trailing line end is held back until the next call."""
         joined = self._kept + chunk
         keep = 2 if joined.endswith(b"\r\n") else int(joined.endswith(b"\r"))
         end = len(joined) - keep
@@ -73,12 +73,12 @@ class Unstuff:
         return self._give(out)
 
     def finish(self) -> bytes:
-        """The rest."""
+        """Return the bytes that were held back, at the end of the data."""
         out, self._kept = self._kept, b""
         return self._give(out)
 
     def _give(self, out: bytes) -> bytes:
         out = out.replace(DOT_LINE, b"\r\n")
-        skipped = min(self._thought, len(out))
-        self._thought -= skipped
+        skipped = min(self._imaginary_bytes, len(out))
+        self._imaginary_bytes -= skipped
         return out[skipped:]

@@ -10,11 +10,11 @@ MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
 _MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
 _EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>[ \t]*)?\r\n)(?![ \t])", re.IGNORECASE)
-"""For a header with LF put before it: a pattern that begins with `^` would be tried at every byte."""
+"""These patterns need an LF in front of the header. A pattern that begins with `^` would be tried at every byte."""
 
 
 def build_missing(header: bytes, *, queue_id: str, hostname: str, at: datetime) -> bytes:
-    """The fields that a header lacks, to be put above it."""
+    """Return the Date and Message-ID fields that a header lacks, to be put above it."""
     missing, header = b"", b"\n" + header
     if not _DATE.search(header):
         missing += f"Date: {format_datetime(at.replace(microsecond=0))}\r\n".encode()
@@ -24,18 +24,18 @@ def build_missing(header: bytes, *, queue_id: str, hostname: str, at: datetime) 
 
 
 def find_message_id(header: bytes) -> str:
-    """The value of the first Message-ID field; empty if there is none."""
+    """Return the value of the first Message-ID field, or an empty string."""
     found = _MESSAGE_ID.search(b"\n" + header)
     return found[1].decode("ascii", "replace") if found else ""
 
 
 def has_empty_id(header: bytes) -> bool:
-    """True if the Message-ID field holds nothing."""
+    """Return True if the header has an empty Message-ID field."""
     return _EMPTY_ID.search(b"\n" + header) is not None
 
 
 def remove_empty_id(content: bytes, header: bytes) -> tuple[bytes, bytes]:
-    """A message and its header without a Message-ID field that holds nothing; a server may refuse a second one."""
+    """Return a message and its header without an empty Message-ID field, since a server may refuse mail with two."""
     found = _EMPTY_ID.search(b"\n" + header)
     if found is None or not content.startswith(header):
         return content, header

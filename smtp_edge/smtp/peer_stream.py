@@ -8,10 +8,10 @@
     S: 450 4.5.0 #0 send it in a transaction
 
 A frame is a message with all that MAIL and RCPT would say: its length in four bytes, then `Frame` as a MessagePack
-array. Plain SMTP allows as much (RFC 3030 section 4.2), but its replies keep their order: a message that waits for a
-slow exit would hold up all behind it.
+array. Plain SMTP can pipeline messages too (RFC 3030 section 4.2), but its replies keep their order: a message that
+waits for a slow exit would hold up all behind it.
 
-The stream is for usual mail that is accepted. A message with any other reply has not been taken; the sender repeats it
+The stream is for plain mail that gets 250. A message with any other reply has not been taken; the sender repeats it
 in a transaction, which shows why. A reply without a number is the last one, and says that no frame without a reply was
 taken. If the connection ends without it, those frames are in doubt.
 """
@@ -44,7 +44,7 @@ COMMAND = f"{KEYWORD} {STREAM}\r\n".encode()
 GO_AHEAD = Reply(354, "send frames")
 DECLINED = Reply(450, "send it in a transaction", "4.5.0")
 DATA_BYTES_MAX = 100 * 1024
-"""Larger mail would delay the messages behind it, and has little to gain."""
+"""Largest message in a stream. A larger one would delay the messages behind it, and would gain little."""
 RECIPIENTS_MAX = 50
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 256 * 1024
@@ -62,7 +62,7 @@ ForwardPath = tuple[Mailbox, Orcpt | None, Annotated[int, Meta(ge=0, lt=len(_NOT
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
-    """A message. Decoding checks the envelope as the parser of commands does; None = absent or null."""
+    """One message in a stream. Decoding checks the envelope as the command parser does. None means absent or null."""
 
     sender: Mailbox | None
     recipients: Annotated[list[ForwardPath], Meta(min_length=1, max_length=RECIPIENTS_MAX)]
@@ -80,7 +80,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 
 
 class FrameFault(ValueError):
-    """The bytes are no frame: nothing after them can be read."""
+    """The received bytes are not a frame, so nothing after them can be read."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -88,25 +88,25 @@ _decode = msgspec.msgpack.Decoder(Frame).decode
 
 
 def build_offer(data_bytes_max: int) -> str:
-    """The word in the reply to EHLO."""
+    """Return the word that offers the stream in the reply to EHLO."""
     return f"{STREAM}={min(data_bytes_max, DATA_BYTES_MAX)}"
 
 
 @lru_cache(maxsize=16)
 def parse_offer(features: str) -> int:
-    """The largest mail data that a peer takes in a stream; 0 = it has none."""
+    """Return the size of the largest message that a peer takes in a stream, or 0 if it offers no stream."""
     found = _OFFER.search(features)
     return min(int(found[1]), DATA_BYTES_MAX) if found else 0
 
 
 def fits(envelope: Envelope) -> bool:
-    """True if a frame can say all of an envelope. The receiver may still decline an unusual address."""
+    """Return True if a frame can carry the whole envelope. The receiver may still decline an unusual address."""
     plain = not (envelope.smtputf8 or envelope.requiretls) and len(envelope.recipients) <= RECIPIENTS_MAX
     return plain and (envelope.body_type is SEVEN_BIT or envelope.body_type is BodyType.EIGHT_BIT_MIME)
 
 
 def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
-    """A message whose envelope `fits`, with its length."""
+    """Encode a message as a frame with its length. `fits` must be true for the envelope."""
     paths: list[ForwardPath] = [
         (item.address, item.orcpt or None, None if item.notify is NOTIFY_DEFAULT else item.notify.value)
         for item in envelope.recipients
@@ -131,7 +131,7 @@ def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
 
 
 def split_frames(received: bytes | bytearray) -> tuple[list[bytes | bytearray], int]:
-    """The whole frames without their lengths, and how many bytes they took. FrameFault."""
+    """Return the complete frames without their lengths, and the number of bytes used. Raises FrameFault."""
     frames, at, size = [], 0, len(received)
     while (start := at + LENGTH_BYTES) <= size:
         length = int.from_bytes(received[at:start])
@@ -145,7 +145,7 @@ def split_frames(received: bytes | bytearray) -> tuple[list[bytes | bytearray], 
 
 
 def parse_frame(raw: bytes | bytearray) -> tuple[Envelope, Transfer, bytes] | None:
-    """What a frame says; None if it has to be declined."""
+    """Decode a frame into envelope, transfer and mail data. Return None if the frame has to be declined."""
     try:
         frame = _decode(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -165,12 +165,12 @@ def parse_frame(raw: bytes | bytearray) -> tuple[Envelope, Transfer, bytes] | No
 
 
 def build_numbered(number: int, reply: Reply) -> str:
-    """The reply to a frame, as a line."""
+    """Format the reply to a frame as one line that has the frame's number."""
     text = reply.text.replace("\n", " ")
     return f"{reply.code} {reply.status or f'{reply.code // 100}.0.0'} #{number} {text}\r\n"
 
 
 def parse_number(reply: Reply) -> int | None:
-    """The frame that a reply is about; None for the last reply of a stream."""
+    """Return the number of the frame that a reply is about, or None for the last reply of a stream."""
     found = _NUMBERED.match(reply.text)
     return int(found[1]) if found else None

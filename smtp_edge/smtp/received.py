@@ -1,4 +1,4 @@
-"""The Received trace field (RFC 5321 section 4.4, RFC 3848). Those that are there already: `server/header_scan.py`."""
+"""Builds the Received trace field (RFC 5321 section 4.4, RFC 3848)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from functools import lru_cache
 from smtp_edge.envelope import NOT_FORWARDED, Client, Recipient
 
 _UNSAFE = re.compile(r"[^!-'*-:<-\[\]-~]")
-"""Everything but visible ASCII without parentheses, semicolon and backslash: what may stand in the field unquoted."""
+"""Matches what may not stand in the field unquoted: parentheses, semicolon, backslash and all but visible ASCII."""
 _UNSAFE_BUT_BLANK = re.compile(r"[^ !-'*-:<-\[\]-~]")
 _TEXT_MAX = 255
 
@@ -26,9 +26,9 @@ def build_received(
     tls: str,
     anonymous: bool = False,
 ) -> bytes:
-    """The field that this relay puts before the message, folded, CRLF-terminated.
+    """Return the Received field that this relay puts before a message, folded and ending in CRLF.
 
-    What the client said about itself is reduced to visible ASCII. The recipient is named only when it is the only one,
+    What the client said about itself is reduced to visible ASCII. The recipient is named only when there is just one,
     so that the field never reveals a blind copy. `anonymous` leaves out everything about the client.
     """
     forwarded = "" if client.forwarded is NOT_FORWARDED else str(client.forwarded)
@@ -43,7 +43,7 @@ def build_received(
 
 @lru_cache(maxsize=256)
 def _describe_source(helo: str, name: str, address: str, tls: str, forwarded: str) -> str:
-    """The lines about the client; the same for all its mail."""
+    """Return the lines of the Received field that describe the client."""
     address = f"IPv6:{address}" if ":" in address else address
     name = f"{_clean(name)} " if name else ""
     text = f"from {_clean(helo) or 'unknown'} ({name}[{_clean(address)}])\r\n\t"
@@ -56,12 +56,12 @@ def _describe_source(helo: str, name: str, address: str, tls: str, forwarded: st
 
 @lru_cache(maxsize=8)
 def _date(second: float, zone: tzinfo | None) -> str:
-    """RFC 5322 section 3.3; the same for all mail of a second."""
+    """Format a time as in RFC 5322 section 3.3."""
     return format_datetime(datetime.fromtimestamp(second, zone))
 
 
 def protocol_word(*, extended: bool, tls: bool, authenticated: bool, utf8: bool) -> str:
-    """The `with` word (RFC 3848, RFC 6531 section 4.3)."""
+    """Return the protocol name for the `with` clause of Received (RFC 3848, RFC 6531 section 4.3)."""
     if not extended:
         return "SMTP"
     return ("UTF8SMTP" if utf8 else "ESMTP") + ("S" if tls else "") + ("A" if authenticated else "")

@@ -1,4 +1,6 @@
-"""Mail data by DATA, in bulk: up to CRLF.CRLF and nothing else (RFC 5321 section 4.1.1.4; CVE-2023-51764).
+"""Finds the end of mail data, and converts DATA and BDAT input to the dot-stuffed form in which mail is stored.
+
+Only CRLF.CRLF ends the data of DATA (RFC 5321 section 4.1.1.4; CVE-2023-51764).
 
 Each step processes all data that has arrived, not one line. The data stays dot-stuffed. A bare CR or LF never ends a
 message: it is refused, or replaced by CRLF with its dots stuffed again, so that no later server can read one message as
@@ -31,7 +33,7 @@ class DataReader:
         """The bytes after the final dot; None until it has arrived."""
 
     def feed(self, chunk: bytes | bytearray) -> bytes:
-        """Add bytes; returns the mail data among them, up to and including the CRLF before the final dot."""
+        """Add received bytes and return the mail data among them, up to and including the CRLF before the final dot."""
         joined = self._held + chunk
         end = find_end(joined)
         if end >= 0:
@@ -48,9 +50,9 @@ class DataReader:
 
 @dataclass(slots=True)
 class LineEnds:
-    """Checks or repairs line ends of data that arrives in chunks. `bare` tells whether any was bare.
+    """Checks or repairs the line ends of data that arrives in chunks. `bare` is True once a bare CR or LF was seen.
 
-    `stuffed`: dots are doubled in the data (DATA); a repair keeps it so. Else they are not yet (BDAT).
+    With `stuffed`, the data has doubled dots (DATA), and a repair keeps it correctly stuffed. BDAT data has none yet.
     """
 
     repair: bool
@@ -58,10 +60,10 @@ class LineEnds:
     bare: bool = False
     _carry: bytes = b""
     _tail: bytes = b"\r\n"
-    """The last bytes given out: a repaired line end must not complete a lone dot begun in an earlier chunk."""
+    """The last bytes returned. A repaired line end must not complete a lone dot that began in an earlier chunk."""
 
     def feed(self, chunk: bytes) -> bytes:
-        """The chunk as it may be stored; a trailing line end is kept back until its other half is known."""
+        """Return the chunk as it may be stored. A trailing CR or LF is held back until the next byte is known."""
         if self._carry:
             chunk = self._carry + chunk
             self._carry = b""
@@ -74,7 +76,7 @@ class LineEnds:
         return self._stuff(chunk) if self.repair and self.stuffed else chunk
 
     def finish(self) -> bytes:
-        """The data is complete; returns the rest."""
+        """Return the bytes that were held back, at the end of the data."""
         rest, self._carry = self._carry, b""
         if not rest:
             return b""
@@ -84,7 +86,7 @@ class LineEnds:
         return self._stuff(b"\r\n") if self.stuffed else b"\r\n"
 
     def _stuff(self, chunk: bytes) -> bytes:
-        """A lone dot that came about by repair is stuffed again."""
+        """Double a dot that a repair has left alone on its line."""
         joined = self._tail + chunk
         while LONE_DOT in joined:
             joined = joined.replace(LONE_DOT, b"\r\n..\r\n")
@@ -94,9 +96,9 @@ class LineEnds:
 
 
 def has_bare(chunk: bytes) -> bool:
-    """Some CR or LF stands alone. The chunk ends in neither half of a CRLF.
+    """Return True if a chunk has a bare CR or LF. The chunk must not begin or end in the middle of a CRLF.
 
-    The decoder notes which kinds of line ends it has met, in one pass: no other way in the standard library is as fast.
+    The decoder notes in one pass which kinds of line ends it has met. Nothing else in the standard library is as fast.
     """
     decoder = IncrementalNewlineDecoder(None, translate=False)
     decoder.decode(chunk.decode("latin-1"), final=True)
@@ -104,7 +106,10 @@ def has_bare(chunk: bytes) -> bool:
 
 
 def find_end(joined: bytes) -> int:
-    """Where the first end begins; -1: nowhere. Most segments have no line that begins with a dot, or only the last."""
+    """Return the index of the first CRLF.CRLF, or -1.
+
+    The search runs backwards, which is faster: in most segments no line begins with a dot, or only the last one.
+    """
     last = joined.rfind(DOT_LINE)
     if last < 0:
         return -1
@@ -118,53 +123,56 @@ def _as_crlf(match: re.Match[bytes]) -> bytes:
 
 
 class BdatConversion(Protocol):
-    """Converts the octets of chunks."""
+    """Converts the octets of BDAT chunks to the dot-stuffed form in which the queue keeps mail.
+
+    CRLF.CRLF inside a chunk does not end the message: it is a line with a dot, and is stuffed like any other.
+    """
 
     @property
     def bare(self) -> bool:
-        """There was a bare CR or LF."""
+        """True if the data had a bare CR or LF."""
         ...
 
     def feed(self, chunk: bytes) -> bytes:
-        """Add octets; returns those that can be stored now."""
+        """Add octets and return those that can be stored now."""
         ...
 
     def finish(self) -> bytes:
-        """The message is complete; returns the rest."""
+        """Return the octets that were held back, at the end of the message."""
         ...
 
 
 class TextChunks:
-    """Converts chunks of 7-bit and 8-bit text to stored mail data."""
+    """Converts chunks of 7-bit and 8-bit text. Line ends are checked or repaired as for DATA, then dots are stuffed."""
 
     def __init__(self, *, repair: bool) -> None:
-        self._ends, self._dots = LineEnds(repair=repair, stuffed=False), DotStuffing()
+        self._line_ends, self._dot_stuffing = LineEnds(repair=repair, stuffed=False), DotStuffing()
         self._last = b""
 
     @property
     def bare(self) -> bool:
-        """There was a bare CR or LF."""
-        return self._ends.bare
+        """True if the data had a bare CR or LF."""
+        return self._line_ends.bare
 
     def feed(self, chunk: bytes) -> bytes:
-        """The text that is certain so far, stuffed."""
-        return self._give(self._ends.feed(chunk))
+        """Add octets and return the stuffed text that can be stored now."""
+        return self._give(self._line_ends.feed(chunk))
 
     def finish(self) -> bytes:
-        """The rest, with a line end if it lacks one."""
-        rest = self._give(self._ends.finish())
+        """Return the text that was held back. A last line without CRLF gets one, because DATA could not carry it."""
+        rest = self._give(self._line_ends.finish())
         return rest if self._last in (b"", b"\r\n") else rest + b"\r\n"
 
     def _give(self, text: bytes) -> bytes:
         self._last = (self._last + text[-2:])[-2:]
-        return self._dots.feed(text)
+        return self._dot_stuffing.feed(text)
 
 
 class BinaryChunks:
-    """BODY=BINARYMIME: anything at all."""
+    """Converts chunks of BODY=BINARYMIME. Only dots after CRLF are doubled, so unstuffing restores every octet."""
 
     def __init__(self) -> None:
-        self._dots = DotStuffing()
+        self._dot_stuffing = DotStuffing()
 
     @property
     def bare(self) -> bool:
@@ -172,9 +180,9 @@ class BinaryChunks:
         return False
 
     def feed(self, chunk: bytes) -> bytes:
-        """The octets, stuffed."""
-        return self._dots.feed(chunk)
+        """Return the octets with their dots stuffed."""
+        return self._dot_stuffing.feed(chunk)
 
     def finish(self) -> bytes:
-        """Nothing is held back."""
+        """Return no octets, because none are held back."""
         return b""

@@ -30,38 +30,38 @@ class ReceiveMemory:
 
     @property
     def used_bytes(self) -> int:
-        """Memory in use."""
+        """Bytes of mail data in memory and of unread input."""
         return self.kept_bytes + sum(self.unread_bytes.values())
 
     @property
     def high(self) -> bool:
-        """No more mail is accepted."""
+        """True if so much memory is in use that no more mail is accepted."""
         return self.used_bytes >= self.bytes_max * HIGH_SHARE
 
     @property
     def full(self) -> bool:
-        """No more connections are accepted."""
+        """True if so much memory is in use that no more connections are accepted."""
         return self.used_bytes >= self.bytes_max
 
     def take(self, size_bytes: int) -> bool:
-        """Reserve memory; False if there is not enough. `give_back` releases it."""
+        """Reserve memory until `give_back` is called. Return False if there is not enough."""
         if self.kept_bytes + size_bytes > self.bytes_max * HIGH_SHARE:
             return False
         self.kept_bytes += size_bytes
         return True
 
     def give_back(self, size_bytes: int) -> None:
-        """Release memory."""
+        """Release memory that `take` has reserved."""
         self.kept_bytes -= size_bytes
 
     def take_large(self, size_bytes: int) -> bool:
-        """Like `take`, for a large message; `give_back_large` releases it."""
+        """Reserve memory for a large message until `give_back_large` is called. Return False if there is not enough."""
         if self.large_bytes + size_bytes > self.bytes_max * LARGE_SHARE or not self.take(size_bytes):
             return False
         self.large_bytes += size_bytes
         return True
 
     def give_back_large(self, size_bytes: int) -> None:
-        """Release memory of a large message."""
+        """Release memory that `take_large` has reserved."""
         self.large_bytes -= size_bytes
         self.give_back(size_bytes)

@@ -1,4 +1,4 @@
-"""Mail data on its way in: to memory, and to a spool file once it is larger than its bound or memory is short.
+"""Checks and keeps incoming mail data: in memory, or in a spool file if it is large or memory is short.
 
 Mail that may be passed on without being stored stays in memory up to `kept_bytes_max`, because writing it to a file and
 reading it back costs much more. Its memory is counted until the last reference to it is gone.
@@ -43,15 +43,15 @@ class SpoolWriter(Protocol):
     size_bytes: int
 
     def write(self, chunk: bytes) -> None:
-        """Append."""
+        """Append bytes to the file. Raises StoreError."""
         ...
 
     async def commit(self, header: bytes) -> MailData:
-        """Make it durable."""
+        """Put the file on stable storage and return it as mail data. Raises StoreError."""
         ...
 
     async def abort(self) -> None:
-        """Remove it."""
+        """Remove the file."""
         ...
 
 
@@ -64,7 +64,7 @@ class MailDataOptions:
     """Larger mail data is stored in a spool file."""
     bare_newlines: Literal["refuse", "normalise"] = "refuse"
     line_bytes_max: int = 0
-    """0 = any."""
+    """Longest line with its CRLF; 0 means no limit."""
     header_bytes_max: int = 16 * 1024 * 1024
     header_fields_max: int = 1_000_000
     hops_max: int = 50
@@ -209,7 +209,7 @@ class MailDataWriter:
             self._write_to_file(chunk)
 
     def _exceeds(self, chunk: bytes) -> bool:
-        """Doubled dots do not count (RFC 1870 section 6); they are only looked for in mail that is large."""
+        """Return True if the message with this chunk is too large. Doubled dots do not count (RFC 1870 section 6)."""
         dots = self._dot_count or DotCount()
         if self._dot_count is None:
             for part in self._parts:
@@ -218,7 +218,7 @@ class MailDataWriter:
         return self.size_bytes - dots_count > self._options.size_bytes_max
 
     def _overlong(self, chunk: bytes) -> bool:
-        """A line is longer than allowed, with its CRLF."""
+        """Return True if the chunk makes a line longer than allowed, counting its CRLF."""
         first, *others = chunk.split(b"\n")
         if self._line_bytes + len(first) + bool(others) > self._options.line_bytes_max:
             return True

@@ -13,7 +13,7 @@ class ListenerError(Exception):
 
 
 def listen_on(listen: str, *, backlog: int, reuse_port: bool = False) -> socket.socket:
-    """A listening socket on `host:port`. ListenerError.
+    """Return a socket that listens on `host:port`. Raises ListenerError.
 
     With `reuse_port`, other processes of this user can listen on the same address.
     """
@@ -27,7 +27,7 @@ def listen_on(listen: str, *, backlog: int, reuse_port: bool = False) -> socket.
 
 
 def demand_free(listen: str) -> None:
-    """ListenerError if the address is in use or may not be used by this process. Accepts no connections."""
+    """Raise ListenerError if the address is in use or this process may not use it. No connection is accepted."""
     endpoint = parse_listen_address(listen)
     try:
         try_address(endpoint.host, endpoint.port)
@@ -47,7 +47,7 @@ def is_missing(listen: str) -> bool:
 
 
 def try_address(host: str, port: int) -> None:
-    """Bind it for a moment. OSError."""
+    """Bind an address and release it again. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore connections that have ended (TIME_WAIT)
@@ -57,7 +57,7 @@ def try_address(host: str, port: int) -> None:
 
 
 def parse_listen_address(text: str) -> Endpoint:
-    """`host:port` or `[v6]:port`. ListenerError for anything else."""
+    """Parse `host:port` or `[v6]:port`. Raises ListenerError for anything else."""
     try:
         return Endpoint.parse(text)
     except ValueError as error:
@@ -65,7 +65,7 @@ def parse_listen_address(text: str) -> Endpoint:
 
 
 def _explain(error: OSError) -> str:
-    """The reason, with the remedy where there is one."""
+    """Return the reason why an address cannot be bound, with the fix if one is known."""
     match error.errno:
         case errno.EADDRINUSE:
             return "the port is in use; stop what listens there (`ss -ltnp` names it) or choose another port"

@@ -35,7 +35,7 @@ from smtp_edge.sinks.engine.chain import SinkChain
 
 AUTH_TIMEOUT_S = 10.0
 LEGACY_CIPHERS = "DEFAULT:@SECLEVEL=0"
-"""OpenSSL has TLS 1.0 at this security level only."""
+"""OpenSSL allows TLS 1.0 only at this security level."""
 MESH_CONNECTIONS_MAX = 2000
 MESH_RECIPIENTS_MAX = 50_000
 MESH_LIMITS = LimitsSettings(
@@ -48,7 +48,7 @@ MESH_LIMITS = LimitsSettings(
     refused_recipients_max=100_000,
     session_s_max=0,
 )
-"""Generous, because the node that accepted a message from its client has checked it. Peers detect loops by the
+"""Limits for peers. They are generous, because the first relay has checked the message, and peers detect loops by the
 trace."""
 
 
@@ -92,7 +92,7 @@ class Listener:
         )
 
     def prepare(self, settings: ListenerSettings, shared: SharedListenerOptions) -> PreparedListener:
-        """Build new options and read the files that they name. Blocks. ListenerError."""
+        """Build new options and read the files that they name. Blocks. Raises ListenerError."""
         context = load_context(settings)
         implicit = settings.tls == "implicit"
         limits = shared.limits.overridden_by(settings.limits)
@@ -157,7 +157,7 @@ class Listener:
         return PasswordCheck(authenticator, guard, keys, timeout_s=timeout_s)
 
     async def start(self) -> str:
-        """Listen; returns the bound host:port. ListenerError for a port in use and for unusable files."""
+        """Listen, and return the bound host:port. Raises ListenerError for a port in use or an unusable file."""
         self.configure(self.prepare(self.settings, self._shared_options))
         bound = self.bind()
         await self.serve()
@@ -170,7 +170,7 @@ class Listener:
         self._socket.configure(prepared.options)
 
     def bind(self) -> str:
-        """Bind the address without accepting yet; returns host:port. ListenerError."""
+        """Bind the address without accepting connections yet, and return host:port. Raises ListenerError."""
         self.bound = self._socket.bind()
         return self.bound
 
@@ -183,7 +183,7 @@ class Listener:
         await self._socket.release()
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421 and end sessions after their transactions; False revokes it."""
+        """Refuse new connections with 421 and end sessions after their transactions; False revokes the request."""
         self._socket.drain(drained)
 
     async def close(self) -> None:
@@ -196,22 +196,25 @@ class Listener:
 
     @property
     def session_count(self) -> int:
-        """Open sessions."""
+        """Number of open sessions."""
         return self._socket.session_count
 
     @property
     def present_count(self) -> int:
-        """Open sessions, and connections that will become sessions."""
+        """Number of open sessions and of connections that will become sessions."""
         return self._socket.present_count
 
     @property
     def stale_count(self) -> int:
-        """Sessions of `present_count` that began with options which have been replaced since."""
+        """Number of sessions and connections whose options have been replaced since they began."""
         return self._socket.stale_count
 
 
 def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSLContext | None:
-    """The TLS context of a listener, or the one for its `legacy_networks`; None without TLS. ListenerError."""
+    """Load the TLS context of a listener, or the one for its `legacy_networks`.
+
+    Returns None if the listener has no TLS. Raises ListenerError.
+    """
     certificate, key = settings.certificate, settings.key
     if settings.tls == "none" or certificate is None:
         return None
@@ -230,7 +233,7 @@ def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSL
 def build_mail_data_options(
     settings: ListenerSettings, limits: LimitsSettings, shared: SharedListenerOptions
 ) -> MailDataOptions:
-    """The limits for messages."""
+    """Collect a listener's limits for messages from its settings."""
     return MailDataOptions(
         settings.size_bytes_max,
         shared.queue.inline_bytes_max,
@@ -244,15 +247,15 @@ def build_mail_data_options(
 
 
 def build_timeouts(idle_s: float, limits: LimitsSettings) -> TimeoutLimits:
-    """The limits of time and speed."""
+    """Collect a listener's timeouts and its minimum data rate from its settings."""
     return TimeoutLimits(idle_s, limits.session_s_max, limits.data_bytes_per_s_min, limits.data_window_s)
 
 
 class _AllowAll:
-    """The relay policy for peers: the node that accepted a message from its client has checked the client's policy."""
+    """The relay policy for peers. The relay that accepted a message from its client has applied its own policy."""
 
     def permits(self, client: Client, recipient: Recipient) -> Reply | None:
-        """Always allowed."""
+        """Permit every recipient."""
         return None
 
 
@@ -294,22 +297,22 @@ class MeshListener:
         self._socket.configure(SocketOptions(session, MESH_CONNECTIONS_MAX, MESH_CONNECTIONS_MAX, tls=self._context))
 
     async def start(self) -> str:
-        """Listen; returns the bound host:port. ListenerError if the port is in use."""
+        """Listen, and return the bound host:port. Raises ListenerError if the port is in use."""
         bound = self._socket.bind()
         await self._socket.serve()
         return bound
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections and end sessions after their transactions; False revokes it."""
+        """Refuse new connections and end sessions after their transactions; False revokes the request."""
         self._socket.drain(drained)
 
     @property
     def session_count(self) -> int:
-        """Open sessions."""
+        """Number of open sessions."""
         return self._socket.session_count
 
     async def stop(self, grace_s: float) -> None:
-        """Close the socket, and give transactions under way this time to end."""
+        """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
         await self._socket.stop(grace_s)
 
     def _peer_of(self, certificate_der: bytes) -> str:

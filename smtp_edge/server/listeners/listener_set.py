@@ -36,7 +36,7 @@ class ListenerPlan:
     fresh: list[tuple[Listener, PreparedListener]] = field(default_factory=list)
     leaving: list[Listener] = field(default_factory=list)
     released: list[Listener] = field(default_factory=list)
-    """Those of `leaving` that have released their address already."""
+    """The listeners in `leaving` that have released their address already."""
 
 
 class ListenerSet:
@@ -52,13 +52,19 @@ class ListenerSet:
     # -- changing ------------------------------------------------------------------------------------------------------
 
     async def start(self, sections: Sequence[ListenerSettings], shared: SharedListenerOptions) -> None:
-        """Open the first listeners. ListenerError names the listener that failed; then none is open."""
+        """Open the first listeners.
+
+        Raises ListenerError with the name of the one that failed, and then none is open.
+        """
         plan = await self.prepare(sections, shared)
         self.switch(plan)
         await self.finish(plan)
 
     async def prepare(self, sections: Sequence[ListenerSettings], shared: SharedListenerOptions) -> ListenerPlan:
-        """First step. ListenerError names the listener that failed; then nothing has changed."""
+        """Read the files and bind the new addresses of a change.
+
+        Raises ListenerError with the name of the listener that failed, and then nothing has changed.
+        """
         plan = ListenerPlan()
         partners = _match(self._open, sections)
         plan.leaving = [listener for listener in self._open if listener not in partners.values()]
@@ -99,7 +105,7 @@ class ListenerSet:
         listener.bind()
 
     def switch(self, plan: ListenerPlan) -> None:
-        """Second step. It cannot fail."""
+        """Make all listeners use their prepared settings. This cannot fail."""
         for listener, prepared in plan.kept:
             listener.configure(prepared)
         self._open = [listener for listener, _ in (*plan.kept, *plan.fresh)]
@@ -109,7 +115,7 @@ class ListenerSet:
                 listener.drain(True)
 
     async def finish(self, plan: ListenerPlan) -> None:
-        """Third step."""
+        """Start the new listeners of a change and close the removed ones."""
         for listener, _ in plan.fresh:
             await listener.serve()
         for listener in plan.leaving:
@@ -117,7 +123,7 @@ class ListenerSet:
         await self.tidy()
 
     async def discard(self, plan: ListenerPlan) -> None:
-        """Undo the first step: release new addresses and bind released ones again."""
+        """Undo `prepare`: release the new addresses and bind the released ones again."""
         for listener, _ in plan.fresh:
             await listener.release()
         for listener in plan.released:
@@ -131,21 +137,21 @@ class ListenerSet:
 
     @property
     def bound(self) -> Mapping[str, str]:
-        """Name of a listener -> host:port."""
+        """The host:port of each listener, by name."""
         return {listener.settings.name: listener.bound for listener in self._open}
 
     @property
     def session_count(self) -> int:
-        """Open sessions."""
+        """Number of open sessions."""
         return sum(listener.session_count for listener in (*self._open, *self._closing))
 
     @property
     def stale_count(self) -> int:
-        """Sessions that began before the last change."""
+        """Number of sessions that began before the last change."""
         return sum(item.stale_count for item in self._open) + sum(item.present_count for item in self._closing)
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421 and end sessions after their transactions; False revokes it."""
+        """Refuse new connections with 421 and end sessions after their transactions; False revokes the request."""
         self._drained = drained
         for listener in (*self._open, *self._closing):
             listener.drain(drained)
@@ -173,7 +179,7 @@ def _naming(section: ListenerSettings) -> Iterator[None]:
 
 
 def _match(listeners: Sequence[Listener], sections: Sequence[ListenerSettings]) -> dict[int, Listener]:
-    """Number of a section -> the open listener that it continues."""
+    """Return the open listener that each section continues, by the index of the section."""
     found: dict[int, Listener] = {}
     for same_name in (True, False):
         for number, section in enumerate(sections):

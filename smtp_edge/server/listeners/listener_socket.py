@@ -120,11 +120,11 @@ class ListenerSocket:
         self._options = options
 
     def check_rate(self, event: ClientEvent, address: str) -> Reply | None:
-        """Implements `SessionOptions.check_rate`."""
+        """Count an event of a client. Return the refusal if there were too many within a minute, else None."""
         return self._client_limits.count(event, address, time.monotonic())
 
     def bind(self) -> str:
-        """Bind the address and return it as host:port. ListenerError if that is not possible."""
+        """Bind the address and return it as host:port. Raises ListenerError."""
         self._socket = listen_on(self.listen, backlog=BACKLOG, reuse_port=self._reuse_port)
         self._socket.setblocking(False)
         bound = self._socket.getsockname()
@@ -172,7 +172,7 @@ class ListenerSocket:
             self._admit(accepted, address[0])
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421 and end sessions after their transactions; False revokes it."""
+        """Refuse new connections with 421 and end sessions after their transactions; False revokes the request."""
         self._drained = drained
         for session in list(self._sessions):
             session.drain(drained)
@@ -195,17 +195,17 @@ class ListenerSocket:
 
     @property
     def session_count(self) -> int:
-        """Open sessions."""
+        """Number of open sessions."""
         return len(self._sessions)
 
     @property
     def present_count(self) -> int:
-        """Open sessions, and connections that will become sessions."""
+        """Number of open sessions and of connections that will become sessions."""
         return len(self._sessions) + len(self._pending)
 
     @property
     def stale_count(self) -> int:
-        """Sessions of `present_count` that began with options which have been replaced since."""
+        """Number of sessions and connections whose options have been replaced since they began."""
         current = self._options.session
         stale = sum(session.options is not current for session in self._sessions)
         return stale + sum(options is not self._options for _, options in self._pending.values())
@@ -213,13 +213,13 @@ class ListenerSocket:
     # -- implementation of SessionRegistry -----------------------------------------------------------------------------
 
     def enter(self, session: SmtpSession) -> Reply | None:
-        """A session begins: None, or the refusal."""
+        """Register a new session. Return the refusal if the listener is full or drained, else None."""
         connection: CountedConnection = session.connection
         self._sessions[session] = connection
         return DRAINED if self._drained else connection.refusal
 
     def leave(self, session: SmtpSession) -> None:
-        """A session has ended."""
+        """Unregister a session that has ended."""
         connection = self._sessions.pop(session, None)
         if connection is not None:
             self._uncount(connection)
@@ -256,7 +256,7 @@ class ListenerSocket:
         asyncio.get_running_loop().add_reader(self._socket, self._accept, self._socket)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Connections are waiting."""
+        """Accept the connections that are waiting, up to `ACCEPTS_PER_TURN_MAX`."""
         options = self._options
         for _ in range(ACCEPTS_PER_TURN_MAX):
             if options.has_handshake and len(self._pending) >= options.session.limits.handshakes_max:
@@ -336,7 +336,7 @@ class ListenerSocket:
             await loop.connect_accepted_socket(build, accepted, ssl=tls, ssl_handshake_timeout=timeout_s)
 
     async def _read_proxy(self, accepted: socket.socket, options: SocketOptions) -> ProxiedClient | None:
-        """The client that a load balancer names; None if it names none. ProxyFault, OSError."""
+        """Return the client that a load balancer names, or None if it names none. Raises ProxyFault or OSError."""
         accepted.setblocking(False)
         try:
             async with asyncio.timeout(options.session.limits.proxy_timeout_s):

@@ -54,7 +54,7 @@ class AccessRule:
     """A compiled rule."""
 
     number: int
-    """In the file, from 0: for the log."""
+    """Position of the rule in the file, from 0, for the log."""
     stage: AccessStage
     """The first stage at which everything that the rule names is known."""
     clients: Networks
@@ -63,10 +63,10 @@ class AccessRule:
     sender: re.Pattern[str] | None
     recipient: re.Pattern[str] | None
     refusal: Reply | None
-    """None = permit."""
+    """None if the rule permits."""
 
     def may_fit(self, facts: ClientFacts, stage: AccessStage) -> bool:
-        """False if something that is known rules it out."""
+        """Return False if a fact that is known at this stage contradicts the rule."""
         if self.clients and not self.clients.hold(facts.client):
             return False
         if stage >= AccessStage.HELO and self.helo is not None and not self.helo.fullmatch(facts.helo.lower()):
@@ -86,13 +86,13 @@ class AccessRule:
 
 
 class AccessRules:
-    """The rules that one listener has to ask."""
+    """The access rules that apply to one listener."""
 
     def __init__(self, rules: Sequence[AccessRule] = ()) -> None:
         self.rules = tuple(rules)
 
     def decide(self, facts: ClientFacts, stage: AccessStage) -> AccessRule | None:
-        """The rule that refuses, now that so much is known; None to go on."""
+        """Return the rule that refuses the client at this stage, or None if the session may go on."""
         for rule in self.rules:
             if rule.may_fit(facts, stage):
                 undecided = stage < rule.stage
@@ -101,7 +101,7 @@ class AccessRules:
 
 
 def compile_rules(sections: Sequence[AccessSettings], listener: str) -> AccessRules:
-    """The rules for a listener."""
+    """Compile the access rules that apply to a listener."""
     named = enumerate(sections)
     return AccessRules(
         [_compile(n, section) for n, section in named if not section.listener or listener in section.listener]
@@ -129,7 +129,7 @@ def _compile(number: int, section: AccessSettings) -> AccessRule:
 
 
 def build_refusal(section: AccessSettings) -> Reply | None:
-    """The reply to the client; None for permit. ValueError if code and status do not fit."""
+    """Return the reply of an access rule, or None if it permits. Raises ValueError if code and status do not fit."""
     if section.action == "permit":
         return None
     code, status = CODES[section.action]
@@ -137,6 +137,6 @@ def build_refusal(section: AccessSettings) -> Reply | None:
 
 
 def at_greeting(refusal: Reply) -> Reply:
-    """The reply as a greeting, which may only be 554 or 421 (RFC 5321 section 4.3.2); both end the session."""
+    """Convert a refusal to a greeting, which may only be 554 or 421 (RFC 5321 4.3.2). Both end the session."""
     code = 421 if refusal.transient else 554
     return Reply(code, refusal.text, refusal.status)

@@ -39,7 +39,7 @@ class ClientRates:
         self._levels: dict[str, tuple[float, float]] = {}
 
     def take(self, name: str, now: float) -> bool:
-        """Take a token; False if there is none. Size 0 means no limit."""
+        """Take a token from a client's bucket. Return False if there is none. A size of 0 means no limit."""
         if not self.size:
             return True
         level = self.level(name, now)
@@ -52,7 +52,7 @@ class ClientRates:
         return True
 
     def level(self, name: str, now: float) -> float:
-        """Tokens in the bucket."""
+        """Return the number of tokens in a client's bucket."""
         level, at = self._levels.get(name, (float(self.size), now))
         return min(self.size, level + (now - at) * self.size / self._period_s)
 
@@ -63,7 +63,7 @@ class ClientLimits:
     def __init__(self, limits: LimitsSettings, *, connections_max: int, connections_per_client_max: int) -> None:
         self._counts: Counter[str] = Counter()
         self._open = 0
-        self._buckets: dict[ClientEvent, ClientRates] = {}
+        self._rates: dict[ClientEvent, ClientRates] = {}
         self._prefixes = (0, 0)
         self.configure(limits, connections_max=connections_max, connections_per_client_max=connections_per_client_max)
 
@@ -79,20 +79,20 @@ class ClientLimits:
             ClientEvent.RECIPIENT: limits.recipients_per_minute,
         }
         prefixes = limits.client_prefix_v4, limits.client_prefix_v6
-        kept = self._buckets if prefixes == self._prefixes else {}
+        kept = self._rates if prefixes == self._prefixes else {}
         self._prefixes = prefixes
-        self._buckets = {
+        self._rates = {
             event: kept[event] if event in kept and kept[event].size == size else ClientRates(size, MINUTE_S)
             for event, size in sizes.items()
         }
 
     @property
     def open_count(self) -> int:
-        """Open connections."""
+        """Number of open connections."""
         return self._open
 
     def connect(self, address: str, now: float) -> tuple[str, Reply | None]:
-        """Count a new connection. Returns the key for `disconnect`, and the refusal if a limit is exceeded."""
+        """Count a new connection. Return the key for `disconnect`, and the refusal if a limit is exceeded."""
         key = self._keys.key(address)
         self._open += 1
         self._counts[key] += 1
@@ -103,15 +103,15 @@ class ClientLimits:
         return key, self.count(ClientEvent.CONNECTION, address, now)
 
     def disconnect(self, key: str) -> None:
-        """A connection has ended."""
+        """Stop counting a connection that has ended."""
         self._open -= 1
         self._counts[key] -= 1
         if not self._counts[key]:
             del self._counts[key]
 
     def count(self, event: ClientEvent, address: str, now: float) -> Reply | None:
-        """Count an event: None, or the refusal if there were too many."""
-        buckets = self._buckets[event]
-        if not buckets.size or self._exempt.hold(address) or buckets.take(self._keys.key(address), now):
+        """Count an event of a client. Return the refusal if there were too many, else None."""
+        rates = self._rates[event]
+        if not rates.size or self._exempt.hold(address) or rates.take(self._keys.key(address), now):
             return None
         return event.value

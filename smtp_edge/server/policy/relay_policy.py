@@ -7,7 +7,7 @@
                                                domain (RFC 5321 4.5.1) if this node's own name is in one of them
 
 An empty configuration relays for nobody. Addresses that hide a second destination in the local part (`a%b@here`,
-`b!a@here`, `"a@b"@here`) are refused from anyone else, because some next hop may still believe in them.
+`b!a@here`, `"a@b"@here`) are refused from anyone else, because some next hop may still route by them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ HIDDEN_DESTINATION = frozenset("%!@")
 
 
 class RelayPolicy:
-    """The policy of one listener."""
+    """Decides which clients of one listener may send to which recipients."""
 
     def __init__(self, settings: ListenerSettings, hostname: str = "") -> None:
         self._networks = Networks(settings.allow_networks)
@@ -34,11 +34,11 @@ class RelayPolicy:
         self._home = hostname.lower()
 
     def permits(self, client: Client, recipient: Recipient) -> Reply | None:
-        """None if the client may send to the recipient, else the refusal."""
+        """Return None if the client may send to the recipient, else the refusal."""
         if client.user or client.peer_id or self._networks.hold(client.address):
             return None
         local = recipient.address.rpartition("@")[0]
-        if not local.isascii():  # a next hop that normalises may find one in a full-width sign
+        if not local.isascii():  # a next hop that normalises Unicode may turn a full-width sign into one of these
             local = unicodedata.normalize("NFKC", local).replace('"', "@")
         if HIDDEN_DESTINATION.intersection(local) or not self._takes(recipient.domain or self._home):
             return NO_RELAY

@@ -43,13 +43,13 @@ class Credentials:
 
 
 class PasswordCheck:
-    """Checks passwords for one listener, and slows down those who guess them. Implements `session_options.Login`."""
+    """Checks passwords for one listener, and throttles clients that guess them. Implements `options.Login`."""
 
     def __init__(self, authenticator: Authenticator, guard: Guard, keys: ClientKeys, *, timeout_s: float) -> None:
         self._authenticator, self._guard, self._keys, self._timeout_s = authenticator, guard, keys, timeout_s
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
-        """The reply (235, 535, 454), and the user's name if it is 235."""
+        """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
         key = self._keys.key(client.address)
         if not 0 < len(user) <= USER_CHARACTERS_MAX or not user.isprintable():
             self._guard.record_failure("", key, time.monotonic())
@@ -94,7 +94,7 @@ class AuthCommand:
         self._failures_count = 0
 
     async def run(self, argument: str) -> Reply:
-        """The reply to AUTH. Goodbye after too many failures."""
+        """Answer AUTH. Raises Goodbye after too many failures."""
         state, login = self._state, self._state.options.login
         if login is None or not state.extended:
             return Reply(503, "AUTH is not offered", "5.5.1")

@@ -40,11 +40,11 @@ _ESMTP_VALUE = beyond_ascii("".join(chr(code) for code in range(33, 127) if chr(
 _VALUE = re.compile(f"{_ESMTP_VALUE}+")
 _XTEXT = re.compile(XTEXT)
 _ORCPT = re.compile(rf"(?:(?!(?i:utf-8;))[A-Za-z0-9-]{{1,40}};{XTEXT}|(?i:utf-8;){_ESMTP_VALUE}+)")
-"""xtext, but for the type of RFC 6533 section 3, which has an encoding of its own."""
+"""ORCPT is xtext, except for the `utf-8` address type, which has its own encoding (RFC 6533 section 3)."""
 _FORBIDDEN_BYTES = re.compile(rb"[\x00-\x1f\x7f]")
 _UNUSABLE_BYTES = re.compile(rb"[^ -~]")
 _JOINERS = str.maketrans("", "", "\u200c\u200d")
-"""Unprintable, and part of words in some scripts."""
+"""Removes zero-width joiners, which Python considers unprintable but which are part of words in some scripts."""
 
 
 class UnknownParameter(SyntaxFault):
@@ -55,12 +55,12 @@ class UnknownParameter(SyntaxFault):
 
 
 def decode_hello(line: bytes) -> str:
-    """The argument of HELO or EHLO from a device that sends its name in any encoding: `?` for each unusable byte."""
+    """Decode the argument of HELO or EHLO from a device that may use any encoding. Unusable bytes become `?`."""
     return _UNUSABLE_BYTES.sub(b"?", line).decode("ascii")
 
 
 def decode_line(line: bytes) -> str:
-    """A command line without its line end, as text. SyntaxFault for control characters and for what is not UTF-8."""
+    """Decode the argument of a command. Raises SyntaxFault for control characters and for invalid UTF-8."""
     if _FORBIDDEN_BYTES.search(line):
         raise SyntaxFault("control characters are not allowed", "5.5.2", code=500)
     try:
@@ -81,7 +81,7 @@ class PathArgument:
 
 
 def parse_path_argument(argument: str, keyword: str, *, null_allowed: bool, lenient: bool = False) -> PathArgument:
-    """Parse `FROM:<path> params` or `TO:<path> params`; `lenient`: see `parse_mailbox`. SyntaxFault otherwise."""
+    """Parse `FROM:<path> params` or `TO:<path> params`. Raises SyntaxFault. For `lenient`, see `parse_mailbox`."""
     plain = PLAIN_PATH.match(argument)
     if plain is not None and plain[1].upper() == keyword and len(plain[2]) <= ADDRESS_BYTES_MAX:
         if len(argument) == plain.end():
@@ -98,7 +98,7 @@ def parse_path_argument(argument: str, keyword: str, *, null_allowed: bool, leni
 
 
 def _split_path(text: str) -> tuple[str, str]:
-    """The text between angle brackets (quotes respected), and what follows."""
+    """Split an argument into the text between its angle brackets and the rest. Quoted brackets do not count."""
     if not text.startswith("<"):
         path, _, rest = text.partition(" ")
         return path, rest
@@ -163,9 +163,9 @@ BESIDES_SIZE = frozenset({"BODY", "RET", "ENVID", "AUTH", "SMTPUTF8", "REQUIRETL
 
 
 def take_mail_parameters(parameters: dict[str, str | None], *, tls: bool) -> MailParameters:
-    """Take the known ones out of `parameters`; what is left is not known here. SyntaxFault for bad values.
+    """Remove the known parameters of MAIL from `parameters` and parse them. Raises SyntaxFault for bad values.
 
-    `tls`: the session is encrypted, else REQUIRETLS is not known (RFC 8689 section 2).
+    REQUIRETLS is known only if `tls` says that the session is encrypted (RFC 8689 section 2).
     """
     if not parameters:
         return PLAIN_MAIL
@@ -193,7 +193,7 @@ def take_mail_parameters(parameters: dict[str, str | None], *, tls: bool) -> Mai
 
 
 def take_rcpt_parameters(parameters: dict[str, str | None]) -> tuple[Notify, str]:
-    """Take NOTIFY and ORCPT out of `parameters` (RFC 3461 section 4, RFC 6533). SyntaxFault for bad values."""
+    """Remove NOTIFY and ORCPT from `parameters` and parse them (RFC 3461 section 4, RFC 6533). Raises SyntaxFault."""
     if not parameters:
         return NOTIFY_DEFAULT, ""
     notify = _take_value(parameters, "NOTIFY", "")
@@ -204,7 +204,7 @@ def take_rcpt_parameters(parameters: dict[str, str | None]) -> tuple[Notify, str
 
 
 def _take_value(parameters: dict[str, str | None], keyword: str, default: str) -> str:
-    """The value of a parameter that has to have one."""
+    """Remove a parameter and return its value. Raises SyntaxFault if it is present without one."""
     if keyword not in parameters:
         return default
     value = parameters.pop(keyword)
@@ -214,7 +214,7 @@ def _take_value(parameters: dict[str, str | None], keyword: str, default: str) -
 
 
 def _take_flag(parameters: dict[str, str | None], keyword: str) -> bool:
-    """True if a parameter without value is there."""
+    """Remove a parameter and return True if it was present. Raises SyntaxFault if it has a value."""
     if keyword not in parameters:
         return False
     if parameters.pop(keyword) is not None:
@@ -223,7 +223,7 @@ def _take_flag(parameters: dict[str, str | None], keyword: str) -> bool:
 
 
 def _check_auth(value: str) -> None:
-    """`AUTH=` is checked but not used (RFC 4954 section 5): this relay cannot verify who set it."""
+    """Check the syntax of `AUTH=` (RFC 4954 section 5). The value is not used: this relay cannot verify who set it."""
     if value != "<>" and not _XTEXT.fullmatch(value):
         raise SyntaxFault("bad parameter value")
 

@@ -176,7 +176,7 @@ class DataReceiver:
 
 
 class TransactionRecord(Record, frozen=True):
-    """A message has its final reply."""
+    """The log record of a message that has its final reply."""
 
     event = "transaction"
     listener: str
@@ -188,13 +188,13 @@ class TransactionRecord(Record, frozen=True):
     size_bytes: int
     reply: str
     duration_s: float
-    """From the beginning of the mail data."""
+    """Time from the beginning of the mail data to the reply."""
 
 
 def describe_transaction(
     client: Client, sender: str, recipients_count: int, size_bytes: int, reply: Reply, duration_s: float
 ) -> TransactionRecord:
-    """The record of a message."""
+    """Build the log record of a message that has its final reply."""
     return TransactionRecord(
         client.listener,
         client.address,

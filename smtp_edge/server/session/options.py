@@ -26,13 +26,13 @@ class Acceptor(Protocol):
     """Takes over the responsibility for mail (`smtp_edge.dispatch.acceptor.QueueAcceptor`)."""
 
     def admit(self, size_bytes: int) -> Reply | None:
-        """Called at MAIL: None to go on, else a 452 or 421."""
+        """Decide at MAIL whether there is room for a message. Return None if so, else a 452 or 421 reply."""
         ...
 
     def check_recipient(
         self, client: Client, recipient: Recipient, size_bytes: int = 0, sender: str = ""
     ) -> Reply | None:
-        """Called at RCPT, after the relay policy. `size_bytes` is what MAIL declared; 0 = nothing."""
+        """Return the refusal if no route takes a recipient, else None. `size_bytes` is what MAIL declared, or 0."""
         ...
 
     def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
@@ -43,7 +43,7 @@ class Acceptor(Protocol):
         ...
 
     def spool(self) -> SpoolWriter:
-        """A new spool file."""
+        """Create a spool file."""
         ...
 
 
@@ -51,7 +51,7 @@ class RelayPermission(Protocol):
     """Decides who may send to whom (`smtp_edge.server.policy.relay_policy.RelayPolicy`)."""
 
     def permits(self, client: Client, recipient: Recipient) -> Reply | None:
-        """None if the client may send to the recipient, else the refusal."""
+        """Return None if the client may send to the recipient, else the refusal."""
         ...
 
 
@@ -59,12 +59,12 @@ class Login(Protocol):
     """Checks passwords and limits guessing (`smtp_edge.server.session.auth.PasswordCheck`)."""
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
-        """The reply (235, 535, 454), and the user's name if it is 235."""
+        """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
         ...
 
 
 def allow_any_rate(_event: ClientEvent, _address: str) -> Reply | None:
-    """No limits."""
+    """Allow every event, as a `check_rate` without limits."""
     return None
 
 
@@ -89,25 +89,25 @@ class SessionOptions:
     lenient: bool = False
     """Accept the addresses and EHLO names of old devices."""
     add_missing_headers: bool = False
-    """To mail from clients that may relay."""
+    """Add Date and Message-ID to mail from clients that may relay."""
     hide_clients: bool = False
     """Leave clients that may relay out of Received."""
     trusted: Networks = field(default_factory=lambda: Networks(()))
     """Clients that may relay; their EHLO names do not matter."""
     legacy_networks: Networks = field(default_factory=lambda: Networks(()))
-    """Old devices: AUTH without TLS, and TLS 1.0."""
+    """Old devices, which may use AUTH without TLS, and TLS 1.0."""
     legacy_tls: ssl.SSLContext | None = None
-    """Instead of `starttls` for `legacy_networks`."""
+    """The TLS context for clients in `legacy_networks`."""
     mesh: bool = False
     """The clients are nodes of this cluster: `XSMTPMESH` is offered."""
     peer_of: Callable[[bytes], str] | None = None
-    """Node id of a peer's certificate (DER); ValueError for a certificate of anyone else. Set with `mesh`."""
+    """Returns the node id in a peer's certificate (DER), and raises ValueError for any other. Set with `mesh`."""
     sinks: SinkChain | None = None
     """Sinks that may refuse commands and answer commands of their own; with `mesh` only the latter."""
     check_rate: Callable[[ClientEvent, str], Reply | None] = allow_any_rate
-    """Counts an event of a client: None, or the refusal if there were too many within a minute."""
+    """Counts an event of a client, and returns the refusal if there were too many within a minute."""
 
     def choose_tls(self, context: ssl.SSLContext | None, address: str) -> ssl.SSLContext | None:
-        """The TLS context for a client: `context`, or the one for old devices."""
+        """Return the TLS context for a client: `context`, or the one for old devices."""
         legacy = self.legacy_tls is not None and self.legacy_networks.hold(address)
         return self.legacy_tls if legacy and context is not None else context

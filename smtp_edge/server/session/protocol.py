@@ -107,29 +107,29 @@ class ProtocolState:
 
     @property
     def extended(self) -> bool:
-        """The client said EHLO."""
+        """True if the client greeted with EHLO."""
         return self._extended
 
     @property
     def takes_odd_names(self) -> bool:
-        """Old devices may say HELO without a name, or with one that is not ASCII."""
+        """True if the client may send HELO without a name, or with one that is not ASCII, as old devices do."""
         return self.options.lenient or self.options.trusted.hold(self.client.address)
 
     @property
     def may_log_in(self) -> bool:
-        """Passwords are accepted under TLS, and from old devices that have none."""
+        """True if the client may send a password: under TLS, or from a network of old devices."""
         return bool(self.client.tls) or self.options.legacy_networks.hold(self.client.address)
 
     # -- counting ------------------------------------------------------------------------------------------------------
 
     def count_bad_command(self) -> None:
-        """Count a malformed or misplaced command. Goodbye after too many."""
+        """Count a malformed or misplaced command. Raises Goodbye after too many."""
         self._bad_count += 1
         if self._bad_count > self.options.limits.bad_commands_max:
             raise Goodbye(TOO_MANY_BAD)
 
     def count_idle_command(self) -> None:
-        """Count a command that is not part of a message. Goodbye after too many, except for peers."""
+        """Count a command that is not part of a message. Raises Goodbye after too many, except for peers."""
         self._idle_count += 1
         if self._idle_count > self.options.limits.idle_commands_max and not self.client.peer_id:
             raise Goodbye(TOO_MANY_IDLE)
@@ -142,7 +142,7 @@ class ProtocolState:
     # -- greeting and identity -----------------------------------------------------------------------------------------
 
     def greeting(self) -> Reply:
-        """220. Goodbye for a client that the access rules refuse."""
+        """Return the 220 greeting. Raises Goodbye for a client that the access rules refuse."""
         if self.options.access.rules:
             refusal = self._decide(ClientFacts(self.client.address), AccessStage.CONNECT)
             if refusal is not None:
@@ -150,11 +150,11 @@ class ProtocolState:
         return _reply(220, f"{self.options.hostname} ESMTP smtpmesh")
 
     def helo(self, argument: str) -> Reply:
-        """HELO."""
+        """Answer HELO."""
         return self._hello(argument, extended=False) or _reply(250, self.options.hostname)
 
     def ehlo(self, argument: str) -> Reply:
-        """EHLO. The reply has a line for each extension."""
+        """Answer EHLO with a line for each extension."""
         return self._hello(argument, extended=True) or _reply(250, "\n".join(self.keywords()))
 
     def _hello(self, argument: str, *, extended: bool) -> Reply | None:
@@ -171,7 +171,7 @@ class ProtocolState:
         return self._decide(ClientFacts(self.client.address, name), AccessStage.HELO)
 
     def keywords(self) -> list[str]:
-        """The lines of the reply to EHLO."""
+        """Return the lines of the reply to EHLO."""
         options = self.options
         words = [options.hostname, "PIPELINING", f"SIZE {options.mail_data.size_bytes_max}", "8BITMIME", "SMTPUTF8"]
         words += ["CHUNKING", "BINARYMIME", "DSN", "ENHANCEDSTATUSCODES", self._limits_keyword()]
@@ -187,22 +187,22 @@ class ProtocolState:
         return words
 
     def _limits_keyword(self) -> str:
-        """RFC 9422."""
+        """Return the LIMITS line of the reply to EHLO (RFC 9422)."""
         words = ["LIMITS", f"RCPTMAX={self.options.recipients_max}"]
         mail_max = self.options.limits.messages_per_session_max
         return " ".join([*words, f"MAILMAX={mail_max}"] if mail_max else words)
 
     def begin_tls(self, tls: str) -> None:
-        """STARTTLS succeeded. What the client said before is forgotten (RFC 3207 section 4.2)."""
+        """Record a successful STARTTLS, and forget what the client said before it (RFC 3207 section 4.2)."""
         self.transaction, self._extended = None, False
         self.client = replace(self.client, helo="", user="", tls=tls, forwarded=NOT_FORWARDED)
 
     def set_user(self, user: str) -> None:
-        """The client has logged in; empty = its login was refused."""
+        """Record the user that has logged in. An empty name withdraws the login."""
         self.client = replace(self.client, user=user)
 
     def set_peer(self, peer_id: str) -> None:
-        """The client is a node of this cluster."""
+        """Record that the client is a node of this cluster."""
         self.client = replace(self.client, peer_id=peer_id)
 
     # -- commands that a sink refuses ----------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ class ProtocolState:
         return self.transaction.recipients[-1]
 
     def withdraw_recipient(self) -> None:
-        """Go on as if the last RCPT had not been sent. Goodbye after too many refused recipients."""
+        """Go on as if the last RCPT had not been sent. Raises Goodbye after too many refused recipients."""
         if self.transaction is not None:
             self.transaction.recipients.pop()
         self._count_refused_recipient()
@@ -230,7 +230,7 @@ class ProtocolState:
     # -- MAIL and RCPT -------------------------------------------------------------------------------------------------
 
     def mail(self, argument: str) -> Reply:
-        """MAIL FROM."""
+        """Answer MAIL FROM."""
         client = self.client
         if not client.helo:
             return HELLO_NEEDED
@@ -285,7 +285,7 @@ class ProtocolState:
         return options.check_rate(_MESSAGE, client.address) or self._acceptor.admit(transaction.mail.size_bytes)
 
     def rcpt(self, argument: str) -> Reply:
-        """RCPT TO."""
+        """Answer RCPT TO."""
         transaction = self.transaction
         if transaction is None:
             return MAIL_NEEDED
@@ -334,7 +334,7 @@ class ProtocolState:
             raise Goodbye(TOO_MANY_REFUSED)
 
     def _parameters(self, path: PathArgument) -> dict[str, str | None]:
-        """A copy, from which the known parameters are removed; the rest is unknown."""
+        """Return a copy of a path's parameters. Raises SyntaxFault if there are any without EHLO."""
         if path.parameters and not self._extended:
             raise SyntaxFault("parameters need EHLO")
         return dict(path.parameters)
@@ -352,7 +352,7 @@ class ProtocolState:
     # -- other commands ------------------------------------------------------------------------------------------------
 
     def rset(self, argument: str) -> Reply:
-        """RSET."""
+        """Answer RSET."""
         self.count_idle_command()
         self.end_transaction()
         return OK
@@ -364,38 +364,41 @@ class ProtocolState:
             self.client = replace(self.client, forwarded=NOT_FORWARDED)
 
     def noop(self, argument: str) -> Reply:
-        """NOOP."""
+        """Answer NOOP."""
         self.count_idle_command()
         return OK
 
     def vrfy(self, argument: str) -> Reply:
-        """VRFY. The reply does not reveal which mailboxes exist."""
+        """Answer VRFY without revealing which mailboxes exist."""
         self.count_idle_command()
         if not argument:
             return Reply(501, "an address is required", "5.5.4")
         return Reply(252, "send some mail, I will try my best", "2.5.2")
 
     def help(self, argument: str) -> Reply:
-        """HELP."""
+        """Answer HELP."""
         self.count_idle_command()
         return Reply(214, "see RFC 5321", "2.0.0")
 
     def refuse_verb(self, argument: str) -> Reply:
-        """Known commands that this server does not support."""
+        """Refuse a standard command that this server does not support."""
         return NOT_IMPLEMENTED
 
     def quit(self, argument: str) -> Reply:
-        """QUIT. The session ends after this reply."""
+        """Answer QUIT. The session ends after this reply."""
         return BYE
 
     # -- commands of sinks ---------------------------------------------------------------------------------------------
 
     def refuse_trust(self, argument: str) -> Reply:
-        """XCLIENT and XFORWARD from a client for which no sink answers them."""
+        """Refuse XCLIENT or XFORWARD from a client for which no sink answers these commands."""
         return Reply(550, "not for this client", "5.7.0")
 
     def refuse_command(self, verb: Verb, argument: str) -> Reply | None:
-        """None if the command may be used now, else the refusal. Goodbye after too many commands."""
+        """Return the refusal if a sink's command may not be used now, else None.
+
+        Raises Goodbye after too many commands.
+        """
         if len(argument.encode()) > verb.argument_max:
             return ARGUMENT_TOO_LONG
         if verb.hello_first and not self.client.helo:
@@ -415,7 +418,7 @@ class ProtocolState:
     def replace_client(self, client: Client, *, anew: bool) -> Reply | None:
         """Continue as another client over the same connection; with `anew`, from the greeting on.
 
-        The refusal if that client connects too often. Goodbye if the access rules refuse it.
+        Returns the refusal if the new client connects too often. Raises Goodbye if the access rules refuse it.
         """
         before = self.client
         self.client = replace(client, listener=before.listener, tls=before.tls, peer_id=before.peer_id)
@@ -431,7 +434,7 @@ class ProtocolState:
     # -- mail data -----------------------------------------------------------------------------------------------------
 
     def begin_data(self, argument: str) -> InboundTransaction:
-        """The transaction that DATA belongs to. SyntaxFault with the reply if DATA is not allowed now."""
+        """Return the transaction that DATA belongs to. Raises SyntaxFault with the reply if DATA is not allowed now."""
         transaction = self.transaction
         if argument:
             raise SyntaxFault("no parameters allowed")
@@ -444,7 +447,7 @@ class ProtocolState:
         return transaction
 
     def begin_chunk(self) -> InboundTransaction | Reply:
-        """The transaction that BDAT belongs to, or the refusal."""
+        """Return the transaction that BDAT belongs to, or the refusal."""
         if self.transaction is None:
             return MAIL_NEEDED
         if not self.transaction.recipients:
@@ -471,7 +474,7 @@ class ProtocolState:
         )
 
     def build_message(self, transaction: InboundTransaction, data: MailData, took_s: float = 0.0) -> ReceivedMessage:
-        """The complete message, for the acceptor. `took_s`: how long its mail data took to arrive."""
+        """Build the complete message for the acceptor. `took_s` is how long its mail data took to arrive."""
         mail, client = transaction.mail, self.client
         word = protocol_word(
             extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=mail.smtputf8
@@ -513,7 +516,7 @@ VERBS: Mapping[bytes, Callable[[ProtocolState, str], Reply]] = {
 
 
 def _amend(client: Client, helo: str, protocol: str) -> Client:
-    """`dataclasses.replace` without its loop over the fields, for what changes in every session."""
+    """Copy a client with another HELO name and protocol. This is faster than `dataclasses.replace`."""
     return Client(
         client.address,
         client.port,
@@ -532,5 +535,5 @@ def _amend(client: Client, helo: str, protocol: str) -> Client:
 
 @lru_cache(maxsize=64)
 def _reply(code: int, text: str) -> Reply:
-    """What each session begins with."""
+    """Build a reply that is the same in every session, such as the greeting."""
     return Reply(code, text)

@@ -1,5 +1,6 @@
-"""What the sinks of a listener do in one session: they may refuse a command before its 250, and answer commands of
-their own. The questions themselves and what the verdicts mean are in `smtp_edge.sinks.engine.session_hooks`.
+"""Connects the sinks of a listener to one session, where they may refuse commands and answer commands of their own.
+
+`smtp_edge.sinks.engine.session_hooks` asks the sinks and interprets their verdicts.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class SessionSinks:
         self._state, self._demand_turn = state, demand_turn
 
     async def close(self) -> None:
-        """The session has ended."""
+        """Tell the sinks that the session has ended."""
         if self._commands is not None:
             self._commands.close()
         if self.hooks is not None:
@@ -39,7 +40,7 @@ class SessionSinks:
     # -- questions before a 250 ----------------------------------------------------------------------------------------
 
     async def connect(self) -> None:
-        """Ask about a new client. Goodbye if a sink refuses it."""
+        """Ask the sinks about a new client. Raises Goodbye if one refuses it."""
         if self.hooks is None or not self.hooks.asks("connect"):
             return
         refusal = await self.hooks.connect(self._state.client)
@@ -47,15 +48,16 @@ class SessionSinks:
             raise Goodbye(at_greeting(refusal))
 
     def may_refuse(self, verb: bytes, reply: Reply) -> bool:
-        """True if `review` has to see the reply to a command before the client does."""
+        """Return True if the reply to a command has to pass `review` before the client gets it."""
         if self.hooks is None or verb not in self.hooks.asked or reply.code >= 300:
             return False
         return verb != b"RCPT" or self.hooks.wants_recipient(self._state.last_recipient)
 
     async def review(self, verb: bytes, reply: Reply) -> Reply:
-        """Ask about a command that was right. If a sink refuses it, the session goes on as if it had not been sent.
+        """Ask the sinks about a command that the server has accepted, and return the reply for the client.
 
-        Goodbye if a sink ends the session.
+        If a sink refuses the command, the session goes on as if it had not been sent. Raises Goodbye if a sink ends the
+        session.
         """
         state, hooks = self._state, self.hooks
         assert hooks is not None
@@ -72,13 +74,13 @@ class SessionSinks:
         return refusal or reply
 
     async def auth(self) -> Reply | None:
-        """Ask about a client that has just logged in: None, or the refusal."""
+        """Ask the sinks about a client that has just logged in. Return their refusal, or None."""
         return await self.hooks.auth(self._state.client) if self.hooks is not None else None
 
     # -- commands that sinks answer ------------------------------------------------------------------------------------
 
     def take_verbs(self) -> dict[bytes, Callable[[str], Coroutine[None, None, Reply]]]:
-        """The commands that sinks answer; they replace the server's own answers to the same verbs."""
+        """Return the handlers of the sinks' commands, and remove the server's own handlers for the same verbs."""
         state, commands = self._state, self._commands
         if commands is None:
             return {}
@@ -92,7 +94,7 @@ class SessionSinks:
         return found
 
     async def _answer(self, commands: Commands, verb: Verb, otherwise: Callable[[str], Reply], argument: str) -> Reply:
-        """The reply of the verb's sink, or the server's own (`otherwise`) for clients that may not use the verb."""
+        """Return the reply of the verb's sink. Clients that may not use the verb get the reply of `otherwise`."""
         state = self._state
         if not commands.knows(verb, state.client, state.origin):
             return otherwise(argument)

@@ -28,12 +28,12 @@ from smtp_edge.smtp.peer_stream import DECLINED, FrameFault, build_numbered, par
 log = structlog.get_logger()
 
 OPEN_COUNT_MAX = 1000
-"""Frames without a reply; further ones are declined."""
+"""Most frames that may wait for a reply; further ones are declined."""
 NO_FRAME = Reply(421, "that is no frame, closing", "4.5.0")
 
 
 class StreamReceiver:
-    """The stream of one session. `send` writes replies."""
+    """Receives the frames of one session. `send` writes replies to the peer."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class StreamReceiver:
                 self._receive(number, message)
 
     def _build_message(self, parsed: tuple[Envelope, Transfer, bytes] | None) -> ReceivedMessage | None:
-        """The message of a frame, if a transaction would accept all of it up to the final dot."""
+        """Return the message of a frame, or None if an SMTP transaction might refuse or change any part of it."""
         if parsed is None:
             return None
         envelope, transfer, text = parsed

@@ -18,7 +18,7 @@ SESSION_OVER = Reply(421, "the session has lasted for long, connect again", "4.4
 
 @dataclass(frozen=True, slots=True)
 class TimeoutLimits:
-    """Seconds, and bytes a second; 0 = no limit (not for `idle_s`)."""
+    """Timeouts in seconds, and the minimum rate of mail data. 0 means no limit, except for `idle_s`."""
 
     idle_s: float
     session_s: float = 0
@@ -69,7 +69,7 @@ class SlowClientWatch:
         self._silent_since, self._data = None, False
 
     def find_timeout(self, now: float) -> Reply | None:
-        """The last reply of the session if the client has been too slow, else None."""
+        """Return the reply that ends the session if the client has been too slow, else None."""
         if self._silent_since is None:
             return None
         if self._data and self.received_count != self._seen:  # a command must be complete in time, mail data must go on
@@ -79,7 +79,7 @@ class SlowClientWatch:
         return self._check_rate(now) if self._data else self._check_session(now)
 
     def _check_session(self, now: float) -> Reply | None:
-        """A session with an open transaction may last twice as long."""
+        """Check the duration of the session. With an open transaction it may last twice as long."""
         allowed_s = self._limits.session_s * (1 if self.between_transactions else 2)
         return SESSION_OVER if allowed_s and now - self._began >= allowed_s else None
 

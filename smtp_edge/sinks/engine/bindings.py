@@ -51,7 +51,7 @@ _UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
 
 
 def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
-    """Build all bindings. SinkError names the binding and what is wrong with it."""
+    """Build all bindings. Raises SinkError with the name of the binding and what is wrong with it."""
     names = sink_names(sections)
     bindings = [
         _load(number, section, name) for number, (section, name) in enumerate(zip(sections, names, strict=True))
@@ -62,9 +62,9 @@ def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
 
 
 def digest_of(sections: Sequence[SinkSettings]) -> str:
-    """Hash over the bound sinks, their rules and their order, 16 hexadecimal digits; empty if there are none.
+    """Return 16 hexadecimal digits that identify the sinks, their rules and their order; empty without sinks.
 
-    Relays compare it. Their settings are left out: addresses and paths differ between machines.
+    Relays compare this digest. The sinks' settings are left out, because addresses and paths differ between machines.
     """
     if not sections:
         return ""
@@ -76,7 +76,7 @@ def digest_of(sections: Sequence[SinkSettings]) -> str:
 
 
 def check_exits(bindings: Sequence[Binding], hosts: Sequence[SmartHostSettings]) -> None:
-    """SinkError for a smart host whose `sink` does not handle `deliver`."""
+    """Raise SinkError for a smart host whose `sink` does not handle `deliver`."""
     stores = [binding.name for binding in bindings if binding.handles("deliver")]
     for host in hosts:
         if host.sink and host.sink not in stores:
@@ -90,7 +90,7 @@ def check_exits(bindings: Sequence[Binding], hosts: Sequence[SmartHostSettings])
 
 
 def check_alone(bindings: Sequence[Binding], worker_count: int) -> None:
-    """SinkError for a sink that needs to be the only one of its kind, in a node of several processes."""
+    """Raise SinkError if the node has several workers and a sink needs to run in a single process."""
     for binding in bindings:
         if worker_count > 1 and binding.sink.alone:
             raise SinkError(
@@ -100,7 +100,7 @@ def check_alone(bindings: Sequence[Binding], worker_count: int) -> None:
 
 
 def _check_signers(bindings: Sequence[Binding]) -> None:
-    """SinkError for a sink that could change a message after another has signed it."""
+    """Raise SinkError for a sink that could change a message after another has signed it."""
     ordered = sorted(bindings, key=lambda item: item.priority)
     for event in ("data", "originate"):
         signer = ""
@@ -146,7 +146,7 @@ def _load(number: int, section: SinkSettings, name: str) -> Binding:
 
 
 def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: bool) -> None:
-    """A sink has both verbs and the event, or neither; and when a command fails, the reply is always 451."""
+    """Raise SinkError unless a sink's verbs are valid and fit its `command` method and its `on_failure`."""
     if answers is not bool(sink.verbs):
         missing = "handles `command` but has no verbs" if answers else "has verbs but does not handle `command`"
         raise SinkError(f"{where}: it {missing}")
@@ -182,13 +182,19 @@ def _parse_duration(where: str, text: str) -> float:
 
 
 class SinkSources:
-    """Digests of the source files of sinks, taken when this process first saw each. Blocking: for a thread."""
+    """Notices that the code of a sink on disk differs from the code that this process runs. Its methods block.
+
+    Python imports a module once, so new code takes effect only at a restart. A reload reports the sinks that need one.
+    """
 
     def __init__(self) -> None:
         self._digests: dict[str, str] = {}
 
     def find_changed(self, sections: Sequence[SinkSettings]) -> tuple[str, ...]:
-        """Settings whose sink has other code on disk, as `sink[greeting] (code)`. SinkError."""
+        """Return the sinks whose code has changed since the first call, as `sink[greeting] (code)`.
+
+        Raises SinkError.
+        """
         changed = []
         for section, name in zip(sections, sink_names(sections), strict=True):
             if section.use not in BUILT_IN:
@@ -199,7 +205,7 @@ class SinkSources:
 
 
 def _digest_source(module_name: str) -> str:
-    """The hash of a module's file, and of all loaded modules in the same package."""
+    """Hash the files of all loaded modules in the package of a module."""
     package = module_name.partition(".")[0]
     found = hashlib.sha256()
     for name, module in sorted(sys.modules.items()):

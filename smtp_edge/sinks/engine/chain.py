@@ -63,19 +63,19 @@ class CircuitBreaker:
     """Recent failures of a binding."""
 
     failures: int = 0
-    """Consecutive ones."""
+    """Number of failures in a row."""
     probe_at: float = 0.0
     complained_at: float = -COMPLAINT_S
 
     def may_complain(self, now: float) -> bool:
-        """True at most once in `COMPLAINT_S`: a sink that blocks the loop once does so for every message."""
+        """Return True at most once in `COMPLAINT_S`, because a sink that blocks the loop does so for every message."""
         if now - self.complained_at < COMPLAINT_S:
             return False
         self.complained_at = now
         return True
 
     def permits(self, now: float) -> bool:
-        """The sink may be asked now. After too many failures that is so once in `PROBE_S`."""
+        """Return True if the sink may be asked now. After too many failures, that is once in `PROBE_S`."""
         if self.failures < BREAK_AFTER:
             return True
         if now < self.probe_at:
@@ -84,7 +84,7 @@ class CircuitBreaker:
         return True
 
     def record(self, failed: bool, now: float) -> None:
-        """The sink was asked."""
+        """Record whether the sink failed to answer a question."""
         self.failures = self.failures + 1 if failed else 0
         if self.failures == BREAK_AFTER:
             self.probe_at = now + PROBE_S
@@ -104,7 +104,7 @@ class Binding:
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
 
     def handles(self, event: str) -> bool:
-        """True if the sink overrides the event and its settings do not leave it out."""
+        """Return True if the sink overrides the event and its settings do not leave the event out."""
         overridden = getattr(type(self.sink), event) is not getattr(Sink, event)
         return overridden and (not self.sink.events or event in self.sink.events)
 
@@ -113,12 +113,15 @@ class Binding:
             log.warning("sink.held_loop", sink=self.name, took_s=round(took_s, 3))
 
     def limit_s(self, event: str) -> float:
-        """Time limit for one answer."""
+        """Return the time limit for one answer to an event."""
         default_s = TIMEOUT_BEFORE_250_S if event in BEFORE_250 else TIMEOUT_AFTER_250_S
         return default_s if self.timeout_s is None else self.timeout_s
 
     async def ask(self, event: str, question: Awaitable[Any], wanted: type | tuple[type, ...]) -> Any:
-        """The answer: None, or one of the `wanted` types. SinkFailure for anything else, and after the time limit."""
+        """Await the sink's answer, which must be None or of a `wanted` type.
+
+        Raises SinkFailure for any other answer, for an exception, and after the time limit.
+        """
         now = asyncio.get_running_loop().time()
         failed = True
         try:
@@ -166,7 +169,10 @@ class SinkChain:
         rank: Callable[[RouteRequest], tuple[RankedHop, ...]] | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`rank`: behind `RouteRequest.ranking`. `rng`: draws the order of weighted routes."""
+        """Order the bindings.
+
+        `rank` implements `RouteRequest.ranking`, and `rng` draws the order of weighted routes.
+        """
         self.bindings = tuple(sorted(bindings, key=lambda binding: binding.priority))
         self._by_event = {
             event: tuple(binding for binding in self.bindings if binding.handles(event)) for event in EVENTS
@@ -174,7 +180,7 @@ class SinkChain:
         self.expanders = self._by_event["expand"]
         """The bindings that may replace recipients."""
         self._rank = rank if len(self._by_event["route"]) > 1 else None
-        """None: only the mesh's own router is asked, which needs no ranking."""
+        """None if only the mesh's own router is asked, which needs no ranking."""
         routers = self._by_event["route"]
         alone = len(routers) == 1 and routers[0].rule is ALWAYS
         self.mesh = routers[0].sink if alone and isinstance(routers[0].sink, MeshRouter) else None
@@ -194,7 +200,7 @@ class SinkChain:
         self.has_session_hooks = any(
             self._by_event[event] for event in (*BEFORE_250, "disconnect") if event != "command"
         )
-        """Some sink is asked during sessions, apart from `verbs`."""
+        """True if some sink is asked about an event of a session, other than a command of its own."""
         self.asked = frozenset(word for event, words in WORDS.items() if self._by_event[event] for word in words)
         """SMTP commands after which some sink is asked."""
         self._holders = 0
@@ -202,19 +208,19 @@ class SinkChain:
         """Set by the last holder, when `retire` waits for it."""
 
     def of(self, event: str) -> tuple[Binding, ...]:
-        """The bindings that handle an event."""
+        """Return the bindings that handle an event, in order."""
         return self._by_event[event]
 
     def find(self, event: str, name: str) -> Binding | None:
-        """The binding of that name, if it handles the event."""
+        """Return the binding with this name if it handles the event, else None."""
         return next((binding for binding in self._by_event[event] if binding.name == name), None)
 
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def start(self, services: Callable[[str], NodeServices] | None = None) -> None:
-        """Start every sink. SinkError names the one that does not start; the others are stopped again.
+        """Start every sink. Raises SinkError if one does not start, and stops the others again.
 
-        `services`: gives each sink its node, by the name of the binding.
+        `services` returns the node of each sink, given the name of its binding.
         """
         for number, binding in enumerate(self.bindings):
             if services is not None:
@@ -232,11 +238,11 @@ class SinkChain:
         await _stop(self.bindings)
 
     def hold(self) -> None:
-        """The caller will ask sinks of this chain."""
+        """Keep the sinks running until `release` is called, even if a reload replaces the chain."""
         self._holders += 1
 
     def release(self) -> None:
-        """The caller no longer uses the chain."""
+        """Undo one call of `hold`."""
         self._holders -= 1
         if self._idle is not None and not self._holders:
             self._idle.set()
@@ -251,11 +257,11 @@ class SinkChain:
     # -- questions -----------------------------------------------------------------------------------------------------
 
     def may_concern(self, event: str, recipients: Sequence[Recipient]) -> bool:
-        """False: no binding of the event runs for any of these recipients."""
+        """Return False if no binding of the event can apply to any of these recipients."""
         return self._recipients[event].may(recipients)
 
     def matching(self, event: str, facts: Callable[[], MessageFacts]) -> Iterator[tuple[Binding, MessageFacts]]:
-        """The bindings whose rule holds. Each gets the facts at its turn, with the recipients that its rule selects."""
+        """Yield each binding whose rule holds, with the current facts and the recipients that its rule selects."""
         for binding in self._by_event[event]:
             known = facts()
             selected = binding.rule.select(known)
@@ -263,11 +269,11 @@ class SinkChain:
                 yield binding, replace(known, recipients=selected)
 
     def names_of(self, event: str, facts: MessageFacts) -> tuple[str, ...]:
-        """The bindings of the event that would be asked, in their order."""
+        """Return the names of the bindings that would be asked about an event, in order."""
         return tuple(binding.name for binding, _ in self.matching(event, lambda: facts))
 
     def claimed(self, event: str, facts: MessageFacts) -> frozenset[Recipient]:
-        """The recipients about whom some binding of the event would be asked."""
+        """Return the recipients about whom some binding of the event would be asked."""
         found: set[Recipient] = set()
         if not self.may_concern(event, facts.recipients):
             return frozenset()
@@ -276,8 +282,10 @@ class SinkChain:
         return frozenset(found)
 
     async def route(self, delivery: RouteRequest) -> Route | Unreachable:
-        """The first answer that is not None, in the order in which the hops are to be tried. If a sink fails, hangs or
-        gives a wrong answer, the delivery waits."""
+        """Ask the `route` sinks, and return the first answer with its hops in the order in which to try them.
+
+        If a sink fails, hangs or gives a wrong answer, the delivery waits.
+        """
         self._holders += 1
         try:
             if self._rank is not None:
@@ -316,11 +324,11 @@ async def _stop(bindings: Sequence[Binding]) -> None:
 
 
 def order_hops(route: Route, rng: random.Random) -> Route:
-    """The hops of a weighted route, best first.
+    """Draw the order of the hops of a weighted route.
 
-    Each place is drawn in proportion to the weights of those that are left. Of exponentially distributed times, one for
-    each hop with its weight as rate, the shortest belongs to a hop with just that probability (Efraimidis and Spirakis,
-    2006). Hops of weight 0 come last, as they were given.
+    Each place is drawn in proportion to the weights of the remaining hops. For that, each hop gets an exponentially
+    distributed time with its weight as rate, and the hops are sorted by it (Efraimidis and Spirakis, 2006). Hops of
+    weight 0 come last, in their given order.
     """
 
     def draw(hop: NextHop) -> float:

@@ -20,12 +20,12 @@ from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError, SinkFail
 from smtp_edge.sinks.engine.rules import MessageFacts
 
 ARGUMENT_MAX = 65536
-"""Octets: no listener takes longer lines."""
+"""Upper bound for `Verb.argument_max`, in octets. No listener accepts longer lines."""
 _MAIL = {"HELO", "EHLO", "LHLO", "MAIL", "RCPT", "DATA", "BDAT", "RSET"}
 _OTHER = {"NOOP", "VRFY", "HELP", "QUIT", "STARTTLS", "AUTH"}
 _HTTP = {"GET", "POST", "PUT", "HEAD", "CONNECT", "OPTIONS", "DELETE"}
 BUILT_IN_VERBS = frozenset(_MAIL | _OTHER | _HTTP)
-"""The server's own, and those of HTTP, which end a session. Those that it knows only to refuse them may be taken."""
+"""Verbs that no sink may take: the server's own, and those of HTTP. Verbs that the server only refuses are free."""
 _EXTENSIONS = {"PIPELINING", "SIZE", "8BITMIME", "SMTPUTF8", "CHUNKING", "BINARYMIME", "DSN", "ENHANCEDSTATUSCODES"}
 BUILT_IN_KEYWORDS = frozenset(_EXTENSIONS | {"LIMITS", "REQUIRETLS", "STARTTLS", "AUTH", "XSMTPMESH"})
 _NAME = re.compile(r"[A-Z0-9]{1,12}")
@@ -37,14 +37,14 @@ _TEXT = re.compile(r"[ -~]*(?:\n[ -~]*)*")
 
 
 def find_fault(verbs: Sequence[Verb]) -> str:
-    """What is wrong with the verbs of a sink; empty if nothing is."""
+    """Describe what is wrong with the verbs of a sink. Return an empty string if they are valid."""
     for verb in verbs:
         if not _NAME.fullmatch(verb.name):
             return f"its verb {verb.name!r} is not 1 to 12 upper-case letters and digits"
         if verb.name in BUILT_IN_VERBS:
             return f"its verb {verb.name} is built in"
         if verb.keyword and not _KEYWORD.fullmatch(verb.keyword):
-            return f"the keyword {verb.keyword!r} of its verb {verb.name} is no line of an EHLO reply"
+            return f"the keyword {verb.keyword!r} of its verb {verb.name} is not a valid EHLO line"
         if verb.keyword.partition(" ")[0] in BUILT_IN_KEYWORDS:
             return f"the keyword {verb.keyword!r} of its verb {verb.name} is built in"
         if not 0 <= verb.argument_max <= ARGUMENT_MAX:
@@ -55,7 +55,7 @@ def find_fault(verbs: Sequence[Verb]) -> str:
 
 
 def check_sole(bindings: Sequence[Binding]) -> None:
-    """SinkError if two bindings have the same verb."""
+    """Raise SinkError if two bindings have the same verb."""
     found: dict[str, str] = {}
     for number, binding in enumerate(bindings):
         where = f"sink[{number}] ({binding.name})"
@@ -69,30 +69,32 @@ def check_sole(bindings: Sequence[Binding]) -> None:
 
 
 class Commands:
-    """The commands of sinks that one session may use. `close` it at the end."""
+    """The commands of sinks that one session may use. Call `close` when the session ends.
+
+    `peers` is True for a session on the listener for peers.
+    """
 
     def __init__(self, chain: SinkChain, *, peers: bool) -> None:
-        """`peers`: the session is on the peers' listener."""
         self._chain = chain
         self._found = {name: found for name, found in chain.verbs.items() if found[1].peers_only is peers}
         chain.hold()
 
     def close(self) -> None:
-        """The session has ended. Once."""
+        """Release the sinks at the end of the session. Call this exactly once."""
         self._chain.release()
 
     @property
     def verbs(self) -> list[Verb]:
-        """All verbs, also those that this client may not use."""
+        """All verbs, including those that this client may not use."""
         return [verb for _, verb in self._found.values()]
 
     def keywords(self, client: Client, origin: str) -> list[str]:
-        """Lines of the EHLO reply. `origin`: the address that is connected."""
+        """Return the lines that the sinks add to the EHLO reply. `origin` is the address of the connection."""
         known = [verb.keyword for verb in self.verbs if verb.keyword and self.knows(verb, client, origin)]
         return list(dict.fromkeys(known))
 
     def knows(self, verb: Verb, client: Client, origin: str) -> bool:
-        """The client may use it at this point of the session."""
+        """Return True if the client may use the verb at this point of the session."""
         if verb.peers_only and not client.peer_id:
             return False
         if verb.origins is not None and not verb.origins.hold(origin):
@@ -101,7 +103,7 @@ class Commands:
         return binding.rule.select(MessageFacts(client, command=verb.name)) is not None
 
     async def ask(self, command: Command) -> Reply | Become | None:
-        """The answer; 451 if there is none that can be used. Goodbye."""
+        """Ask the sink that has the command's verb. Return 451 if it fails. Raises Goodbye if it ends the session."""
         binding, _ = self._found[command.verb]
         if not binding.breaker.permits(asyncio.get_running_loop().time()):
             return LOCAL_ERROR
@@ -118,12 +120,12 @@ class Commands:
 
 
 async def _check(question: Awaitable[object]) -> object:
-    """The answer. ValueError if its reply is nonsense on the wire."""
+    """Await a sink's answer to a command. Raises ValueError if its reply cannot be sent to a client."""
     answer = await question
     reply = answer.reply if isinstance(answer, Become | Disconnect) else answer
     if isinstance(reply, Reply):
         if reply.code // 100 == 3 or (reply.code == 421 and not isinstance(answer, Disconnect)):
-            raise ValueError(f"{reply.code} is no reply to a command of a sink")
+            raise ValueError(f"{reply.code} is not a valid reply to a sink's command")
         if not _TEXT.fullmatch(reply.text):
-            raise ValueError("a reply's text is printable ASCII")
+            raise ValueError("a reply's text must be printable ASCII")
     return answer

@@ -1,4 +1,4 @@
-"""Answers of `deliver` sinks, to each recipient. Pure."""
+"""Converts the answer of a `deliver` sink to one answer for each recipient. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Answer = Reply | Quarantine
 
 
 def spread(recipients: Sequence[Recipient], answer: Reply | Sequence[object] | None) -> dict[Recipient, Answer]:
-    """The answer for each recipient. ValueError for an invalid answer."""
+    """Return the answer for each recipient. Raises ValueError for an invalid answer."""
     if answer is None or isinstance(answer, Reply):
         answer = [answer or DELIVERED] * len(recipients)
     if isinstance(answer, str | bytes) or len(answer) != len(recipients):
@@ -21,6 +21,6 @@ def spread(recipients: Sequence[Recipient], answer: Reply | Sequence[object] | N
     found: dict[Recipient, Answer] = {}
     for recipient, one in zip(recipients, answer, strict=True):
         if not (isinstance(one, Quarantine) or (isinstance(one, Reply) and one.code // 100 in (2, 4, 5))):
-            raise ValueError(f"{one!r} is no answer: a Reply of 2yz, 4yz or 5yz, or Quarantine")
+            raise ValueError(f"{one!r} is not a valid answer; return a Reply of 2yz, 4yz or 5yz, or Quarantine")
         found[recipient] = one
     return found

@@ -23,11 +23,11 @@ class BindingStep:
     event: str
     binding: Binding
     recipients: tuple[str, ...]
-    """That it sees."""
+    """The recipients that the sink sees."""
 
 
 def parse_facts(text: str) -> MessageFacts:
-    """Parse the description of a message. RuleError."""
+    """Parse the description of a message. Raises RuleError."""
     said: dict[str, str] = {}
     for part in (part.strip() for part in text.split(";") if part.strip()):
         key, separator, value = part.partition("=")
@@ -35,7 +35,7 @@ def parse_facts(text: str) -> MessageFacts:
         if not separator:
             raise RuleError(f"{part!r} is not of the form key=value")
         if key not in (*AT_RCPT, COMMAND, "size") and not key.startswith(HEADER):
-            raise RuleError(f"{key!r} is no key; there are: {', '.join(AT_RCPT)}, command, size, header NAME")
+            raise RuleError(f"{key!r} is not a key; the keys are: {', '.join(AT_RCPT)}, command, size, header NAME")
         if key == "size" and not value.strip().isdecimal():
             raise RuleError(f"size is a number of bytes, not {value.strip()!r}")
         said[key] = value.strip()
@@ -56,7 +56,7 @@ def parse_facts(text: str) -> MessageFacts:
 
 
 def explain(chain: SinkChain, facts: MessageFacts) -> list[BindingStep]:
-    """All bindings that are asked if none refuses the message."""
+    """List the bindings that are asked about a message if none of them refuses it."""
     found = []
     for event in EVENTS:
         for binding, seen in chain.matching(event, lambda: facts):

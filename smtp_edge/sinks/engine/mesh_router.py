@@ -22,7 +22,7 @@ TOO_LARGE, TOO_LARGE_STATUS = "no exit takes a message of this size", "5.3.4"
 
 
 def build_query(delivery: RouteRequest, *, with_mail: bool = False) -> RouteQuery:
-    """The router's question for a delivery. `with_mail`: some hop refuses mail, and it may matter whose this is."""
+    """Build the router's query for a delivery. Set `with_mail` if a hop's refusals may depend on sender or domain."""
     return RouteQuery(
         class_id=delivery.class_id,
         trace=delivery.trace,
@@ -48,7 +48,7 @@ class MeshRouter(Sink):
         self._now = now
 
     async def route(self, delivery: RouteRequest) -> Route | Unreachable:
-        """One next hop with a free connection, or `Unreachable` until something changes."""
+        """Return one next hop with a free connection, or `Unreachable` if there is none now."""
         return self.choose(delivery)[0]
 
     def choose(self, delivery: RouteRequest, count: int = 1) -> tuple[Route | Unreachable, int]:
@@ -71,13 +71,13 @@ class MeshRouter(Sink):
         return self._engine.graph(delivery.class_id, self._now())
 
     def rank(self, delivery: RouteRequest) -> tuple[RankedHop, ...]:
-        """All next hops of this node with their measurements, the router's choice first."""
+        """Return all next hops of this node with their measurements, the router's choice first."""
         return tuple(map(_describe, self._engine.decide(build_query(delivery), self._now()).candidates))
 
 
 @lru_cache(maxsize=4096)
 def _route_to(hop: str) -> Route:
-    """The same few answers, again and again."""
+    """Return the route with this single hop."""
     return Route((NextHop(hop),))
 
 

@@ -14,7 +14,7 @@ from smtp_edge.sinks.message.message import Content, Headers, Message, rewrite
 async def edit_originated(
     chain: SinkChain, envelope: Envelope, content: Content, fields: tuple[Field, ...]
 ) -> tuple[Field, ...]:
-    """The header fields after the edits of all sinks; `fields` itself if none has edited them. SinkFailure."""
+    """Return the header fields as the sinks have edited them, or `fields` itself if none has. Raises SinkFailure."""
 
     def facts() -> MessageFacts:
         return MessageFacts(None, envelope.sender, envelope.recipients, content.data.size_bytes, Headers(fields).all)
@@ -27,7 +27,7 @@ async def edit_originated(
 
 
 async def edit_inline(chain: SinkChain, envelope: Envelope, data: MailData) -> MailData:
-    """Mail data in memory after the edits of all sinks. SinkFailure."""
+    """Return in-memory mail data as the sinks have edited it. Raises SinkFailure."""
     if not chain.of("originate"):
         return data
     content = await Content.load(data)

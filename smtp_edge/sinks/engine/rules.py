@@ -49,7 +49,7 @@ KEYS_BY_EVENT: dict[str, tuple[str, ...]] = {
     "route": ("auth", "mail from", "rcpt to", "size"),
     "deliver": ("mail from", "rcpt to", "size", HEADER),
 }
-"""What each event can answer."""
+"""The keys that a rule may use at each event."""
 _SIZE = re.compile(r"([<>])\s*(\d{1,15})\s*([KMG]?)", re.IGNORECASE)
 _SIZE_UNIT = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
@@ -67,12 +67,12 @@ class MessageFacts:
     recipients: tuple[Recipient, ...] = ()
     size_bytes: int = 0
     headers: Callable[[str], Sequence[str]] = lambda _name: ()
-    """Name -> values."""
+    """Returns the values of the header fields with a name."""
     command: str = ""
     """The verb, upper case."""
 
     def values(self, key: str) -> Sequence[str]:
-        """Of one key, but for recipients and sizes."""
+        """Return the values of a rule key other than `rcpt to` and `size`."""
         client = self.client
         if key.startswith(HEADER):
             return self.headers(key.removeprefix(HEADER))
@@ -86,7 +86,7 @@ class MessageFacts:
 
 
 Test = Callable[[str], bool]
-"""Of one value."""
+"""Returns True if one value matches a term."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,15 +97,15 @@ class Term:
     test: Test
     negated: bool
     globs: tuple[str, ...] = ()
-    """In lower case; of `rcpt to`."""
+    """The term's patterns in lower case, for `RecipientIndex`."""
 
     def holds(self, facts: MessageFacts) -> bool:
-        """True if any value passes (none, for a negated term)."""
+        """Return True if any value of the term's key matches; for a negated term, if none does."""
         values = (str(facts.size_bytes),) if self.key == "size" else facts.values(self.key)
         return any(map(self.test, values)) != self.negated
 
     def wants(self, recipient: Recipient) -> bool:
-        """For `rcpt to`."""
+        """Return True if this `rcpt to` term selects the recipient."""
         return self.test(recipient.address) != self.negated
 
 
@@ -115,14 +115,14 @@ class BindingRule:
 
     terms: tuple[Term, ...] = ()
     recipients: tuple[Term, ...] = ()
-    """Those with `rcpt to`."""
+    """The `rcpt to` terms."""
 
     def may_take(self, recipient: Recipient) -> bool:
-        """It speaks of recipients, and of this one."""
+        """Return True if the rule has `rcpt to` terms and they select this recipient."""
         return bool(self.recipients) and all(term.wants(recipient) for term in self.recipients)
 
     def select(self, facts: MessageFacts) -> tuple[Recipient, ...] | None:
-        """The recipients that the sink sees; None if it does not run."""
+        """Return the recipients that the sink sees, or None if the rule does not hold."""
         if not all(term.holds(facts) for term in self.terms):
             return None
         if not self.recipients:
@@ -136,7 +136,7 @@ ALWAYS = BindingRule()
 
 
 def parse_rule(text: str, *, events: Sequence[str]) -> BindingRule:
-    """Compile a rule for a sink that handles `events`. RuleError names what is wrong."""
+    """Compile a rule for a sink that handles `events`. Raises RuleError."""
     terms = tuple(_parse_term(part.strip()) for part in text.split(";") if part.strip())
     for term in terms:
         for event in events:
@@ -192,7 +192,10 @@ _DOMAIN = re.compile(r"\*@([^*@]+)")
 
 
 class RecipientIndex:
-    """Finds quickly whether any rule of an event can match a recipient."""
+    """Finds with one lookup whether any of many rules can match a recipient.
+
+    Most rules name domains (`rcpt to=*@example.org`). These go into a set, and other patterns into one expression.
+    """
 
     def __init__(self, rules: Iterable[BindingRule]) -> None:
         self._everybody = False
@@ -212,7 +215,7 @@ class RecipientIndex:
         self._pattern = compile_globs(patterns)
 
     def may(self, recipients: Sequence[Recipient]) -> bool:
-        """False: no rule selects any of them. True: look."""
+        """Return False if no rule can select any of the recipients. After True the rules still have to be checked."""
         if self._everybody:
             return True
         domains, pattern = self._domains, self._pattern

@@ -8,7 +8,7 @@
     Disconnect     421 and the end         the same             the same                the same
 
 The final dot has a single reply. If some recipients are refused there and others are not, it is 250. An authenticated
-sender gets a report about the refused ones; otherwise their copies wait in quarantine, because the sender's address may
+sender gets a bounce for the refused ones; otherwise their copies wait in quarantine, because the sender's address may
 be forged. The reply takes `TOTAL_S` at most; nothing is stored before it, so that a 451 duplicates nothing.
 """
 
@@ -43,15 +43,15 @@ TAKEN = Reply(250, "Ok", "2.0.0")
 
 @dataclass(slots=True)
 class Fate:
-    """Verdicts that act on the message."""
+    """The Discard and Quarantine verdicts that were given before the mail data."""
 
     discard: bool = False
     quarantine: str = ""
-    """The reason."""
+    """The reason for the quarantine; empty if there is none."""
 
     @property
     def acts(self) -> bool:
-        """There is one."""
+        """True if the message is to be discarded or quarantined."""
         return self.discard or bool(self.quarantine)
 
 
@@ -63,11 +63,11 @@ class Screening:
     content: Content
     fields: tuple[Field, ...]
     envelope: Envelope
-    """With the edits so far."""
+    """The envelope with the edits so far."""
     editing: Editing
-    """The same, of the body."""
+    """The edits of the body so far."""
     told: bool = False
-    """That an edit of the header breaks a signature is in the log."""
+    """True once a broken signature has been logged for this message."""
     dropped: set[Recipient] = field(default_factory=set)
     refused: dict[Recipient, tuple[Binding, Reply]] = field(default_factory=dict)
     held: dict[Recipient, str] = field(default_factory=dict)
@@ -75,7 +75,7 @@ class Screening:
     """The reply to the whole message, whatever other sinks answered."""
 
     def facts(self) -> MessageFacts:
-        """The message for the rules, with the remaining recipients."""
+        """Describe the message for the rules, with its remaining recipients."""
         message = self.message
         left = tuple(item for item in self.envelope.recipients if item not in self.refused and item not in self.dropped)
         headers = Headers(self.fields)
@@ -85,14 +85,14 @@ class Screening:
 
 
 class SessionHooks:
-    """Asks the sinks about one session; `close` it at the end."""
+    """Asks the sinks about one session. Call `close` when the session ends."""
 
     def __init__(self, chain: SinkChain) -> None:
         self._chain = chain
         self._session, self._transaction = Fate(), Fate()
         self._recipients: dict[str, Fate] = {}
         self._fated = False
-        """A verdict has acted on some message of the session."""
+        """True once a sink has answered Discard or Quarantine in this session."""
         self._handler_sessions: dict[str, HandlerSession] = {
             binding.name: binding.sink.begin_session()
             for binding in chain.bindings
@@ -100,19 +100,19 @@ class SessionHooks:
         }
         """The state of each aiosmtpd handler in this session, by the name of its binding."""
         self.asked = self._always_asked = chain.asked | {b"MAIL"} if self._handler_sessions else chain.asked
-        """Commands that are a question, or the end of what was said of recipients before: their replies may wait."""
+        """The commands that the session has to report. MAIL is among them whenever it has to reset some state."""
         chain.hold()
 
     def asks(self, event: str) -> bool:
-        """Some sink is to be asked."""
+        """Return True if some sink handles the event."""
         return bool(self._chain.of(event))
 
     def wants_recipient(self, recipient: Recipient) -> bool:
-        """At RCPT, if it is `asked`: some sink may be concerned with this recipient."""
+        """Return True if some `rcpt` sink may have to be asked about this recipient."""
         return self._chain.may_concern("rcpt", (recipient,))
 
     async def close(self, client: Client) -> None:
-        """The session has ended. Once."""
+        """Tell the sinks that the session has ended, and release them. Call this exactly once."""
         if not self.asks("disconnect"):
             self._chain.release()
             return
@@ -128,21 +128,21 @@ class SessionHooks:
     # -- before the message --------------------------------------------------------------------------------------------
 
     async def connect(self, client: Client) -> Reply | None:
-        """A client connected: None, or the refusal. Goodbye."""
+        """Ask about a new client. Return the refusal or None. Raises Goodbye if a sink ends the session."""
         return self._take(
             self._session, await self._ask("connect", MessageFacts(client), lambda sink: sink.connect(client))
         )
 
     async def helo(self, client: Client) -> Reply | None:
-        """HELO or EHLO was right."""
+        """Ask about a valid HELO or EHLO. Return the refusal or None. Raises Goodbye if a sink ends the session."""
         return self._take(self._session, await self._ask("helo", MessageFacts(client), lambda sink: sink.helo(client)))
 
     async def auth(self, client: Client) -> Reply | None:
-        """Authentication succeeded."""
+        """Ask about a successful login. Return the refusal or None. Raises Goodbye if a sink ends the session."""
         return self._take(self._session, await self._ask("auth", MessageFacts(client), lambda sink: sink.auth(client)))
 
     async def mail(self, client: Client, envelope: Envelope) -> Reply | None:
-        """MAIL was right: a transaction begins."""
+        """Begin a transaction and ask about its MAIL. Return the refusal or None. Raises Goodbye."""
         self._transaction, self._recipients, self.asked = Fate(), {}, self._always_asked
         for handler_session in self._handler_sessions.values():
             handler_session.begin_transaction()
@@ -150,7 +150,10 @@ class SessionHooks:
         return self._take(self._transaction, await self._ask("mail", facts, lambda sink: sink.mail(client, envelope)))
 
     async def rcpt(self, client: Client, recipient: Recipient, envelope_of: Callable[[], Envelope]) -> Reply | None:
-        """RCPT was right. `envelope_of`: the transaction so far, the recipient included."""
+        """Ask about a valid RCPT. Return the refusal or None. Raises Goodbye if a sink ends the session.
+
+        `envelope_of` returns the transaction so far, including this recipient.
+        """
         if not self._chain.may_concern("rcpt", (recipient,)):
             return None
         envelope = envelope_of()
@@ -164,7 +167,7 @@ class SessionHooks:
     async def _ask(
         self, event: str, facts: MessageFacts, question: Callable[[Sink], Awaitable[object]]
     ) -> Verdict | None:
-        """The first verdict, or the failure policy of the first sink that fails."""
+        """Return the first verdict of a sink. For a sink that fails, its failure policy gives the verdict."""
         for binding, _ in self._chain.matching(event, lambda: facts):
             try:
                 verdict = await _answer(binding, self._find_sink(binding), event, question)
@@ -197,9 +200,9 @@ class SessionHooks:
     # -- the message ---------------------------------------------------------------------------------------------------
 
     async def data(self, message: ReceivedMessage, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
-        """Ask the sinks about a complete message that `concerns` them: the message to store, or the reply. Goodbye.
+        """Ask the sinks about a complete message that `concerns` them. Return the message to store, or the reply.
 
-        A file that is no longer wanted is removed.
+        A spool file that is no longer needed is removed. Raises Goodbye if a sink ends the session.
         """
         try:
             result = await self._screen(message, begin_file)
@@ -229,8 +232,7 @@ class SessionHooks:
             await scratch.close()
 
     def concerns(self, message: ReceivedMessage) -> bool:
-        """True if a sink has acted on the message or will be asked about it; else `data` is not needed. Does not parse
-        the header."""
+        """Return True if a sink has acted on the message or will be asked about it, so that `data` has to be called."""
         if self._fated and (self._recipients or self._transaction.acts or self._session.acts):
             return True
         if not self._chain.of("data"):
@@ -250,7 +252,7 @@ class SessionHooks:
         return any(name in lower for name in self._chain.owned_names)
 
     async def _begin(self, message: ReceivedMessage, scratch: Scratch) -> Screening:
-        """With the verdicts from before the mail data."""
+        """Load a message for the `data` sinks, and apply the verdicts that were given before its mail data."""
         content = await Content.load(message.data)
         fields, owned = content.header.fields, self._chain.owned
         if any(field.name.lower() in owned for field in fields):
@@ -282,7 +284,7 @@ class SessionHooks:
 
 
 async def _ask_one(work: Screening, binding: Binding, sink: Sink, recipients: tuple[Recipient, ...]) -> Verdict | None:
-    """The verdict of one sink; its edits apply if it neither fails nor refuses."""
+    """Return the verdict of one sink. Its edits apply unless it fails or refuses the message."""
     envelope = narrowed(work.envelope, recipients)
     seen = Message(work.message.client, envelope, work.content, work.fields, work.editing)
     try:
@@ -308,7 +310,7 @@ def _take_edits(work: Screening, binding: Binding, seen: Message) -> None:
 
 
 def _apply(work: Screening, binding: Binding, verdict: Verdict | None, recipients: tuple[Recipient, ...]) -> bool:
-    """True if no further sink is asked."""
+    """Apply a verdict to the recipients. Return True if no further sink is to be asked."""
     match verdict:
         case Reject():
             work.refused.update(dict.fromkeys(recipients, (binding, verdict.reply)))
@@ -356,7 +358,7 @@ async def _conclude(work: Screening, begin_file: Callable[[], BodyWriter]) -> Re
 async def _answer(
     binding: Binding, sink: Sink, event: str, question: Callable[[Sink], Awaitable[object]]
 ) -> Verdict | None:
-    """SinkFailure, also for one that is not asked because it failed too often."""
+    """Ask one sink. Raises SinkFailure if it fails, or is skipped because it has failed too often."""
     if not binding.breaker.permits(asyncio.get_running_loop().time()):
         raise SinkFailure(f"sink {binding.name} failed {binding.breaker.failures} times in a row")
     answer: Verdict | None = await binding.ask(event, question(sink), VERDICTS)
@@ -364,7 +366,7 @@ async def _answer(
 
 
 def _on_failure(binding: Binding, failure: SinkFailure) -> Verdict | None:
-    """The failure policy of the binding. The reply to the client reveals no internals."""
+    """Return the verdict that the binding's failure policy gives. The reply to the client reveals no internals."""
     if binding.on_failure == ACCEPT:
         return None
     if binding.on_failure == QUARANTINE:

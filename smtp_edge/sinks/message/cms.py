@@ -1,6 +1,6 @@
-"""What an opaque S/MIME message says: the content of CMS SignedData (RFC 5652 section 5), in DER or BER. Pure.
+"""Extracts the content of an opaque S/MIME message: CMS SignedData (RFC 5652 section 5) in DER or BER. Pure.
 
-Nothing is verified. The lengths may be indefinite and the content cut into pieces, as writers of streams do it.
+Nothing is verified. Lengths may be indefinite and the content may be cut into pieces, as streaming writers do.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ class Value:
     """One value of BER."""
 
     tag: int
-    """With its class and whether it is constructed."""
+    """The whole first octet, with the class and the bit for constructed values."""
     primitive: bytes = b""
     parts: tuple[Value, ...] = ()
 
 
 def read_signed_content(ber: bytes) -> bytes:
-    """The MIME entity that was signed. ValueError if there is none in it."""
+    """Return the MIME entity inside SignedData. Raises ValueError if there is none."""
     outer, _ = _Reader(ber).read(0, len(ber), DEPTH_MAX)
     kind, signed = _parts(outer, _SEQUENCE, 2)
     if (kind.tag, kind.primitive) != (_OID, SIGNED_DATA):
-        raise ValueError("it is no SignedData")
+        raise ValueError("it is not SignedData")
     encapsulated = _parts(_parts(signed, _EXPLICIT, 1)[0], _SEQUENCE, 3)[2]
     kind, content = _parts(encapsulated, _SEQUENCE, 2)
     if (kind.tag, kind.primitive) != (_OID, DATA):
-        raise ValueError("what was signed is no MIME entity")
+        raise ValueError("what was signed is not a MIME entity")
     return b"".join(_octets(_parts(content, _EXPLICIT, 1)[0]))
 
 
 def _parts(value: Value, tag: int, count_min: int) -> tuple[Value, ...]:
     if value.tag != tag or len(value.parts) < count_min:
-        raise ValueError("it is no SignedData with its content")
+        raise ValueError("it is not SignedData with its content")
     return value.parts
 
 
 def _octets(value: Value) -> list[bytes]:
     if value.tag & ~_CONSTRUCTED != _OCTETS:
-        raise ValueError("what was signed is no string of octets")
+        raise ValueError("what was signed is not a string of octets")
     if value.tag & _CONSTRUCTED:
         return [piece for part in value.parts for piece in _octets(part)]
     return [value.primitive]
@@ -56,13 +56,13 @@ class _Reader:
         self._ber, self._count = ber, 0
 
     def read(self, at: int, limit: int, depth: int) -> tuple[Value, int]:
-        """The value at a place, and where the next one is. ValueError."""
+        """Parse the value at offset `at`, and return it with the offset of the next one. Raises ValueError."""
         self._count += 1
         if depth < 0 or self._count > VALUES_MAX or at + 2 > limit:
             raise ValueError("it is damaged, or too deep")
         tag, length = self._ber[at], self._ber[at + 1]
         if tag & 0x1F == 0x1F:
-            raise ValueError("a tag that CMS has not")
+            raise ValueError("it has a tag that CMS does not use")
         at += 2
         end: int | None = at + length
         if length == 0x80:

@@ -19,13 +19,13 @@ class Delivery:
     key: str
     """Identifies the message: it is the same on every relay and for every attempt."""
     envelope: Envelope
-    """With the recipients of this delivery."""
+    """The envelope with the recipients of this delivery."""
     received_at: datetime
-    """Aware UTC, by the first relay."""
+    """When the first relay received the message, as an aware UTC time."""
     attempts: int
-    """Earlier ones."""
+    """Number of earlier attempts."""
     client: str
-    """Address, HELO name and user of the submitting client, for people."""
+    """Address, HELO name and user of the submitting client, separated by blanks."""
     _content: Content
     _received: bytes
     """This relay's own trace field, dots doubled."""
@@ -37,17 +37,17 @@ class Delivery:
 
     @property
     def headers(self) -> Headers:
-        """Its header, without this relay's trace field."""
+        """The header of the message, without this relay's trace field."""
         return Headers(self._content.header.fields)
 
     def key_of(self, recipient: Recipient) -> str:
-        """Identifies the copy of one recipient, which may be tried separately."""
+        """Return a key for the copy of one recipient, which may be retried separately."""
         return f"{self.key}/{recipient.address}"
 
     async def content(self) -> AsyncIterator[bytes]:
-        """The whole message in chunks, this relay's trace field first; dots as the author wrote them.
+        """Yield the whole message in chunks, with this relay's trace field first and without stuffed dots.
 
-        The Return-Path field is the sink's to add (RFC 5321 section 4.4). MailDataLost.
+        The sink has to add the Return-Path field (RFC 5321 section 4.4). Raises MailDataLost.
         """
         unstuff = Unstuff()
         yield unstuff.feed(self._received)
@@ -56,5 +56,5 @@ class Delivery:
         yield unstuff.finish()
 
     async def read(self) -> bytes:
-        """All of `content` at once: for sinks that take no large mail."""
+        """Return the whole message at once. Use `content` for mail that may be large."""
         return b"".join([chunk async for chunk in self.content()])

@@ -6,6 +6,7 @@ header begins with its body). Fields that are not edited keep every byte.
 
 from __future__ import annotations
 
+import itertools
 import re
 from dataclasses import dataclass
 
@@ -29,12 +30,12 @@ class Field:
 
     @property
     def value(self) -> str:
-        """Without the line ends, and the blanks at both ends; bytes that are no UTF-8 as surrogates."""
+        """The unfolded value without surrounding blanks. Bytes that are not UTF-8 appear as surrogates."""
         text = self.raw.partition(b":")[2].decode("utf-8", "surrogateescape")
         return text.replace("\r\n", "").strip(" \t\n")
 
     def is_named(self, name: str) -> bool:
-        """Case does not matter."""
+        """Return True if the field has this name, ignoring case."""
         return self.name.lower() == name.lower()
 
 
@@ -44,32 +45,32 @@ class Header:
 
     fields: tuple[Field, ...]
     length: int
-    """Bytes of the text that it was split from: where the body begins."""
+    """Offset of the body in the text that was split."""
 
 
 def split_header(text: bytes) -> Header:
-    """The header at the beginning of mail data, dots undoubled."""
-    fields: list[bytes] = []
-    at = 0
+    """Parse the header at the beginning of mail data that has no stuffed dots."""
+    starts: list[int] = []
+    at, empty_line_bytes = 0, 0
     while at < len(text):
         end = text.find(b"\n", at) + 1 or len(text)
         line = text[at:end]
         if line in (b"\r\n", b"\n"):
-            return Header(tuple(map(Field, fields)), end)
-        if line[:1] in (b" ", b"\t") and fields:
-            fields[-1] += line
-        elif _NAME.match(line):
-            fields.append(line)
-        else:
+            empty_line_bytes = len(line)
+            break
+        if _NAME.match(line):
+            starts.append(at)
+        elif not (starts and line.startswith((b" ", b"\t"))):
             break
         at = end
-    return Header(tuple(map(Field, fields)), at)
+    fields = tuple(Field(text[start:stop]) for start, stop in itertools.pairwise([*starts, at]))
+    return Header(fields, at + empty_line_bytes)
 
 
 def make_field(name: str, value: str) -> Field:
-    """Build a field. ValueError for an invalid name, a value that would end the field, or a line that is too long."""
+    """Build a field. Raises ValueError for an invalid name, a value that would end the field, or an overlong line."""
     if not _TOKEN.fullmatch(name):
-        raise ValueError(f"{name!r} is no name of a header field")
+        raise ValueError(f"{name!r} is not a valid name for a header field")
     if not _VALUE.fullmatch(value):
         raise ValueError(f"the value of {name} has a line end without a blank after it, or a NUL")
     raw = f"{name}: {value}\r\n".encode("utf-8", "surrogateescape")
@@ -79,5 +80,5 @@ def make_field(name: str, value: str) -> Field:
 
 
 def join_header(fields: tuple[Field, ...]) -> bytes:
-    """Header and empty line."""
+    """Join fields into a header that ends with its empty line."""
     return b"".join(field.raw if field.raw.endswith(b"\n") else field.raw + b"\r\n" for field in fields) + b"\r\n"

@@ -15,7 +15,7 @@ _AROUND_AT = re.compile(r" ?@ ?")
 
 
 def find_mailboxes(values: Iterable[str]) -> list[str]:
-    """The addresses of all fields, in their order."""
+    """Return the addresses in the values of header fields, in order."""
     return [address for value in values for address in _find(value)]
 
 
@@ -39,7 +39,7 @@ def _find(value: str) -> Iterator[str]:
 
 
 def strip_comments(value: str) -> str | None:
-    """Without comments (RFC 5322 section 3.2.2), which may be nested; None if one or a quoted string has no end."""
+    """Remove comments, which may be nested (RFC 5322 3.2.2). Return None if a comment or quoted string has no end."""
     left: list[str] = []
     depth, quoted, escaped = 0, False, False
     for character in value:

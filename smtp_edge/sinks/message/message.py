@@ -8,8 +8,8 @@ Edits belong to one sink: they count for the next one only if this one neither f
 is stored before all sinks have been asked. The body is never in memory twice: `content()` reads it as it is stored, and
 `replace_body` takes a new one as a stream.
 
-Signed and encrypted mail is guarded: its body is replaced only by who says what becomes of the signature (`Signed`), or
-has the key. The header may be edited at any time; what that does to a DKIM-Signature is in the log.
+Signed and encrypted mail is guarded: a sink may replace its body only if it says what becomes of the signature
+(`Signed`), or has the key. The header may always be edited; an edit that breaks a DKIM-Signature is logged.
 """
 
 from __future__ import annotations
@@ -56,18 +56,18 @@ class Headers:
         return isinstance(name, str) and any(field.is_named(name) for field in self._fields)
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
-        """(name, value) of every field, the uppermost first."""
+        """Iterate over the (name, value) of every field, from the top."""
         return ((field.name, field.value) for field in self._fields)
 
     def __len__(self) -> int:
         return len(self._fields)
 
     def get(self, name: str, default: str = "") -> str:
-        """The value of the first such field."""
+        """Return the value of the first field with this name, or `default`."""
         return next((field.value for field in self._fields if field.is_named(name)), default)
 
     def all(self, name: str) -> list[str]:
-        """The values of all such fields."""
+        """Return the values of all fields with this name."""
         return [field.value for field in self._fields if field.is_named(name)]
 
 
@@ -82,14 +82,14 @@ class Content:
 
     @classmethod
     async def load(cls, data: MailData) -> Content:
-        """Find the header; of a file only that part is read."""
+        """Parse the header of mail data. Of a spool file, only the header is read."""
         kept = data.header
-        if not (kept.endswith(_EMPTY_LINES) or kept == b"\r\n"):  # longer than what is kept of it, or none at all
+        if not (kept.endswith(_EMPTY_LINES) or kept == b"\r\n"):  # the header is longer than the kept part, or missing
             kept = data.inline if data.inline is not None else await asyncio.to_thread(_read_header, data)
         return cls(data, *parse_header(kept))
 
     async def all(self) -> AsyncGenerator[bytes, None]:
-        """The stored bytes, dots doubled."""
+        """Yield the stored bytes, with their dots stuffed."""
         if self.data.inline is not None:
             yield self.data.inline
             return
@@ -98,7 +98,7 @@ class Content:
             yield chunk
 
     async def body(self) -> AsyncGenerator[bytes, None]:
-        """The stored bytes behind the header, dots doubled."""
+        """Yield the stored bytes after the header, with their dots stuffed."""
         if self.data.inline is not None:
             yield self.data.inline[self.body_at :]
             return
@@ -111,12 +111,12 @@ class Content:
 
 
 def read(data: MailData, name: str) -> list[str]:
-    """The values of a field of mail data, as far as its header is kept."""
+    """Return the values of a header field, from the part of the header that `data` keeps in memory."""
     return Headers(parse_header(data.header)[0].fields).all(name)
 
 
 def parse_header(stored: bytes) -> tuple[Header, int]:
-    """The header at the beginning of stored mail data, and where the body begins there."""
+    """Parse the header of stored mail data, and return it with the offset of the body in the stored bytes."""
     unstuff = Unstuff()
     text = unstuff.feed(stored) + unstuff.finish()
     header = split_header(text)
@@ -124,7 +124,7 @@ def parse_header(stored: bytes) -> tuple[Header, int]:
 
 
 def _read_header(data: MailData) -> bytes:
-    """The header from a file: up to the first empty line, with it, or the whole file."""
+    """Read a spool file up to and including its first empty line, or all of it if it has none."""
     assert data.path is not None
     found = bytearray()
     with data.path.open("rb") as file:
@@ -143,9 +143,9 @@ class Editing:
 
     scratch: Scratch
     body: NewBody | None = None
-    """None: as it came."""
+    """The new body; None if it has not been replaced."""
     guarded: Protection = NONE
-    """How the message was protected when it came, less what was removed by choice."""
+    """How the message was protected when it arrived, without the protection that a sink chose to remove."""
     signer_follows: bool = False
     """A sink that signs will be asked after this one."""
 
@@ -162,60 +162,60 @@ class Message:
         editing: Editing | None = None,
         key: str = "",
     ) -> None:
-        """Without `editing` the body stays as it is."""
+        """Create a message for one sink. Without `editing`, its body cannot be replaced."""
         self.client, self.envelope = client, envelope
         self._content, self._fields, self._before = content, fields, envelope
         self.fields = fields
-        """Raw, edits included."""
+        """The raw header fields, including edits."""
         self.editing = editing
         self._editing = editing
         self.key = key
-        """At `expand`: names the message as it was accepted. Asked again after a crash it is the same; if a client has
-        sent the same mail twice, the second one has another. Empty at `data`."""
+        """At `expand`, identifies the accepted message. It stays the same if the sink is asked again after a crash, and
+        differs if a client sends the same mail twice. Empty at `data`."""
 
     @property
     def size_bytes(self) -> int:
-        """As it came, until the body is replaced; then of the header as it is now and the new body."""
+        """The size as received. Once the body is replaced, the size of the current header and the new body."""
         if self.editing is None or self.editing.body is None:
             return self._content.data.size_bytes
         return len(DotStuffing().feed(join_header(self.fields))) + self.editing.body.data.size_bytes
 
     @property
     def is_well_formed(self) -> bool:
-        """An empty line ends its header, as it came. Else the body begins with what is none: a line of an mbox, say."""
+        """True if an empty line ended the received header. Otherwise a line that is not a field began the body."""
         return bool(self._separator())
 
     @property
     def headers(self) -> Headers:
-        """With the edits so far."""
+        """The header with the edits so far."""
         return Headers(self.fields)
 
     @property
     def edited(self) -> bool:
-        """This sink has changed the header or the body."""
+        """True if this sink has changed the header or the body."""
         return self.fields is not self._fields or self.editing is not self._editing
 
     @property
     def protected(self) -> Protection:
-        """How it is signed or encrypted, by its header alone: as it came, less what was removed by choice."""
+        """How the header says that the message is signed or encrypted, without what a sink chose to remove."""
         return detect(self.fields) | (NONE if self.editing is None else self.editing.guarded)
 
     # -- editing -------------------------------------------------------------------------------------------------------
 
     def add_header(self, name: str, value: str, *, last: bool = False) -> None:
-        """Add a field above all others (like trace fields), or below them. ValueError for an invalid field."""
+        """Add a field above all others, or with `last` below them. Raises ValueError for an invalid field."""
         field = make_field(name, value)
         self.fields = (*self.fields, field) if last else (field, *self.fields)
 
     def set_header(self, name: str, value: str) -> None:
-        """Replace the first such field in place and remove the others; add it below if there is none."""
+        """Replace the first field with this name and remove the others. If there is none, add it at the bottom."""
         field = make_field(name, value)
         at = next((number for number, found in enumerate(self.fields) if found.is_named(name)), len(self.fields))
         others = tuple(found for found in self.fields[at + 1 :] if not found.is_named(name))
         self.fields = (*self.fields[:at], field, *others)
 
     def remove_header(self, name: str) -> int:
-        """Remove all such fields; how many."""
+        """Remove all fields with this name, and return their number."""
         left = tuple(field for field in self.fields if not field.is_named(name))
         removed = len(self.fields) - len(left)
         if removed:
@@ -223,17 +223,20 @@ class Message:
         return removed
 
     def set_sender(self, address: str) -> None:
-        """Set the reverse-path; empty for the null reverse-path. ValueError for an invalid address."""
+        """Set the reverse-path; empty for the null reverse-path. Raises ValueError for an invalid address."""
         self.envelope = replace(self.envelope, sender=parse_mailbox(address) if address else "")
 
     def add_recipient(self, address: str, *, notify: Notify = Notify.NEVER) -> None:
-        """Add a recipient. The sender gets no reports about it, unless `notify` requests them. ValueError as above."""
+        """Add a recipient. Raises ValueError for an invalid address.
+
+        The sender gets no bounce or other report about this recipient unless `notify` requests one.
+        """
         recipient = Recipient(parse_mailbox(address), notify=notify)
         if all(_fold_domain(known.address) != _fold_domain(recipient.address) for known in self.envelope.recipients):
             self.envelope = replace(self.envelope, recipients=(*self.envelope.recipients, recipient))
 
     def remove_recipient(self, address: str) -> bool:
-        """Remove a recipient, without a report. False if it was not one."""
+        """Remove a recipient without a bounce. Return False if the address is not a recipient."""
         wanted = _fold_domain(address)
         left = tuple(known for known in self.envelope.recipients if _fold_domain(known.address) != wanted)
         found = len(left) < len(self.envelope.recipients)
@@ -241,7 +244,7 @@ class Message:
         return found
 
     def readdress(self, envelope: Envelope) -> Envelope:
-        """The envelope of the whole message, of which a sink has seen a part, with its edits."""
+        """Apply this sink's changes to the full envelope, of which the sink may have seen only some recipients."""
         if self.envelope is self._before:
             return envelope
         gone = [known for known in self._before.recipients if known not in self.envelope.recipients]
@@ -256,14 +259,14 @@ class Message:
     # -- the body, guarded ---------------------------------------------------------------------------------------------
 
     async def inspect(self) -> Protection:
-        """Like `protected`, but also reads the body: it may have OpenPGP in its text, or signed parts."""
+        """Return how the message is protected, reading the body too: it may have OpenPGP text or signed parts."""
         scan = BodyScan()
         async for chunk in self.body():
             scan.feed(chunk)
         return self.protected | scan.finish()
 
     async def entity(self) -> Entity:
-        """What a new body takes the place of, with STRIP and RESIGN: what is signed, else all."""
+        """Return what a new body replaces with STRIP or RESIGN: the signed content, or else the whole body."""
         media_type = media_type_of(self.fields)
         if media_type.kind == "multipart/signed":
             return await first_part(self.body, media_type)
@@ -272,10 +275,10 @@ class Message:
         return Entity(content_of(self.fields), self.body)
 
     async def decrypt(self, key: DecryptionKey) -> None:
-        """Replace an S/MIME message by its content; `protected` then describes that. ProtectedError."""
+        """Replace an S/MIME message by its content, which `protected` then describes. Raises ProtectedError."""
         found = self.protected
         if found.encryption != {Mark.SMIME}:
-            raise ProtectedError(f"a key of S/MIME opens no message that is {found or 'not encrypted'}")
+            raise ProtectedError(f"an S/MIME key cannot open a message that is {found or 'not encrypted'}")
         entity = await decrypt(self.fields, self.body(), key)
         fields = with_content(self.fields, entity.fields)
         await self._put(fields, await self._scratch().keep(entity.body()), detect(fields))
@@ -289,14 +292,16 @@ class Message:
         content: Mapping[str, str] | None = None,
         reason: str = "body changed",
     ) -> None:
-        """Another body: bytes, or an iterator of chunks, async or not, which may read `body()` or `entity()` meanwhile.
+        """Replace the body with bytes or an iterator of chunks, which may be async and may read the old body.
 
-        Line ends become CRLF, also those within parts of BINARYMIME mail. `content`: fields that describe it
-        (`Content-Type`, ...), in place of those there are.
-        ProtectedError, and nothing is changed: of signed mail, without a choice, or if the choice cannot be had; of
-        encrypted mail, without the `key` that opens it. RESIGN wants a key for S/MIME, and for DKIM and ARC a binding
-        of a sink that signs to be asked later; whether that one signs this author's mail is its own matter. `reason` is
-        for ANNOTATE. ValueError for a field that is none, StoreError, MailDataLost.
+        Line ends become CRLF, also within parts of BINARYMIME mail. `content` replaces the fields that describe the
+        body, such as `Content-Type`. `reason` is the text for `Signed.ANNOTATE`.
+
+        Raises ProtectedError, and changes nothing, for signed mail if `signed` is missing or cannot be carried out, and
+        for encrypted mail without the `key` that opens it. `Signed.RESIGN` needs a key for S/MIME. For DKIM and ARC it
+        needs a signing sink that is asked later, which decides itself whether it signs this author's mail.
+
+        Also raises ValueError for an invalid field, StoreError and MailDataLost.
         """
         before = self.fields, self.editing
         try:
@@ -349,15 +354,15 @@ class Message:
             return
         others = found.signatures & {Mark.PGP, Mark.OTHER}
         if others:
-            raise ProtectedError(f"nobody here signs anew what is {Protection(others)}")
+            raise ProtectedError(f"this relay cannot sign again a message that is {Protection(others)}")
         if Mark.SMIME in found.signatures and key is None:
-            raise ProtectedError("S/MIME is signed anew with a certificate and a key, and there are none")
+            raise ProtectedError("signing again with S/MIME needs a certificate and a key")
         if found.signatures & {Mark.DKIM, Mark.ARC} and self.editing is not None and not self.editing.signer_follows:
-            raise ProtectedError("DKIM is signed anew by a sink that signs, and none is asked after this one")
+            raise ProtectedError("signing again with DKIM needs a signing sink that is asked after this one")
 
     def _scratch(self) -> Scratch:
         if self.editing is None:
-            raise RuntimeError("the body can be replaced at `data` alone")
+            raise RuntimeError("the body can be replaced only at `data`")
         return self.editing.scratch
 
     async def _put(self, fields: tuple[Field, ...], body: NewBody, guarded: Protection) -> None:
@@ -367,7 +372,7 @@ class Message:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def content(self) -> AsyncIterator[bytes]:
-        """The whole message with its edits, in chunks, without dot-stuffing."""
+        """Yield the whole message with its edits, in chunks and without stuffed dots."""
         if self._is_as_it_came:
             yield b"".join(field.raw for field in self.fields) + self._separator()
         else:
@@ -376,7 +381,7 @@ class Message:
             yield chunk
 
     async def body(self) -> AsyncGenerator[bytes, None]:
-        """What follows the empty line, in chunks; the new one if it was replaced."""
+        """Yield the body in chunks, without stuffed dots. If it has been replaced, yield the new one."""
         new = None if self.editing is None else self.editing.body
         unstuff = Unstuff()
         async with aclosing(self._content.body() if new is None else new.stuffed()) as chunks:
@@ -397,10 +402,9 @@ class Message:
 async def rewrite(
     content: Content, fields: tuple[Field, ...], begin_file: Callable[[], Writer], body: NewBody | None = None
 ) -> MailData:
-    """The mail data with other fields, and another body if there is one: inline, or in a new file as what is large was.
+    """Return mail data with new header fields, and with `body` if one is given. Raises StoreError or MailDataLost.
 
-    The old file is still there: it is the caller's to remove, when the new one is whose it should be. StoreError,
-    MailDataLost.
+    A body that is in a spool file goes to a new file. The caller removes the old one when it is no longer needed.
     """
     header = DotStuffing().feed(join_header(fields))
     data = content.data
@@ -420,13 +424,13 @@ async def rewrite(
 
 
 def _fold_domain(address: str) -> str:
-    """Case matters in the local part alone (RFC 5321 section 2.4)."""
+    """Put the domain of an address in lower case. Case matters only in the local part (RFC 5321 section 2.4)."""
     local, at, domain = address.rpartition("@")
     return f"{local}{at}{domain.lower()}"
 
 
 def narrowed(envelope: Envelope, recipients: tuple[Recipient, ...]) -> Envelope:
-    """The envelope as a sink sees it that is asked about some of the recipients."""
+    """Return the envelope for a sink that is asked about only some of the recipients."""
     return envelope if recipients == envelope.recipients else replace(envelope, recipients=recipients)
 
 

@@ -1,6 +1,6 @@
-"""MIME as far as sinks need it (RFC 2045, RFC 2046): what a body is, and its parts as they stream by. Pure.
+"""The part of MIME that sinks need (RFC 2045, RFC 2046): media types, and splitting a multipart as a stream. Pure.
 
-Nothing is decoded, and nothing is lost: the raw bytes of all tokens that a `Walker` gives are what it was fed.
+Nothing is decoded and nothing is lost: the pieces that a `Walker` returns add up to the bytes that it was fed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from smtp_edge.sinks.message.fields import Field, split_header
 
 DEPTH_MAX = 20
-"""Nested multiparts; deeper ones are not parsed."""
+"""Most levels of nested multiparts; deeper ones are not parsed."""
 PART_HEADER_BYTES_MAX = 64 * 1024
 DELIMITER_BYTES_MAX = 200
 """A boundary has 70 characters at most (RFC 2046 section 5.1.1); blanks may follow."""
@@ -32,12 +32,12 @@ class MediaType:
     """Names in lower case."""
 
     def get(self, name: str) -> str:
-        """A parameter, or nothing."""
+        """Return the value of a parameter, or an empty string."""
         return self.parameters.get(name, "")
 
 
 def parse_media_type(value: str) -> MediaType:
-    """The media type in a field's value. Invalid parts are ignored."""
+    """Parse the value of a Content-Type or Content-Disposition field. Invalid parts are ignored."""
     kind, _, rest = value.partition(";")
     parameters: dict[str, str] = {}
     for name, quoted, bare in _PARAMETER.findall(";" + rest):
@@ -46,28 +46,28 @@ def parse_media_type(value: str) -> MediaType:
 
 
 def find_value(fields: Sequence[Field], name: str) -> str:
-    """The value of the first field of that name; empty if there is none."""
+    """Return the value of the first field with this name, or an empty string."""
     return next((field.value for field in fields if field.is_named(name)), "")
 
 
 def media_type_of(fields: Sequence[Field]) -> MediaType:
-    """The media type of a message or part; text/plain by default (RFC 2045 section 5.2)."""
+    """Return the media type of a message or part. The default is text/plain (RFC 2045 section 5.2)."""
     found = parse_media_type(find_value(fields, "content-type"))
     return found if found.kind else MediaType("text/plain", found.parameters)
 
 
 def is_content(field: Field) -> bool:
-    """It describes the body, not the message (RFC 2045 section 9)."""
+    """Return True for a `Content-` field, which describes the body rather than the message (RFC 2045 section 9)."""
     return field.raw[:8].lower() == b"content-"
 
 
 def content_of(fields: Sequence[Field]) -> tuple[Field, ...]:
-    """The fields that describe the body."""
+    """Return the `Content-` fields, which describe the body."""
     return tuple(field for field in fields if is_content(field))
 
 
 def with_content(fields: tuple[Field, ...], content: Sequence[Field]) -> tuple[Field, ...]:
-    """The fields of a message with others that describe its body, where the first of those stood."""
+    """Replace the `Content-` fields of a header by `content`, and add MIME-Version if it is missing."""
     at = next((number for number, field in enumerate(fields) if is_content(field)), len(fields))
     before, after = fields[:at], tuple(field for field in fields[at:] if not is_content(field))
     version = () if any(field.is_named("mime-version") for field in fields) else (Field(b"MIME-Version: 1.0\r\n"),)
@@ -80,11 +80,11 @@ class PieceKind(enum.Enum):
     RAW = enum.auto()
     """Delimiters, preambles, headers of multiparts."""
     HEAD = enum.auto()
-    """Header of a part that is no multipart, with its empty line."""
+    """The header of a part that is not a multipart, with its empty line."""
     BODY = enum.auto()
-    """Some of its body."""
+    """A piece of the body of a part."""
     END = enum.auto()
-    """Of its body; has no bytes."""
+    """The end of the body of a part. It has no bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +94,9 @@ class MultipartPiece:
     kind: PieceKind
     raw: bytes = b""
     fields: tuple[Field, ...] = ()
-    """Of a HEAD."""
+    """The header fields, if the piece is a HEAD."""
     inside: tuple[tuple[str, int], ...] = ()
-    """Of a HEAD: the multiparts around it, outermost first, as (type, number)."""
+    """The multiparts around a HEAD, outermost first, as (type, number)."""
 
 
 @dataclass(slots=True)
@@ -107,7 +107,10 @@ class _Level:
 
 
 class Walker:
-    """The parts of a multipart's body that comes in chunks, dots undoubled."""
+    """Splits the body of a multipart into pieces. The body arrives in chunks and has no stuffed dots.
+
+    An inner multipart whose type is in `opaque` is not split, and counts as one part.
+    """
 
     def __init__(
         self,
@@ -116,24 +119,23 @@ class Walker:
         depth_max: int = DEPTH_MAX,
         opaque: Sequence[str] = ("multipart/signed", "multipart/encrypted", "multipart/report"),
     ) -> None:
-        """`opaque`: multiparts inside that count as one part each."""
         self._depth_max, self._opaque, self._count = depth_max, opaque, 0
         self._levels: list[_Level] = []
         self._boundaries: set[bytes] = set()
-        """All that were open at some time."""
+        """Every boundary seen so far, including those of closed multiparts."""
         self._text = b""
         self._in_header = self._in_part = False
         self._at_line = True
-        """`_text` begins where a line begins, though no CRLF is in front of it."""
+        """True if `_text` starts at the beginning of a line, although no CRLF precedes it."""
         self._open(media_type)
 
     def feed(self, chunk: bytes) -> list[MultipartPiece]:
-        """What is certain so far."""
+        """Add a chunk, and return the pieces that are complete."""
         self._text += chunk
         return self._take(last=False)
 
     def finish(self) -> list[MultipartPiece]:
-        """The rest."""
+        """Return the remaining pieces at the end of the body."""
         tokens = self._take(last=True)
         if self._in_header:
             tokens += self._end_header(len(self._text))
@@ -146,7 +148,7 @@ class Walker:
         return tokens
 
     def is_cut_by(self, text: bytes) -> bool:
-        """True if text has a line that would be a delimiter of a multipart so far: it cannot be the body of a part."""
+        """Return True if a line of `text` is a delimiter seen so far, so that it cannot be the body of a part."""
         lines = (line[2:].rstrip(b" \t") for line in text.split(b"\r\n") if line.startswith(b"--"))
         return any(line in self._boundaries or line.removesuffix(b"--") in self._boundaries for line in lines)
 
@@ -161,7 +163,7 @@ class Walker:
     # -- headers of parts ----------------------------------------------------------------------------------------------
 
     def _step_header(self, last: bool) -> list[MultipartPiece] | None:
-        """All of it at once; None if more is needed."""
+        """Take the whole header of a part. Return None if more data is needed."""
         at = 0
         while (end := self._text.find(b"\r\n", at)) >= 0:
             line = self._text[at:end]
@@ -188,7 +190,7 @@ class Walker:
         return [MultipartPiece(PieceKind.HEAD, raw, fields, inside)]
 
     def _open(self, media_type: MediaType) -> bool:
-        """It is a multipart that is looked into."""
+        """Enter a multipart. Return False if the type is not a multipart or is nested too deeply."""
         boundary = media_type.get("boundary").rstrip(" ")
         if not media_type.kind.startswith("multipart/") or not boundary or len(self._levels) >= self._depth_max:
             return False
@@ -200,7 +202,7 @@ class Walker:
     # -- bodies --------------------------------------------------------------------------------------------------------
 
     def _step_body(self, last: bool) -> list[MultipartPiece] | None:
-        """Up to and with the next delimiter, or what can be none."""
+        """Take text up to and including the next delimiter, or as far as it cannot be part of one."""
         at = 0
         while (found := self._find_dashes(at)) is not None:
             begin, dashes = found
@@ -217,7 +219,10 @@ class Walker:
         return self._give(max(0, len(self._text) - 3)) or None
 
     def _find_dashes(self, at: int) -> tuple[int, int] | None:
-        """Where the next line with two dashes begins: with the CRLF before it, and without."""
+        """Find the next line that begins with two dashes.
+
+        Return the offsets of the CRLF before it and of the dashes.
+        """
         if at == 0 and self._at_line and self._text.startswith(b"--"):
             return 0, 0
         found = self._text.find(b"\r\n--", at)
@@ -234,7 +239,7 @@ class Walker:
         return MultipartPiece(PieceKind.BODY if self._in_part else PieceKind.RAW, raw)
 
     def _match(self, line: bytes) -> tuple[int, bool] | None:
-        """The level whose delimiter this line is, and whether it is the last one."""
+        """Return the level that a line delimits and whether it closes that level, or None for any other line."""
         if not line.startswith(b"--") or len(line) > DELIMITER_BYTES_MAX:
             return None
         name = line[2:].rstrip(b" \t")

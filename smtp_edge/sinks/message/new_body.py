@@ -1,8 +1,7 @@
-"""Bodies that sinks have written in place of the one that came: in memory if small, else in a spool file.
+"""Keeps the bodies that sinks write in place of a message's own: in memory if small, else in a spool file.
 
-Line ends become CRLF, bare CR and LF too, the last line has one, and dots are doubled as they stream by: what is kept
-is mail data like any other, but for BINARYMIME, which no new body is. `Scratch` belongs to one message between its
-final dot and the reply; what it has kept goes with it.
+A new body is stored like other mail data: every line ends in CRLF, bare CR and LF are replaced, and dots are stuffed.
+It is therefore never BINARYMIME.
 """
 
 from __future__ import annotations
@@ -22,39 +21,39 @@ CHUNK_BYTES = 64 * 1024
 MEMORY_BYTES_MAX = 100 * 1024
 """A larger body goes to a file."""
 BODY_BYTES_MAX = 1 << 30
-"""A sink that writes without end is stopped here."""
+"""Largest new body, so that a sink cannot write without end."""
 _BARE = re.compile(rb"\r\n|\r|\n")
 _STRAY = re.compile(rb"\r(?!\n)|(?<!\r)\n")
 
 Source = bytes | Iterable[bytes] | AsyncIterable[bytes]
-"""A body to be: bytes, or chunks of it."""
+"""A new body, as bytes or as chunks."""
 
 
 class BodyWriter(Protocol):
     """A spool file that is being written (`smtp_edge.queue.spool.SpoolWriter`)."""
 
     def write(self, chunk: bytes) -> None:
-        """Append."""
+        """Append bytes to the file. Raises StoreError."""
         ...
 
     async def commit(self, header: bytes) -> MailData:
-        """Make it durable."""
+        """Put the file on stable storage and return it as mail data. Raises StoreError."""
         ...
 
     async def abort(self) -> None:
-        """Remove it."""
+        """Remove the file."""
         ...
 
 
 class CrlfConverter:
-    """Makes each line end CRLF, of text in chunks."""
+    """Converts every line end to CRLF, in text that arrives in chunks."""
 
     def __init__(self) -> None:
         self._cr = False
         self._last = b"\r\n"
 
     def feed(self, chunk: bytes) -> bytes:
-        """What is certain so far."""
+        """Return the converted chunk. A trailing CR is held back until the next call."""
         text = b"\r" + chunk if self._cr else chunk
         self._cr = text.endswith(b"\r")
         text = _BARE.sub(b"\r\n", text[:-1] if self._cr else text)
@@ -62,20 +61,20 @@ class CrlfConverter:
         return text
 
     def finish(self) -> bytes:
-        """The rest, with the line end that is missing."""
+        """Return a CRLF if the text does not end in one yet."""
         return b"\r\n" if self._cr or self._last != b"\r\n" else b""
 
 
 @dataclass(frozen=True, slots=True)
 class NewBody:
-    """A body that was written."""
+    """A body that a sink has written."""
 
     data: MailData
-    """Of the body alone, dots doubled."""
+    """The body without a header, with its dots stuffed."""
     eight_bit: bool
 
     async def stuffed(self) -> AsyncGenerator[bytes, None]:
-        """Dots doubled. MailDataLost."""
+        """Yield the body in chunks, with its dots stuffed. Raises MailDataLost."""
         if self.data.path is None:
             yield self.data.inline or b""
             return
@@ -83,14 +82,17 @@ class NewBody:
             yield chunk
 
     def declare(self, before: BodyType, header: bytes) -> BodyType:
-        """The body type of the message that has it now. Binary mail stays so if its header is."""
+        """Return the body type of a message with this body.
+
+        Binary mail stays binary if its header has bare CR or LF.
+        """
         if before is BodyType.BINARY_MIME:
             return before if _STRAY.search(header) else BodyType.EIGHT_BIT_MIME
         return BodyType.EIGHT_BIT_MIME if self.eight_bit else before
 
 
 async def unstuffed(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-    """Dots as the author wrote them."""
+    """Yield the chunks without their stuffed dots."""
     unstuff = Unstuff()
     async for chunk in chunks:
         yield unstuff.feed(chunk)
@@ -98,7 +100,7 @@ async def unstuffed(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
 
 
 async def chunks_of(source: Source) -> AsyncIterator[bytes]:
-    """A source in chunks; others have their turn in between."""
+    """Yield a new body in chunks, and let other tasks run in between."""
     if isinstance(source, AsyncIterable):
         async for chunk in source:
             yield chunk
@@ -112,17 +114,20 @@ async def chunks_of(source: Source) -> AsyncIterator[bytes]:
 
 
 class Scratch:
-    """Where the new bodies of one message are until it is stored or refused."""
+    """Holds the new bodies of one message, from its final dot until it is stored or refused."""
 
     def __init__(self, begin_file: Callable[[], BodyWriter]) -> None:
         self._begin_file = begin_file
         self._kept: list[MailData] = []
         self._closed = False
         self.fault: StoreError | None = None
-        """Ours, while a sink was writing: not that sink's failure."""
+        """An error of our storage while a sink was writing. It does not count as a failure of that sink."""
 
     async def keep(self, source: Source) -> NewBody:
-        """Write a body. StoreError; ValueError for one without end; RuntimeError after the reply."""
+        """Store a new body with CRLF line ends and stuffed dots.
+
+        Raises StoreError, ValueError if the body exceeds `BODY_BYTES_MAX`, and RuntimeError after `close`.
+        """
         stuffing, ends, eight_bit = DotStuffing(), CrlfConverter(), False
 
         async def text() -> AsyncIterator[bytes]:
@@ -137,9 +142,12 @@ class Scratch:
         return NewBody(data, eight_bit)
 
     async def keep_raw(self, chunks: AsyncIterable[bytes], memory_bytes_max: int = MEMORY_BYTES_MAX) -> MailData:
-        """Write bytes as they are. As `keep`."""
+        """Store bytes unchanged.
+
+        Raises StoreError, ValueError if they exceed `BODY_BYTES_MAX`, and RuntimeError after `close`.
+        """
         if self._closed:
-            raise RuntimeError("the message has had its reply: nothing of it can be changed")
+            raise RuntimeError("the message has been answered and can no longer be changed")
         small, writer, size = bytearray(), None, 0
         try:
             async for chunk in chunks:
@@ -167,12 +175,12 @@ class Scratch:
         return data
 
     async def drop(self, data: MailData) -> None:
-        """It is not needed any more."""
+        """Remove the file of stored data, if it has one."""
         if data.path is not None:
             await asyncio.to_thread(data.path.unlink, missing_ok=True)
 
     async def close(self) -> None:
-        """Everything goes."""
+        """Remove all files, and refuse further bodies."""
         self._closed = True
         for data in self._kept:
             await self.drop(data)

@@ -28,7 +28,7 @@ from smtp_edge.sinks.message.new_body import NewBody, Scratch, unstuffed
 from smtp_edge.sinks.message.protection import ProtectedError
 
 BLOB_BYTES_MAX = 16 * 1024 * 1024
-"""Of a message that is one blob of CMS, which is opened in memory."""
+"""Largest message that is a single CMS object, which has to be opened in memory."""
 BASE64_LINE = 76
 _NO_PART = "it is signed, but its first part cannot be told from the rest"
 
@@ -37,11 +37,11 @@ class DecryptionKey(Protocol):
     """A key with its certificate (`smtp_edge.sinks.message.smime.SmimeIdentity`)."""
 
     def sign(self, entity: bytes | memoryview) -> bytes:
-        """A detached CMS signature, DER, SHA-256."""
+        """Return a detached CMS signature of a MIME entity, in DER and with SHA-256."""
         ...
 
     def decrypt(self, enveloped: bytes) -> bytes:
-        """What is in enveloped-data. ProtectedError."""
+        """Return the content of enveloped-data. Raises ProtectedError."""
         ...
 
 
@@ -51,11 +51,11 @@ class Entity:
 
     fields: tuple[Field, ...]
     body: Callable[[], AsyncGenerator[bytes, None]]
-    """Reads it, in chunks, as often as one wants; dots as the author wrote them."""
+    """Yields the body in chunks, without stuffed dots. It may be called more than once."""
 
 
 async def first_part(open_body: Callable[[], AsyncGenerator[bytes, None]], media_type: MediaType) -> Entity:
-    """The first part of a multipart/signed, which its signature covers. ProtectedError."""
+    """Return the first part of a multipart/signed, which its signature covers. Raises ProtectedError."""
 
     async def body() -> AsyncGenerator[bytes, None]:
         walker = Walker(media_type, depth_max=1)
@@ -78,7 +78,7 @@ async def first_part(open_body: Callable[[], AsyncGenerator[bytes, None]], media
 
 
 async def open_signed(fields: Sequence[Field], chunks: AsyncIterable[bytes]) -> Entity:
-    """What is in an opaque signed-data message. ProtectedError if it is too large, or damaged."""
+    """Return the content of an opaque signed-data message. Raises ProtectedError if it is too large or damaged."""
     try:
         return _entity(read_signed_content(await _read_blob(fields, chunks)))
     except ValueError as error:
@@ -86,7 +86,7 @@ async def open_signed(fields: Sequence[Field], chunks: AsyncIterable[bytes]) -> 
 
 
 async def decrypt(fields: Sequence[Field], chunks: AsyncIterable[bytes], key: DecryptionKey) -> Entity:
-    """What is in an enveloped-data message. ProtectedError if it is too large, damaged, or not for this key."""
+    """Decrypt an enveloped-data message. Raises ProtectedError if it is too large, damaged or for another key."""
     return _entity(await asyncio.to_thread(key.decrypt, await _read_blob(fields, chunks)))
 
 
@@ -117,7 +117,7 @@ def _entity(text: bytes) -> Entity:
 async def sign(
     fields: tuple[Field, ...], body: NewBody, key: DecryptionKey, scratch: Scratch
 ) -> tuple[tuple[Field, ...], NewBody]:
-    """A message's fields and body as multipart/signed with a detached signature (RFC 8551 section 3.5.3)."""
+    """Wrap a message as multipart/signed (RFC 8551 section 3.5.3), and return its new fields and body."""
     header = join_header(content_of(fields))
 
     async def entity() -> AsyncIterator[bytes]:

@@ -17,7 +17,7 @@ DKIM_FIELDS = ("dkim-signature", "domainkey-signature")
 ARC_FIELDS = ("arc-seal", "arc-message-signature", "arc-authentication-results")
 PKCS7 = ("application/pkcs7-mime", "application/x-pkcs7-mime")
 LINE_BYTES_MAX = 1000
-"""Bytes of a line of the body that are examined."""
+"""Only this many bytes of each body line are examined."""
 PART_FIELD_BYTES_MAX = 4096
 _SMIME_SIGNATURE = ("application/pkcs7-signature", "application/x-pkcs7-signature")
 _ARMOR = b"-----BEGIN PGP "
@@ -31,7 +31,7 @@ class Mark(enum.StrEnum):
     DKIM = "DKIM"
     ARC = "ARC"
     OTHER = "unknown"
-    """A multipart/signed or multipart/encrypted of some protocol."""
+    """A multipart/signed or multipart/encrypted of another protocol."""
 
 
 class Signed(enum.Enum):
@@ -56,7 +56,7 @@ class Protection:
     signatures: frozenset[Mark] = frozenset()
     encryption: frozenset[Mark] = frozenset()
     opaque: bool = False
-    """Signed as one blob of CMS (`smime-type=signed-data`): what was signed is not there in clear."""
+    """True if the signed content is inside a CMS object (`smime-type=signed-data`) rather than in clear text."""
 
     @property
     def signed(self) -> bool:
@@ -82,7 +82,7 @@ NONE = Protection()
 
 
 def detect(fields: Sequence[Field]) -> Protection:
-    """The protection that the header of the message shows."""
+    """Return the protection that the header of a message shows."""
     found = detect_type(media_type_of(fields))
     for names, mark in ((DKIM_FIELDS, Mark.DKIM), (ARC_FIELDS, Mark.ARC)):
         if any(field.name.lower() in names for field in fields):
@@ -94,7 +94,7 @@ def detect(fields: Sequence[Field]) -> Protection:
 
 
 def detect_type(media_type: MediaType) -> Protection:
-    """The protection that a MIME type shows. A CMS object without a declared type counts as encrypted."""
+    """Return the protection that a MIME type shows. A CMS object without a declared type counts as encrypted."""
     protocol = media_type.get("protocol").lower()
     if media_type.kind == "multipart/signed":
         pgp = Mark.PGP if protocol == "application/pgp-signature" else Mark.OTHER
@@ -114,7 +114,7 @@ def detect_type(media_type: MediaType) -> Protection:
 
 
 class BodyScan:
-    """Detects OpenPGP text and signed parts in a body that is fed in chunks, dots undoubled. Prefers false alarms."""
+    """Detects OpenPGP text and signed parts in a body without stuffed dots. In doubt it reports protection."""
 
     def __init__(self) -> None:
         self.found = NONE
@@ -123,14 +123,14 @@ class BodyScan:
         self._field = b""
 
     def feed(self, chunk: bytes) -> None:
-        """The next piece."""
+        """Scan the next chunk of the body."""
         lines = (self._line + chunk).split(b"\n")
         self._line = lines.pop()[:LINE_BYTES_MAX]
         for line in lines:
             self._take(line.removesuffix(b"\r"))
 
     def finish(self) -> Protection:
-        """What was found."""
+        """Scan the last line, and return the protection that was found."""
         self._take(self._line)
         self._take(b"")
         return self.found
@@ -150,7 +150,7 @@ class BodyScan:
             self.found |= Protection(encryption=frozenset({Mark.PGP}))
 
     def _take_header(self, line: bytes) -> None:
-        """Of a part: its Content-Type, with what is folded below it. Encrypted parts are attachments, not the body."""
+        """Scan a header line of a part for a signed Content-Type. An encrypted part is only an attachment."""
         if self._field and line[:1] in (b" ", b"\t"):
             self._field = (self._field + line)[:PART_FIELD_BYTES_MAX]
             return
@@ -162,15 +162,15 @@ class BodyScan:
 
 
 def drop_signatures(fields: Iterable[Field]) -> tuple[Field, ...]:
-    """Without the fields of DKIM and ARC."""
+    """Return the fields without those of DKIM and ARC."""
     return tuple(field for field in fields if field.name.lower() not in (*DKIM_FIELDS, *ARC_FIELDS))
 
 
 def find_broken(before: Sequence[Field], after: Sequence[Field]) -> tuple[str, ...]:
-    """Names, in lower case, of fields that a DKIM-Signature which is still there covers, and that are others now.
+    """Return the lower-case names of changed fields that a remaining DKIM-Signature covers.
 
-    A name counts as often as `h=` has it, from the bottom up; once more than there are fields means that none may be
-    added (RFC 6376 section 5.4.2).
+    A name covers as many fields as it appears in `h=`, from the bottom up. If it appears once more than there are
+    fields, none may be added (RFC 6376 section 5.4.2).
     """
     if after is before:
         return ()

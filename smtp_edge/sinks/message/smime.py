@@ -1,7 +1,7 @@
-"""A certificate and its key: S/MIME signatures (RFC 8551) made, and what was encrypted for it read.
+"""Signs and decrypts S/MIME messages (RFC 8551) with a certificate and its key.
 
-Only what `cryptography` does: RSA and EC signatures with SHA-256, detached; enveloped-data with AES-CBC for RSA keys.
-It verifies nothing.
+It supports what `cryptography` does: detached RSA and EC signatures with SHA-256, and enveloped-data with AES-CBC for
+RSA keys. It verifies nothing.
 """
 
 from __future__ import annotations
@@ -22,24 +22,27 @@ from smtp_edge.sinks.message.protection import ProtectedError
 
 @dataclass(frozen=True, slots=True)
 class SmimeIdentity:
-    """What `Message.replace_body` takes as key."""
+    """A certificate with its private key, as `Message.replace_body` takes it."""
 
     certificate: Certificate
     key: RSAPrivateKey | EllipticCurvePrivateKey
     chain: tuple[Certificate, ...] = ()
-    """Those between it and the root."""
+    """The intermediate certificates."""
 
     @classmethod
     def load(cls, certificate: Path, key: Path) -> SmimeIdentity:
-        """Read PEM files: its certificate, then its authorities; the key has no password. ValueError, OSError."""
+        """Read a certificate with its chain, and a key without a password, from PEM files.
+
+        Raises ValueError or OSError.
+        """
         try:
             own, *chain = load_pem_x509_certificates(certificate.read_bytes())
         except ValueError as error:
-            raise ValueError(f"certificate = {certificate} is no certificate in PEM: {error}") from None
+            raise ValueError(f"certificate = {certificate} is not a PEM certificate: {error}") from None
         try:
             secret = load_pem_private_key(key.read_bytes(), password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-            raise ValueError(f"key = {key} is no private key without a password, in PEM: {error}") from None
+            raise ValueError(f"key = {key} is not a PEM private key without a password: {error}") from None
         if not isinstance(secret, RSAPrivateKey | EllipticCurvePrivateKey):
             raise ValueError(f"key = {key} is neither an RSA nor an EC key")
         form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
@@ -48,14 +51,17 @@ class SmimeIdentity:
         return cls(own, secret, tuple(chain))
 
     def sign(self, entity: bytes | memoryview) -> bytes:
-        """A detached signature (DER) of a MIME entity whose lines end in CRLF. Takes a while: for a thread."""
+        """Return a detached signature (DER) of a MIME entity whose lines end in CRLF. Slow: call it in a thread."""
         builder = PKCS7SignatureBuilder().set_data(entity).add_signer(self.certificate, self.key, SHA256())
         for certificate in self.chain:
             builder = builder.add_certificate(certificate)
         return builder.sign(Encoding.DER, [PKCS7Options.DetachedSignature, PKCS7Options.Binary])
 
     def decrypt(self, enveloped: bytes) -> bytes:
-        """The MIME entity in enveloped-data (DER). ProtectedError if it is not for us, or not so that we can."""
+        """Return the MIME entity in enveloped-data (DER).
+
+        Raises ProtectedError for another key or an unknown cipher.
+        """
         if not isinstance(self.key, RSAPrivateKey):
             raise ProtectedError("only an RSA key reads encrypted mail here")
         try:

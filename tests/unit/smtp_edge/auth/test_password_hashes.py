@@ -72,7 +72,7 @@ async def test_files_of_other_programs_are_users_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("hashed", "words"),
     [
-        ("secret", "it is no password hash"),
+        ("secret", "it is not a password hash"),
         ("{ROT13}x", "the scheme {ROT13} is unknown; known are: CRYPT"),
         ("{SSHA}x", "the {SSHA} hash is damaged"),
         ("{SHA256}5en6G6MezRroT3XKqkdPOmY/BfQ=", "its length is wrong"),

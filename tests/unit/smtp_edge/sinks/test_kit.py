@@ -73,7 +73,7 @@ def test_explain_shows_who_is_asked_in_order(greeting: Path) -> None:
         ["route", "mesh", "last", "bob@example.com"],
     ]
     assert "route" in run("sinks", "explain", "--config", "node.toml")
-    for text, words in (("rcpt", "of the form"), ("colour=red", "is no key"), ("size=big", "number of bytes")):
+    for text, words in (("rcpt", "of the form"), ("colour=red", "is not a key"), ("size=big", "number of bytes")):
         assert words in run("sinks", "explain", text, "--config", "node.toml")
 
 

@@ -221,7 +221,7 @@ async def test_after_the_reply_nothing_can_be_changed(tmp_path: Path) -> None:
         kept.append(message)
 
     await screen(tmp_path, inline(PLAIN), Edits(keep))
-    with pytest.raises(RuntimeError, match="has had its reply"):
+    with pytest.raises(RuntimeError, match="has been answered"):
         await kept[0].replace_body(b"late")
 
 
@@ -370,12 +370,16 @@ async def test_what_cannot_be_signed_anew_is_not_touched(authority: Authority) -
     pgp += b"\r\n--b\r\n\r\nx\r\n--b--\r\n"
     dkim = b"DKIM-Signature: v=1\r\n"
     for mail, choices, reason in (
-        (authority.sign(PLAIN), {"signed": Signed.RESIGN}, "there are none"),
-        (opaque, {"signed": Signed.RESIGN}, "there are none"),
+        (authority.sign(PLAIN), {"signed": Signed.RESIGN}, "needs a certificate and a key"),
+        (opaque, {"signed": Signed.RESIGN}, "needs a certificate and a key"),
         (opaque[:-400], {"signed": Signed.STRIP}, "cannot be opened"),
-        (pgp, {"signed": Signed.RESIGN, "key": key}, "nobody here signs anew what is signed .PGP."),
-        (dkim + PLAIN, {"signed": Signed.RESIGN, "key": key}, "none is asked after this one"),
-        (dkim + authority.sign(PLAIN), {"signed": Signed.RESIGN, "key": key}, "none is asked after this one"),
+        (pgp, {"signed": Signed.RESIGN, "key": key}, "cannot sign again a message that is signed .PGP."),
+        (dkim + PLAIN, {"signed": Signed.RESIGN, "key": key}, "signing sink that is asked after this one"),
+        (
+            dkim + authority.sign(PLAIN),
+            {"signed": Signed.RESIGN, "key": key},
+            "signing sink that is asked after this one",
+        ),
         (b"Content-Type: multipart/signed; boundary=b\r\n\r\nx\r\n", {"signed": Signed.STRIP}, "cannot be told"),
     ):
         sink = replaces(b"new\r\n", **choices)
@@ -435,8 +439,8 @@ def test_keys_that_do_not_fit_are_named(authority: Authority, tmp_path: Path) ->
     nonsense.write_text("x")
     for certificate, key, reason in (
         (folder / "sue.pem", folder / "relay.key", "is not that of certificate"),
-        (nonsense, folder / "relay.key", "is no certificate in PEM"),
-        (folder / "sue.pem", nonsense, "is no private key without a password"),
+        (nonsense, folder / "relay.key", "is not a PEM certificate"),
+        (folder / "sue.pem", nonsense, "is not a PEM private key without a password"),
     ):
         with pytest.raises(ValueError, match=reason):
             SmimeIdentity.load(certificate, key)
