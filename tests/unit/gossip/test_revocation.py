@@ -67,9 +67,9 @@ def test_what_is_encoded_decodes_to_the_same(cluster: str, revoked_at: int, reas
 @pytest.mark.parametrize(
     ("field", "value", "words"),
     [
-        ("cluster", "", "no name of a cluster"),
-        ("cluster", "a\nnode: b", "no name of a cluster"),
-        ("cluster", "c" * 65, "no name of a cluster"),
+        ("cluster", "", "not a valid cluster name"),
+        ("cluster", "a\nnode: b", "not a valid cluster name"),
+        ("cluster", "c" * 65, "not a valid cluster name"),
         ("node_id", NODE.upper(), "not 32 hexadecimal digits"),
         ("node_id", NODE + "\n", "not 32 hexadecimal digits"),
         ("revoked_at", -1, "out of bounds"),
