@@ -148,8 +148,10 @@ class AttemptTask:
         outcome: AttemptResult | Exception
         try:
             outcome = task.result()
-        except asyncio.CancelledError:  # by `cancel`, or because the event loop is closing
-            return
+        except asyncio.CancelledError:
+            if task.cancelling():  # by `cancel`, or because the event loop is closing
+                return
+            outcome = RuntimeError("an operation that the attempt was waiting for was cancelled")
         except Exception as error:
             outcome = error
         if self._on_result is not None:

@@ -84,3 +84,21 @@ async def test_a_cancelled_attempt_has_no_result_and_its_connection_is_not_used_
         assert (await send_and_wait(client, target(server), job())).new_connection
         assert (results, client.awaits_verdicts) == ([], False)
         assert len(server.seen.bodies) == 1 + pooled + (when == "after the dot")
+
+
+async def test_an_attempt_whose_lookup_is_cancelled_by_others_still_reports(
+    client: DeliveryClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A reload that turns MTA-STS off cancels the fetches that attempts are waiting for."""
+
+    async def wait_for_a_cancelled_lookup(*_arguments: object) -> None:
+        lookup = asyncio.get_running_loop().create_future()
+        lookup.cancel()
+        await lookup
+
+    monkeypatch.setattr(client._address_finder, "_by_machine", wait_for_a_cancelled_lookup)
+    results: list[object] = []
+    async with smtp_server() as server:
+        client.send(target(server), job(), results.append)
+        await until(lambda: bool(results))
+    assert [type(result) for result in results] == [RuntimeError]
