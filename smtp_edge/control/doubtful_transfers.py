@@ -1,6 +1,6 @@
-"""Mail that this relay had sent to another one, which died before it answered: its heir knows whether it had arrived.
+"""Resolves transfers to a relay that died before it replied, by asking its heir whether they had arrived.
 
-Without that answer this relay would send the message again, and the heir delivers it, too.
+Without the answer this relay would send such a message again, while the heir delivers it too.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from smtp_edge.queue.sql.store import DatabaseStore
 log = structlog.get_logger()
 
 FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
-"""Which of these transfers have arrived, and where they are now: see `DatabaseStore.find_received`."""
+"""Returns the transfers that have arrived, and where they are now. See `DatabaseStore.find_received`."""
 PAGE = 500
 ROUNDS_MAX = 5
 ROUND_PAUSE_S = 0.2
-"""An attempt may be under way, or a delivery just be claimed."""
+"""The pause before another round. A delivery cannot be ended while it is being claimed or attempted."""
 
 
 class DoubtfulTransfers:
-    """Looks after transfers in doubt, in the background."""
+    """Resolves unanswered transfers in background tasks."""
 
     def __init__(self, store: DatabaseStore, dispatcher: Dispatcher) -> None:
         self._store, self._dispatcher = store, dispatcher
         self._tasks = set[asyncio.Task[None]]()
 
     def look(self, relay: NodeId, find_received: FindReceived) -> None:
-        """The mail of a dead relay has new owners."""
+        """Start to resolve the transfers to a dead relay, whose mail has been taken over."""
         task = asyncio.create_task(self._look(relay, find_received))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -51,7 +51,7 @@ class DoubtfulTransfers:
             log.error("queue.doubts_left", relay=relay, reason=str(error))
 
     async def stop(self) -> None:
-        """End all work."""
+        """Cancel all tasks and wait for them."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -63,7 +63,7 @@ async def end_received(
     relay: NodeId,
     find_received: FindReceived,
 ) -> int:
-    """End the deliveries that the dead `relay` had received. Returns their number. StoreError."""
+    """End the deliveries that the dead `relay` had received. Returns their number. Raises StoreError."""
     ended = 0
     for number in range(ROUNDS_MAX):
         if number:
@@ -83,7 +83,7 @@ async def _end_once(
     hop: str,
     find_received: FindReceived,
 ) -> tuple[int, int]:
-    """How many deliveries had arrived, and how many of them could be ended now."""
+    """Return how many deliveries had arrived, and how many of those could be ended now."""
     found = changed = 0
     after: SearchPosition | None = FIRST
     while after is not None:
@@ -97,7 +97,7 @@ async def _end_once(
 
 
 async def _end(store: DatabaseStore, dispatcher: Dispatcher, arrived: list[tuple[Claim, str]]) -> int:
-    """Those that wait in memory are taken out of it first, so that no attempt begins."""
+    """End deliveries and return how many. They are taken from the dispatcher first, so that no attempt begins."""
     if not arrived:
         return 0
     keys = {_key(claim) for claim, _ in arrived}

@@ -1,4 +1,4 @@
-"""Leaves a memo of the queue with the neighbours when other mail waits than before (`sql.queue_memo`)."""
+"""Sends the neighbours a new memo whenever the waiting mail has changed (see `sql.queue_memo`)."""
 
 from __future__ import annotations
 
@@ -15,27 +15,30 @@ log = structlog.get_logger()
 
 LOOK_S = 1.0
 BYTES_PER_S = 200.0
-"""To each neighbour, on average. A memo of 2,000 messages is renewed every 70 s."""
+"""The average rate of memos to each neighbour. A memo of 2,000 messages is renewed every 70 s."""
 
 
 class MemoWriter:
-    """`runs` is None if the queue is in a shared database, which is not restored with this node."""
+    """Writes the memos of one queue.
+
+    `runs` is None if the queue is in a shared database, which is not restored together with this node. `commits`
+    returns the number of commits so far, and `leave` sends a memo to the neighbours.
+    """
 
     def __init__(self, runs: QueueRuns | None, commits: Callable[[], int], leave: Callable[[bytes], None]) -> None:
-        """`commits` counts the changes of the queue, `leave` gives a memo to the neighbours."""
         self._runs, self._commits, self._leave = runs, commits, leave
         self._seen_commits = -1
         self._written: WaitingList | None = None
         self._pause_s = LOOK_S
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Write memos until cancelled. Returns at once for a shared database."""
         while self._runs is not None:
             await self.write()
             await asyncio.sleep(self._pause_s)
 
     async def write(self) -> None:
-        """Write a memo if it says something new."""
+        """Write a memo, unless the same mail waits as at the last one."""
         commits = self._commits()
         if self._runs is None or commits == self._seen_commits:
             return

@@ -1,12 +1,13 @@
-"""What a start does with the mail of a restored queue. Much of it has been delivered since the backup was made.
+"""Sorts the mail of a restored queue when the node starts. Much of that mail has been delivered since the backup.
 
-    the neighbours know that it had ended      it is not sent again
-    ... that it still waited                   it is delivered; with `run --hold` it is held
-    they cannot tell, or none answers          it is held, if the backup was recognised or with `run --hold`
+    what the neighbours know about a delivery    what happens
+    it had ended                                 it is not sent again
+    it still waited                              it is delivered, or held with `run --hold`
+    nothing, or no neighbour answers             it is held, if the backup was recognised or with `run --hold`
 
-A restored queue is recognised by a memo that continues its history (`sql.queue_memo`). `run --hold` is an
-order by the operator, a file in the data folder of each worker. Everything can be repeated: the file is removed, and
-the new run recorded, when all mail has been looked at.
+A restored queue is recognised by a memo that continues its history (`sql.queue_memo`). `run --hold` leaves a file in
+the data folder of each worker. A start that is interrupted can be repeated, because the new run is recorded, and the
+file removed, only after all mail has been sorted.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ from smtp_edge.queue.sql.store import DatabaseStore
 log = structlog.get_logger()
 
 FILE = "hold-all"
-"""In a data folder: the order to hold everything."""
+"""The file in a data folder that tells the next start to hold all mail."""
 PAGE = 500
-"""Deliveries in one transaction."""
+"""How many deliveries are changed in one transaction."""
 ENDED = "it had ended before this backup was restored, says {}"
 UNKNOWN = "a backup was restored, and nobody knows whether this was delivered since"
 ORDERED = "it was in the queue when the node was started with --hold"
@@ -64,7 +65,7 @@ class KeptMemo:
 
 
 def order_hold(data_dir: Path) -> None:
-    """Let the next start of a worker hold its mail. OSError."""
+    """Make the next start of a worker hold its mail. Raises OSError."""
     data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     (data_dir / FILE).touch(mode=0o600)
 
@@ -77,7 +78,10 @@ async def begin_run(
     run: int,
     clock: Callable[[], datetime] = utc_now,
 ) -> None:
-    """Look for restored mail, before any is attempted or accepted. `run`: names this start. StoreError, OSError."""
+    """Sort restored mail, and record this start under the number `run`. Raises StoreError or OSError.
+
+    Call it before any mail is attempted or accepted.
+    """
     order, runs = data_dir / FILE, store.runs
     ordered = order.exists()
     memos: list[KeptMemo] = []
@@ -128,7 +132,7 @@ async def _sort(store: DatabaseStore, memos: Sequence[KeptMemo], at: datetime, *
 def decide(
     claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: bool
 ) -> tuple[Fate, OperatorDecision | None]:
-    """What becomes of a restored delivery, and the change for that; None if it stays as it is."""
+    """Return the fate of a restored delivery and the change that it needs, or None for no change."""
     delivery = claim.delivery
     left, keeper = _find_left(claim, memos)
     if left == ():
@@ -148,15 +152,15 @@ def decide(
 
 
 def _find_left(claim: Claim, memos: Sequence[KeptMemo]) -> tuple[tuple[Recipient, ...] | None, str]:
-    """The recipients for whom it still waited, and who knows of the others. None: nobody can tell.
+    """Return the recipients for whom a delivery still waited (None if unknown), and the neighbour that says so.
 
-    What has ended never waits again, so each memo can only add to what is known to have ended.
+    A recipient that has ended never waits again, so the memo with the fewest recipients left is the newest.
     """
     delivery = claim.delivery
     left, keeper = None, ""
     for item in memos:
         found = item.memo.find_left(delivery.queue_id, delivery.recipients)
-        if found is None or (delivery.class_id == EXPANSION and found == ()):  # those who replaced them may wait
+        if found is None or (delivery.class_id == EXPANSION and found == ()):  # the expanded list may still wait
             continue
         if left is None or len(found) < len(left):
             left, keeper = found, item.keeper

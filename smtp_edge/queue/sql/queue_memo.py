@@ -1,9 +1,9 @@
-"""What a node lets its neighbours keep of its queue, so that it knows after a restore what had ended since the backup.
+"""Memos: lists of waiting mail that a node leaves with its neighbours, to learn after a restore what has ended. No I/O.
 
-A memo lists the messages that wait, as short digests, the oldest first. It also names the runs of the node on this
-queue (`queue_ids`): a memo that continues the history of a restored queue was written later than the backup, so every
-message of the backup was there when it was written, and one that it does not list had ended. No clocks are compared.
-A digest that fits by chance only makes an ended message look as if it waited. Pure.
+A memo lists the waiting messages as short digests, oldest first. It also names the runs (starts) of the node on this
+queue. A memo that continues the runs of a restored queue was written after the backup, so a message of the backup that
+it does not list had ended by then. No clocks are compared. A digest that matches by chance only makes an ended message
+look as if it still waited.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from smtp_edge.queue.queue_ids import RUN_DIGITS, run_digits
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 RUNS_MAX = 64
-"""Runs named in a memo. A backup from before the oldest of them is not recognised."""
+"""The most runs in a memo. A backup from before the oldest of them is not recognised."""
 MESSAGES_BYTES_MAX = 16 * 1024
-"""Of all that is said about messages: room for some 2,000 with one recipient."""
+"""The space for the digests in a memo: enough for about 2,000 messages with one recipient each."""
 RECIPIENTS_MAX = 1000
-"""Recipients listed of one message."""
+"""The most recipients that are listed for one message."""
 MESSAGE_BYTES, RECIPIENT_BYTES = 5, 3
 
 
@@ -37,18 +37,18 @@ class Run:
     """One start of the node on the queue."""
 
     number: int
-    """At random, 32 bits."""
+    """A random number of 32 bits."""
     memos: int = 0
-    """Written so far."""
+    """How many memos the run has written so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class WaitingList:
-    """The messages that wait: digest of the queue id -> digests of the recipients; None: too many to be listed."""
+    """Maps the digest of each waiting message to the digests of its recipients, or to None if they are not listed."""
 
     messages: Mapping[int, frozenset[int] | None]
     last_id: str = ""
-    """Later messages are left out; empty: none is."""
+    """Messages with a higher queue id did not fit. Empty if all messages are listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +56,11 @@ class QueueMemo:
     """The mail that waited in a queue, and which queue that was."""
 
     runs: tuple[Run, ...]
-    """The oldest first."""
+    """The latest runs on the queue, oldest first."""
     waiting: WaitingList
 
     def continues(self, runs: Sequence[Run]) -> bool:
-        """True if it was written later than the queue with these runs was copied, and in the same queue."""
+        """Return True if this memo is about the queue that has `runs`, and was written after that queue's backup."""
         if not runs:
             return False
         copied = runs[-1]
@@ -70,7 +70,7 @@ class QueueMemo:
         return False
 
     def find_left(self, queue_id: str, recipients: Sequence[Recipient]) -> tuple[Recipient, ...] | None:
-        """Those of the recipients for whom the message still waited; None if the memo cannot tell."""
+        """Return the recipients for whom a message still waited, or None if the memo cannot tell."""
         known_runs = {run_digits(run.number) for run in self.runs}
         if queue_id[-RUN_DIGITS:] not in known_runs or (self.waiting.last_id and queue_id > self.waiting.last_id):
             return None
@@ -81,20 +81,20 @@ class QueueMemo:
 
 
 def digest_message(queue_id: str) -> int:
-    """32 bits that stand for a message."""
+    """Return a 32-bit digest of a queue id."""
     return int.from_bytes(hashlib.sha256(queue_id.encode()).digest()[:4])
 
 
 def digest_recipient(queue_id: str, recipient: Recipient) -> int:
-    """24 bits that stand for a recipient of a message."""
+    """Return a 24-bit digest of one recipient of a message."""
     text = f"{queue_id} {recipient.address}"
     return int.from_bytes(hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()[:RECIPIENT_BYTES])
 
 
 def list_waiting(deliveries: Iterable[tuple[str, Sequence[Recipient] | None]]) -> WaitingList:
-    """List the waiting deliveries: queue id and recipients (None: unreadable), in the order of the ids.
+    """Build the list from queue ids and their recipients (None if unreadable), which must be sorted by id.
 
-    Reads no more of them than there is room for.
+    `deliveries` is read only as far as the memo has room.
     """
     messages: dict[int, frozenset[int] | None] = {}
     room, last_id = MESSAGES_BYTES_MAX, ""
@@ -116,7 +116,7 @@ def list_waiting(deliveries: Iterable[tuple[str, Sequence[Recipient] | None]]) -
 
 
 def encode_memo(memo: QueueMemo) -> bytes:
-    """The bytes that a neighbour keeps."""
+    """Encode a memo as the bytes that a neighbour keeps."""
     listed = [sorted(recipients or ()) for recipients in memo.waiting.messages.values()]
     digests = (item.to_bytes(RECIPIENT_BYTES) for recipients in listed for item in recipients)
     message = pb.QueueMemo(
@@ -132,7 +132,7 @@ def encode_memo(memo: QueueMemo) -> bytes:
 
 
 def decode_memo(encoded: bytes) -> QueueMemo:
-    """The memo from its bytes. MemoError."""
+    """Decode a memo. Raises MemoError."""
     try:
         message = pb.QueueMemo.FromString(encoded)
         runs = tuple(Run(number, memos) for number, memos in zip(message.runs, message.memos, strict=True))

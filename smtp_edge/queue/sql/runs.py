@@ -1,9 +1,9 @@
-"""The runs of a node on a queue directory, and the memos about its mail that they write (queue_memo.py).
+"""The starts (runs) of a node on a queue directory, and the memos that they write about its mail (queue_memo.py).
 
-    run    one row for each start; `memos` counts up before a memo is read from the queue, so that a copy of the
-           database shows which memos are newer; `ended`, `waiting` and `held` say what a start did with restored mail
-
-Releases that do not know the table leave it alone."""
+The table `run` has one row for each start. Its column `memos` is incremented before a memo is read from the queue, so a
+backup of the database shows which memos are newer than the backup. The columns `ended`, `waiting` and `held` say what
+the start did with restored mail. Releases that do not know the table leave it alone.
+"""
 
 from __future__ import annotations
 
@@ -28,45 +28,45 @@ _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
 class Asking(Protocol):
-    """Runs a query. StoreError."""
+    """A function that runs a query, or raises StoreError."""
 
     async def __call__(self, query: Callable[[Connection], T], /) -> T: ...
 
 
 class Committing(Protocol):
-    """Commits a change. StoreError."""
+    """A function that commits a change, or raises StoreError."""
 
     def __call__(self, change: Change[T], /) -> Awaitable[T]: ...
 
 
 class QueueRuns:
-    """The runs on one queue directory."""
+    """The runs on one queue directory. All methods raise StoreError."""
 
     def __init__(self, ask: Asking, commit: Committing) -> None:
         self._ask, self._commit = ask, commit
 
     async def has_mail(self) -> bool:
-        """True if any message waits."""
+        """Return True if any message waits."""
         return await self._ask(_has_mail)
 
     async def read(self) -> tuple[Run, ...]:
-        """The last runs, the oldest first; none if no release that knows them has used the queue."""
+        """Return the latest runs, oldest first. A queue that only older releases have used has none."""
         return await self._ask(_read_runs)
 
     async def begin(self, number: int, restored: RestoredMail | None = None) -> None:
-        """A new run is responsible for the queue."""
+        """Record a new run, and what it did with restored mail."""
         await self._commit(BeginRun(number, restored or RestoredMail()))
 
     async def find_restored(self) -> RestoredMail | None:
-        """What the last start that found a restored queue did; None if there was none."""
+        """Return what was done with the mail after the last restore, or None if there was no restore."""
         return await self._ask(_find_restored)
 
     async def read_waiting(self) -> WaitingList:
-        """The mail that waits."""
+        """List the mail that waits."""
         return await self._ask(_read_waiting)
 
     async def write_memo(self) -> QueueMemo:
-        """A memo of this run. Every earlier copy of the database has a lower count."""
+        """Build a memo. Its count is committed first, so that every earlier backup has a lower one."""
         await self._commit(CountMemo())
         return QueueMemo(await self.read(), await self.read_waiting())
 
@@ -89,7 +89,7 @@ class BeginRun(Change[None]):
 
 @dataclass(frozen=True, slots=True)
 class CountMemo(Change[None]):
-    """The current run is about to write a memo."""
+    """Count a memo that the current run is about to write."""
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> None:
         connection.execute("UPDATE run SET memos = memos + 1 WHERE position = (SELECT max(position) FROM run)")

@@ -76,7 +76,7 @@ class CopiedMessage:
 
     queue_id: str
     columns: str
-    """JSON object of its row."""
+    """The row of the entry, as a JSON object."""
     header_bytes: int
     content: bytes
     """The mail data, or only the header if the mail data is in a spool file."""
@@ -89,15 +89,15 @@ class QueueChanges:
 
     messages: Sequence[CopiedMessage] = ()
     deliveries: Sequence[tuple[str, int, str]] = ()
-    """Queue id, copy, and the JSON object of the row."""
+    """For each delivery its queue id, its number within the message, and its row as a JSON object."""
     histories: Sequence[tuple[str, str]] = ()
-    """Queue id, and the JSON list of all rows."""
+    """For each message its queue id, and all its lines of history as a JSON list."""
     ended: Sequence[str] = ()
-    """Queue ids of messages that do not wait any more."""
+    """The queue ids of messages that no longer wait."""
     whole: bool = False
-    """Every waiting message has been sent since the session began."""
+    """True if every waiting message has been sent since the session began."""
     missed: bool = False
-    """The changes could not be read."""
+    """True if the changes could not be read."""
     mark: Mark | None = None
     """How far the queue had come after these changes, if they add messages."""
 
