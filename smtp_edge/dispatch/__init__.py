@@ -1,25 +1,32 @@
-"""Delivers stored mail: from a received message to the result of each attempt.
+"""Delivers mail: from a received message to the result of each attempt.
 
-acceptor            stores received messages, then answers 250
-originator          messages that begin on this node
-expansion           replaces recipients by others (aliases, lists)
-running_expansions  those under way
-dispatcher          delivers claimed mail with the parts below
-assignment          assigns waiting deliveries to next hops, as late as possible
-quick_lane          the usual delivery, without a task
-blocked_queues      serves queues again when a slot or a link has changed
-fetch               loads mail from disk while there is capacity
-active_set          deliveries in memory, and the share of each class
-retry_lanes         keeps deferred messages from delaying other mail when they are tried again
-class_queues        waiting deliveries by class, and why they wait
-next_hop            the question to route sinks, and which of their hops may take a delivery
-attempts            transactions under way
-after_attempt       acts on the result of an attempt
-sink_delivery       final delivery by a sink
-second_opinion      what follows an unclear refusal
-settlement          the new state of a delivery after an attempt
-commit              writes that state to disk, and tries again if the disk refuses
-reclassify          stored mail after a change of the routes
-drain               hands deferred mail to peers while the node drains
+The way of a message:
+
+acceptor            takes a received message, and answers 250 when it is stored or the next hop has it
+dispatcher          the interface of the parts below
+scheduler           chooses a next hop for each waiting delivery, as late as possible
+attempts            sends it, and keeps count of the slots of each hop
+outcome             acts on the result: another hop, or a settlement
+settlement          plans the new state of the delivery, and bounces
+commit              writes that state to the store
+faults              retries and then holds a delivery for which our own code raises
+
+Their parts:
+
+context             what they all share, including the current configuration
+class_queues        the deliveries in memory, by class
+next_hop            the question to route sinks, and the choice among the hops that they name
+retry_lanes         keeps retries from delaying other mail
+fetch               loads due mail from disk
+tasks               the tasks that a stop awaits or cancels
 routing_shell       connects the routing engine with mail, gossip and time
+
+Other work:
+
+sink_delivery       final delivery by a sink
+expansion           replaces recipients by others (aliases, lists)
+running_expansions  runs a few expansions at a time
+originator          messages that begin on this node
+reclassify          gives stored mail new classes when the routes have changed
+drain               hands deferred mail to peers while the node drains
 """

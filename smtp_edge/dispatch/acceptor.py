@@ -1,8 +1,8 @@
-"""The acceptor: stores the message of a complete transaction. Here responsibility passes to this node.
+"""Takes received messages. This is where responsibility for a message passes from the client to this node.
 
-`accept` answers 250 only after the message is in other hands than its client's: after `MessageStore.put` has returned,
-which it does only when the entry is on stable storage, or after the next hop has taken it (cut-through). Until then
-the client owns the message and every answer is 4yz or 5yz; from then on this node does, or the next hop.
+The client gets 250 only when somebody else has the message: either the next hop has accepted it (cut-through), or
+`MessageStore.put` has returned, which means that the entry is on stable storage. After any other reply the client is
+still responsible.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from smtp_edge.sinks.engine.chain import SinkFailure
 log = structlog.get_logger()
 
 BACKLOGS_TOLD_MAX = 9
-"""Classes named in an acknowledgement: that of the message and the eight largest others."""
+"""Most classes whose backlog a reply to a peer names: the message's own, then the largest others."""
 DRAINED = Reply(451, "this relay is being drained", "4.3.2")
 LARGEST_KEPT_S = 0.2
 TOLD_KEPT_S = 0.01
 
 
 class QueueAcceptor:
-    """Stores what listeners receive and hands it to the dispatcher."""
+    """Takes the messages that listeners receive, stores them if necessary, and hands them to the dispatcher."""
 
     def __init__(self, context: Context, dispatcher: Dispatcher, refuse: Callable[[int], Reply | None]) -> None:
         """`refuse` receives the size of a message, and returns a refusal if the node has no room for it."""
@@ -54,7 +54,7 @@ class QueueAcceptor:
         self._largest: list[str] = []
         self._largest_at = float("-inf")
         self._told: dict[tuple[str, ...], str] = {}
-        """What peers hear of the backlogs, by the classes of their message; until `_told_until`."""
+        """Cached backlog texts for replies to peers, by the classes of the message. Valid until `_told_until`."""
         self._told_until = float("-inf")
 
     def set_draining(self, draining: bool) -> None:
@@ -62,15 +62,16 @@ class QueueAcceptor:
         self._draining = draining
 
     def for_peers(self) -> PeerAcceptor:
-        """The acceptor of the peers' listener."""
+        """Return the acceptor for the listener that receives the mail of peers."""
         return PeerAcceptor(self)
 
     def check_recipient(
         self, client: Client, recipient: Recipient, size_bytes: int = 0, sender: str = ""
     ) -> Reply | None:
-        """Refuse what no route would ever take; from a peer only for now, because its configuration may be newer.
+        """Return a refusal if no route can ever take mail to the recipient, else None.
 
-        `size_bytes`: as MAIL declared it.
+        A peer gets only a temporary refusal, because its configuration may be newer. `size_bytes` is the size that MAIL
+        declared.
         """
         if self._configuration.sinks.expanders and not client.peer_id and self._may_expand(recipient):
             return None
@@ -84,14 +85,14 @@ class QueueAcceptor:
         return self._refuse_size(client, size_bytes, [found]) if found.too_large else None
 
     def class_of(self, recipient: Recipient) -> str:
-        """The class of a report: one to a list is for the list to read."""
+        """Return the class id for a bounce to this recipient. A bounce to a mailing list goes to the list's sink."""
         return EXPANSION if self._may_expand(recipient) else self._configuration.classifier.class_of(recipient.domain)
 
     def _may_expand(self, recipient: Recipient) -> bool:
         return any(binding.rule.may_take(recipient) for binding in self._configuration.sinks.expanders)
 
     def spool(self) -> SpoolWriter:
-        """A writer for a large body while it arrives."""
+        """Return a writer for a body that is too large to be kept in memory."""
         return self._context.spool.begin()
 
     async def accept(self, message: ReceivedMessage) -> Reply:
@@ -154,7 +155,7 @@ class QueueAcceptor:
         task.add_done_callback(answer)
 
     async def _keep(self, message: ReceivedMessage, new: NewEntry, classifier: Classifier, *, claim: bool) -> Reply:
-        """Store a message before it is attempted."""
+        """Store a message, hand it to the dispatcher, and return the reply for its client."""
         try:
             closed = self._close_to_peers(message) if message.client.peer_id else None
             if closed is not None and not await self._is_repeat(new, message.transfer):
@@ -179,25 +180,25 @@ class QueueAcceptor:
         return refusal
 
     async def _refuse_for(self, error: Exception, message: ReceivedMessage) -> Reply:
-        """The message is not here. Its file is removed, unless the disk may have an entry that names it."""
+        """Return the reply after an error, and remove the message's file unless a stored entry may refer to it."""
         if not isinstance(error, StoreDoubt):
             await self._context.spool.discard(message.data)
         return _explain(error)
 
     def _may_be_claimed(self, message: ReceivedMessage, groups: Groups) -> bool:
-        """True if the message may be attempted as soon as it is stored, or before."""
+        """Return True if the message is due and there is room for its deliveries in memory."""
         if message.held or (message.transfer is not None and message.transfer.due_s):
             return False
         return self._dispatcher.has_room((*groups, REFUSED) if message.refused else groups)
 
     def _may_pass(self, new: NewEntry, message: ReceivedMessage) -> bool:
-        """True if the message may be passed on before it is stored."""
+        """Return True if the message may be sent by cut-through, before it is stored."""
         if message.client.peer_id and (message.transfer is None or self._close_to_peers(message) is not None):
             return False
         return new.deliveries[0].class_id not in OWN_CLASSES
 
     async def originate(self, mail: Mail, client: str) -> str:
-        """Store a message that begins here; its queue id. StoreError: nothing was stored."""
+        """Store a message that a sink has written, and return its queue id. Raises StoreError."""
         try:
             new = await Originator(self._context).make(mail, self._configuration.sinks, self._context.clock(), client)
         except SinkFailure as failure:
@@ -214,11 +215,11 @@ class QueueAcceptor:
         return new.entry.queue_id
 
     def _close_to_peers(self, message: ReceivedMessage) -> Reply | None:
-        """The refusal of a peer's message while this relay drains or is full."""
+        """Return the refusal for a peer's message if this relay drains or is full, else None."""
         return DRAINED if self._draining else self._refuse(message.data.size_bytes)
 
     async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
-        """True if the peer sent the message before: the answer keeps it from sending it elsewhere."""
+        """Return True if the peer has sent the message before. Confirming that prevents a duplicate elsewhere."""
         return transfer is not None and bool(await self._store.find_accepted(new, self._token(transfer)))
 
     def _token(self, transfer: Transfer | None) -> str:
@@ -237,7 +238,7 @@ class QueueAcceptor:
             self._dispatcher.note_unclaimed()
 
     def _check_size(self, message: ReceivedMessage, groups: Groups) -> Reply | None:
-        """Refuse a message that is too large for all recipients; if only for some, these are reported."""
+        """Return a refusal if the message is too large for all recipients. If only for some, these bounce later."""
         large = []
         for wanted, _ in groups.values():
             if wanted is not None and wanted.too_large:
@@ -260,7 +261,7 @@ class QueueAcceptor:
         return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
 
     def _build(self, message: ReceivedMessage, groups: Groups, *, claimed: bool) -> NewEntry:
-        """`claimed`: store its deliveries as claimed."""
+        """Build the queue entry of a message. With `claimed`, its deliveries start in the claimed state."""
         at = self._context.clock()
         return build_entry(
             message,
@@ -298,7 +299,7 @@ class QueueAcceptor:
         return Reply(250, text, "2.0.0")
 
     def _told_backlogs(self, new: NewEntry) -> str:
-        """Cached for an instant, in which many messages may come."""
+        """Return the backlogs that a reply to a peer names. The text is cached for `TOLD_KEPT_S`."""
         now, own = self._context.now(), tuple([delivery.class_id for delivery in new.deliveries])
         if now >= self._told_until:
             self._told_until, self._told = now + TOLD_KEPT_S, {}
@@ -314,7 +315,7 @@ class QueueAcceptor:
         return " ".join(f"{name}={backlogs.get(name, 0)}" for name in named)
 
     def _largest_backlogs(self, backlogs: Mapping[str, int]) -> list[str]:
-        """Classes with the most mail, cached for a moment: there may be thousands, and each peer's message needs it."""
+        """Return the classes with the most mail. The list is cached, since there may be thousands of classes."""
         now = self._context.now()
         if now - self._largest_at >= LARGEST_KEPT_S:
             order = heapq.nsmallest(BACKLOGS_TOLD_MAX, backlogs, key=lambda name: (-backlogs[name], name))
@@ -323,10 +324,10 @@ class QueueAcceptor:
 
 
 class PeerAcceptor:
-    """Accepts mail of peers. Refuses it after the final dot instead of at MAIL.
+    """Accepts the mail of peers, and refuses it after the final dot instead of at MAIL.
 
-    A peer that lost the reply sends the message again. Even a relay that is full or draining must then confirm that it
-    has the message. It refuses all others.
+    A peer that has lost a reply sends the message again. Even a relay that is full or draining must then confirm that
+    it has the message, so it has to receive the message before it can refuse.
     """
 
     def __init__(self, acceptor: QueueAcceptor) -> None:
@@ -335,12 +336,12 @@ class PeerAcceptor:
         self.accept, self.receive = acceptor.accept, acceptor.receive
 
     def admit(self, size_bytes: int) -> Reply | None:
-        """Always accept MAIL."""
+        """Accept every MAIL command."""
         return None
 
 
 def _explain(error: BaseException) -> Reply:
-    """What the client hears, and the log."""
+    """Log an error, and return the reply that the client gets for it."""
     if not isinstance(error, StoreError):
         log.error("session.bug", exc_info=error)
         return LOCAL_ERROR
@@ -354,10 +355,10 @@ def _explain(error: BaseException) -> Reply:
 
 
 def accept_token(transfer: Transfer, node_id: str) -> str:
-    """The token under which a transfer is stored.
+    """Return the token under which a transfer is stored.
 
-    A message may return to a relay that it has visited (a step back out of a dead end). That is no repeat of the first
-    transfer: the length of the trace distinguishes the two, and is the same in a repeat of either.
+    A message may return to a relay that it has visited, as a step back out of a dead end. That is not a repeat of the
+    first transfer. The length of the trace tells the two apart, and is the same in a repeat of either.
     """
     visits = transfer.trace.count(node_id)
     return f"{transfer.token}@{len(transfer.trace)}" if visits else transfer.token

@@ -13,17 +13,17 @@ from smtp_edge.queue.fair_share import FairShare
 
 
 class ActiveSet:
-    """At most `limit` deliveries, apart from those that must be taken over at once."""
+    """All deliveries in memory, waiting or under way. `limit` bounds new claims; `enter` never refuses."""
 
     def __init__(self, limit: Callable[[], int]) -> None:
         self.limit = limit
         self._held: dict[Key, WaitingDelivery] = {}
         self._taken: dict[str, int] = {}
-        """Class id -> number of its deliveries, without retries."""
+        """Number of deliveries by class, not counting retries."""
         self._retries: dict[str, int] = {}
-        """The same for messages that a host has deferred."""
+        """Number of deliveries by class that a host has deferred before."""
         self._doubts: dict[Key, float] = {}
-        """Until when only the hop that may have the message is tried; also valid while the delivery is back on disk."""
+        """The times of `doubt`. They are kept while a delivery is back on disk."""
 
     def __len__(self) -> int:
         return len(self._held)
@@ -32,7 +32,7 @@ class ActiveSet:
         return iter(self._held.values())
 
     def find(self, key: Key) -> WaitingDelivery | None:
-        """The delivery, if it is in memory."""
+        """Return the delivery with this key, or None if it is not in memory."""
         return self._held.get(key)
 
     def enter(self, waiting: WaitingDelivery) -> None:
@@ -50,11 +50,14 @@ class ActiveSet:
                 del counts[class_id]
 
     def doubt(self, key: Key, until: float) -> float:
-        """Until when only the hop that may have the message is tried; the first value also holds for later claims."""
+        """Return the time until which a delivery is offered only to the hop that may already have it.
+
+        The first call for a delivery sets that time to `until`. Later claims of the delivery do not extend it.
+        """
         return self._doubts.setdefault(key, until)
 
     def forget_doubts(self, keys: Iterable[Key]) -> None:
-        """Forget the waits of deliveries that have ended, or that no longer wait."""
+        """Forget the times that `doubt` has recorded for these deliveries."""
         for key in keys:
             self._doubts.pop(key, None)
 
@@ -64,7 +67,7 @@ class ActiveSet:
         return self.limit() - len(self._held)
 
     def admits(self, class_ids: Iterable[str]) -> bool:
-        """True if one more delivery of each class may be added, as `FairShare` divides the places."""
+        """Return True if one more delivery of each class may be added under the rule of `FairShare`."""
         free = self.limit() - len(self._held)
         for class_id in class_ids:
             if self._taken.get(class_id, 0) >= free:
@@ -72,17 +75,17 @@ class ActiveSet:
         return free > 0
 
     def shares(self) -> FairShare:
-        """How the free places are shared among classes."""
+        """Return how the free places are shared among the classes."""
         return FairShare(self.free, self._taken, self._retries)
 
     def count(self, class_id: str) -> int:
-        """Number of deliveries of a class."""
+        """Return the number of deliveries of a class."""
         return self._taken.get(class_id, 0) + self._retries.get(class_id, 0)
 
     def early_free(self) -> int:
-        """How many more deliveries that are not due may be added: half of the places is for due mail."""
+        """Return how many more deliveries that are not due may be added. Half of the places are kept for due mail."""
         return self.limit() // 2 - sum(waiting.early for waiting in self._held.values())
 
     def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
-        """True if an unwanted delivery is in memory, waiting or under way."""
+        """Return True if an `unwanted` delivery is in memory."""
         return any(unwanted(waiting.claim) for waiting in self._held.values())

@@ -15,14 +15,14 @@ RECIPIENTS_LOGGED_MAX = 50
 
 
 class AttemptRecord(Record, frozen=True):
-    """An attempt has ended."""
+    """The log line that is written when an attempt has ended."""
 
     event = "attempt"
     queue_id: str
     message_id: str
     sender: str
     to: list[str]
-    """The first `RECIPIENTS_LOGGED_MAX` of `recipients`."""
+    """The first `RECIPIENTS_LOGGED_MAX` addresses."""
     next_hop: str
     remote: str
     tls: str
@@ -30,7 +30,7 @@ class AttemptRecord(Record, frozen=True):
     reply: str
     duration_s: float
     delay_s: float
-    """Since the first relay accepted the message."""
+    """Time since the first relay accepted the message."""
     size_bytes: int
     recipients: int
     refused: int
@@ -38,7 +38,7 @@ class AttemptRecord(Record, frozen=True):
 
 
 def describe_attempt(claim: Claim, hop: Hop, result: AttemptResult, duration_s: float, at: datetime) -> AttemptRecord:
-    """The record of an attempt that ended `at` that time."""
+    """Build the log record of an attempt that ended at the time `at`."""
     entry, delivery = claim.entry, claim.delivery
     addresses, refused = [], 0
     for recipient in delivery.recipients[:RECIPIENTS_LOGGED_MAX]:

@@ -22,20 +22,20 @@ from smtp_edge.queue.entry import Claim, HistoryNote, Key
 
 
 class Turn(enum.IntEnum):
-    """In which order the deliveries of a class are offered free connections."""
+    """The order in which the queues of a class are offered free connections."""
 
     FIRST = 0
     RETRY = 1
-    """A host has deferred it, and may do so again: other mail comes first."""
+    """Mail that a host has deferred and may defer again. Other mail comes first."""
     EARLY = 2
-    """It is not due: only peers may take it."""
+    """Mail that is not due. Only peers may take it."""
 
 
 TURNS, _FIRST = tuple(Turn), Turn.FIRST
 QueueKey = tuple[str, Turn]
-"""The class and turn of a queue: its deliveries must not block others."""
+"""The class id and turn of a queue."""
 DEFERRING = re.compile(r"4(?!21)\d\d ")
-"""The last reply of a deferred message; 421 is about the session."""
+"""Matches the last reply of a message that a host has deferred. 421 concerns the session, not the message."""
 AVOID_FIRST_S = 1.0
 AVOID_MAX_S = 60.0
 ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
@@ -50,29 +50,29 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     """Hop id -> (until, pause): monotonic seconds, and the pause that the next failure doubles."""
     notes: list[HistoryNote] = msgspec.field(default_factory=list)
     tries: int = 0
+    """Unsuccessful attempts since the claim."""
     refused_by: dict[str, Hop] = msgspec.field(default_factory=dict)
-    """Exits that refused it since it was claimed, by id: another one is asked before it bounces."""
+    """Exits that have refused the message since the claim, by id. Another exit is tried before it bounces."""
     unable: tuple[str, ...] = ()
     """Ids of the hops that turned out, since the claim, to lack something that the message needs."""
     failed: Attempt | None = None
-    """How the exchangers of its domain failed: it is deferred for this unless another relay takes it at once."""
+    """The failed attempt at the domain's MX hosts. It defers the delivery unless another relay takes it at once."""
     prefer_until: float = 0.0
-    """Until then only the hop that may have the message is tried."""
+    """Until this time, only the hop that may already have the message is tried."""
     early: bool = False
-    """Its next attempt is not due: only a peer may take it."""
+    """The next attempt is not due, so only a peer may take the delivery."""
     only: str = ""
-    """The operator moves it to this hop: no other is tried, and route sinks are not asked."""
+    """The hop to which the operator moves the delivery. No other is tried, and route sinks are not asked."""
     hop: str = ""
-    """Where it is being attempted; empty while it waits."""
+    """The hop of the running attempt; empty while the delivery waits."""
     lost: bool = False
-    """Another relay has it by now: it is not attempted again here."""
+    """Another relay has taken the delivery over, so it is not attempted again here."""
     hop_since: float = 0.0
     deferred: bool = False
-    """A host has deferred it before. This and the fields below are set from the claim."""
+    """A host has deferred the delivery before. This field and the following ones are derived from the claim."""
     queue_key: QueueKey = ("", Turn.FIRST)
-    """The queue in which it waits."""
     retry: bool = False
-    """Other mail comes first."""
+    """The delivery waits in a `Turn.RETRY` queue."""
     fresh: bool = False
     """Ordinary mail that is due and has never been attempted. Its route depends only on its class and trace."""
     key: Key = ("", 0)
@@ -89,24 +89,24 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         self.fresh = not (tried or self.early or delivery.class_id in OWN_CLASSES)
 
     def promote(self) -> None:
-        """It has waited long enough for others."""
+        """Promote this retry to the queue of fresh mail, so that it does not starve."""
         self.queue_key, self.retry = (self.queue_key[0], Turn.FIRST), False
 
     def hop_in_doubt(self, now: float) -> str:
-        """The hop that may have the message, while only that one is tried; else empty."""
+        """Return the id of the hop that may already have the message while no other may be tried, else ""."""
         return self.claim.delivery.in_doubt_hop if now < self.prefer_until else ""
 
     def is_backing_off(self, now: float) -> bool:
-        """True if it backs off from a hop, or waits for a hop that may have the message."""
+        """Return True if the delivery avoids some hop, or waits for a hop that may already have the message."""
         return now < self.prefer_until or any(now < until for until, _ in self.avoid.values())
 
     def note_refusal(self, hop: Hop, now: float) -> None:
-        """The hop refused it for an unclear reason: try another exit."""
+        """Record that a hop has refused the message for an unclear reason, so that another exit is tried."""
         self.refused_by[hop.id] = hop
         self.avoid[hop.id] = (now + AVOID_MAX_S, AVOID_MAX_S)
 
     def back_off_from(self, hop: str, now: float) -> None:
-        """The hop failed: avoid it for this delivery, for a time that doubles with each failure."""
+        """Avoid a hop that has failed for this delivery, for a time that doubles with each failure."""
         _, pause_s = self.avoid.get(hop, (0.0, AVOID_FIRST_S / 2))
         pause_s = min(AVOID_MAX_S, pause_s * 2)
         self.avoid[hop] = (now + pause_s, pause_s)
@@ -139,16 +139,16 @@ class ClassQueue:
     changed: bool = False
     """A slot, a link or the queue has changed during the scan, so the scan has to be repeated."""
     yields: bool = False
-    """It waits for its turn among retries (`retry_lanes`)."""
+    """The queue is not served until its next turn among the queues of retries (`retry_lanes`)."""
     held_because: str = ""
 
     def set_aside(self, waiting: WaitingDelivery) -> None:
-        """Set it aside until its back-off ends."""
+        """Move a delivery to `resting`, so that it does not block the others."""
         self.waiting.remove(waiting)
         self.resting.append(waiting)
 
     def end_rest(self, now: float, *, everybody: bool) -> None:
-        """Deliveries whose back-off has ended wait again, before the others: they are the oldest."""
+        """Move deliveries whose back-off has ended (or `everybody`) to the front: they are the oldest."""
         resting, self.resting = self.resting, []
         for waiting in resting:
             if everybody or not waiting.is_backing_off(now):
@@ -157,20 +157,20 @@ class ClassQueue:
                 self.resting.append(waiting)
 
     def clear_backoff(self, hops: Collection[str]) -> None:
-        """These hops are up again: end the back-offs from them."""
+        """End all back-offs from these hops, which are up again."""
         for waiting in (*self.waiting, *self.resting):
             for hop in hops:
                 waiting.avoid.pop(hop, None)
 
     def take_since(self, limit: float) -> list[WaitingDelivery]:
-        """Take out deliveries that have waited here since `limit` or longer, but not those set aside."""
+        """Remove and return the deliveries that have waited since `limit` or longer, except resting ones."""
         taken = [waiting for waiting in self.waiting if waiting.since <= limit]
         for waiting in taken:
             self.waiting.remove(waiting)
         return taken
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
-        """Take out unwanted deliveries, waiting or set aside."""
+        """Remove and return the `unwanted` deliveries, waiting or resting."""
         taken = [waiting for waiting in (*self.waiting, *self.resting) if unwanted(waiting.claim)]
         for waiting in taken:
             (self.waiting if waiting in self.waiting else self.resting).remove(waiting)
@@ -187,11 +187,11 @@ class ClassQueues:
         return len(self._queues)
 
     def get(self, key: QueueKey) -> ClassQueue | None:
-        """The queue, if it exists."""
+        """Return the queue with this key, or None if there is none."""
         return self._queues.get(key)
 
     def open(self, key: QueueKey, now: float) -> ClassQueue:
-        """The queue; it is created if necessary."""
+        """Return the queue with this key, and create it if necessary."""
         queue = self._queues.get(key)
         if queue is None:
             queue = self._queues[key] = ClassQueue(key, now)
@@ -236,11 +236,11 @@ class QueuePosition:
     reason: str
     for_s: float
     hop: str = ""
-    """Where it is being attempted."""
+    """The hop of the running attempt."""
 
 
 def explain_standing(waiting: WaitingDelivery, queue: ClassQueue | None, now: float) -> QueuePosition:
-    """Explains for people where a delivery is. `queue`: the queue of the delivery, if it has one."""
+    """Explain to an operator where a delivery is. `queue` is the delivery's queue, if that exists."""
     if waiting.hop:
         return QueuePosition("attempted", f"under way to {waiting.hop}", now - waiting.hop_since, waiting.hop)
     since_s = now - waiting.since

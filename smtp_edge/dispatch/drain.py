@@ -32,13 +32,13 @@ PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
 
 
 def may_leave(engine: RoutingEngine, class_id: str, now: float) -> bool:
-    """True if a peer would take mail of the class before it is due, now or when a slot is free."""
+    """Return True if a peer would take mail of the class before it is due, now or when a slot is free."""
     hop, rule = engine.pick(RouteQuery(class_id, peers_only=True), now)
     return hop is not None or rule == NO_SLOT
 
 
 class DrainHandover:
-    """Hands deferred mail to peers while the node drains. `may_leave`: would a peer accept mail of this class now?"""
+    """Hands deferred mail to peers while the node drains. `may_leave` tells if a peer would take a class now."""
 
     def __init__(self, context: Context, dispatcher: Dispatcher, *, may_leave: Callable[[str], bool]) -> None:
         self._store, self._clock = context.store, context.clock
@@ -50,12 +50,12 @@ class DrainHandover:
         self._wanted.set()
 
     def end(self) -> None:
-        """Stop; deliveries that are not under way go back to disk."""
+        """Stop handing over mail. Deliveries that are not under way go back to disk."""
         self._wanted.clear()
         self._dispatcher.return_early()
 
     async def run(self) -> None:
-        """Make passes while the relay drains; ends by cancellation."""
+        """Make passes over the deferred mail while the relay drains. Runs until cancelled."""
         pause_s, before = PAUSE_FIRST_S, 0
         while True:
             await self._wanted.wait()
@@ -69,7 +69,7 @@ class DrainHandover:
             await asyncio.sleep(pause_s)
 
     async def _pass(self) -> int:
-        """Offer all deferred mail once; the number of deliveries that were deferred when the pass began."""
+        """Offer all deferred mail once. Returns the number of deliveries that were deferred when the pass began."""
         classes = [item for item in (await self._store.summary()).classes if item.deferred]
         for item in classes:
             if self._may_leave(item.class_id):

@@ -41,11 +41,11 @@ from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, Headers, rewrite
 
 RECIPIENTS_MAX = 1_000_000
-"""Recipients of one message after expansion."""
+"""Most recipients of one message after expansion."""
 YIELD_EVERY = 200
 """Members of a list that are looked up before other tasks may run."""
 FAILURES_MAX = 10
-"""Attempts that fail in a sink, before the message is held for the operator."""
+"""The message is held for the operator when this many attempts have failed in a sink."""
 
 
 @dataclass(slots=True)
@@ -59,20 +59,20 @@ class ExpandedPart:
     recipients: dict[str, Recipient] = field(default_factory=dict)
 
     def add(self, recipient: Recipient) -> None:
-        """Once."""
+        """Add a recipient, unless the part has that address already."""
         self.recipients.setdefault(recipient.address, recipient)
 
 
 @dataclass(slots=True)
 class ExpansionResult:
-    """What the sinks made of a delivery."""
+    """The recipients and messages into which the sinks have expanded a delivery."""
 
     parts: list[ExpandedPart]
-    """The first one is for those under the old reverse-path."""
+    """The first part has the recipients that keep the original reverse-path."""
     also: list[tuple[str, Mail]] = field(default_factory=list)
-    """Binding and message."""
+    """Additional messages, each with the name of the binding that wrote it."""
     by: dict[Recipient, Binding] = field(default_factory=dict)
-    """Recipients that are replaced, and by whom."""
+    """The recipients that are replaced, each with the binding that replaces it."""
     relisted: list[Recipient] = field(default_factory=list)
     """Recipients that were lists or commands: the sender may have asked for a report."""
 
@@ -85,7 +85,7 @@ class Expander:
         self.found = ExpansionResult([ExpandedPart(None, False, "", content.header.fields)])
 
     async def run(self) -> ExpansionResult:
-        """Expand all recipients. SinkFailure."""
+        """Expand all recipients of the delivery. Raises SinkFailure."""
         for recipient in self._claim.delivery.recipients:
             await self._resolve(recipient, self.found.parts[0], (), top=recipient)
         return self.found
@@ -128,7 +128,7 @@ class Expander:
             await self._resolve(recipient, part, way, top=None)
 
     async def _ask(self, recipient: Recipient, part: ExpandedPart) -> tuple[Binding, Expansion, Message] | None:
-        """The first sink's answer, and the message with its edits."""
+        """Return the first sink that answers for a recipient, its answer, and the message with its edits."""
         entry = self._claim.entry
         sender = entry.envelope.sender if part.sender is None else part.sender
         envelope = replace(entry.envelope, sender=sender, recipients=(recipient,))
@@ -146,7 +146,7 @@ class Expander:
 async def expand(
     claim: Claim, chain: SinkChain, originator: Originator, reporter: Reporter, at: datetime
 ) -> Settlement | Reclassification:
-    """How the claim ends. SinkFailure, StoreError, MailDataLost: not yet."""
+    """Expand a delivery and return how its claim ends. Raises SinkFailure, StoreError or MailDataLost."""
     content = await Content.load(claim.entry.data)
     expanded = await Expander(chain, claim, content).run()
     if not expanded.by:
@@ -160,7 +160,7 @@ async def expand(
 async def _build(
     expanded: ExpansionResult, claim: Claim, content: Content, chain: SinkChain, originator: Originator, at: datetime
 ) -> tuple[NewEntry, ...]:
-    """The entries that take over. StoreError, MailDataLost, SinkFailure."""
+    """Build the entries that replace the expanded delivery. Raises StoreError, MailDataLost or SinkFailure."""
     entries = []
     for part in expanded.parts:
         if part.recipients:
@@ -176,14 +176,14 @@ async def _build(
 
 
 async def _copy(content: Content, fields: tuple[Field, ...], originator: Originator) -> MailData:
-    """Inline mail data is shared, a file has one owner."""
+    """Return mail data with these header fields. Inline data can be shared, but each entry needs its own file."""
     if content.data.path is None and fields is content.header.fields:
         return content.data
     return await rewrite(content, fields, originator.context.spool.begin)
 
 
 def _address(envelope: Envelope, part: ExpandedPart) -> Envelope:
-    """With another reverse-path, the sender's requests for reports no longer apply (RFC 3461 section 5.2.7.3)."""
+    """Build the envelope of a part. A new reverse-path drops the sender's DSN requests (RFC 3461 section 5.2.7.3)."""
     recipients = tuple(part.recipients.values())
     smtputf8 = envelope.smtputf8 or not all(item.address.isascii() for item in recipients)
     if part.sender is None:
@@ -201,7 +201,7 @@ def _address(envelope: Envelope, part: ExpandedPart) -> Envelope:
 
 
 def settle_expansion(expanded: ExpansionResult, claim: Claim, entries: Sequence[NewEntry], at: datetime) -> Settlement:
-    """The end of a delivery whose recipients were replaced."""
+    """Build the settlement that ends an expanded delivery and stores the entries that replace it."""
     count = sum(len(new.entry.envelope.recipients) for new in entries)
     names = ", ".join(dict.fromkeys(binding.name for binding in expanded.by.values()))
     ids = " ".join(new.entry.queue_id for new in entries)
@@ -221,13 +221,13 @@ def settle_expansion(expanded: ExpansionResult, claim: Claim, entries: Sequence[
 
 
 def reached(expanded: ExpansionResult) -> list[RecipientResult]:
-    """Results for the sender's report: mail that a list has accepted is delivered (RFC 3461 section 5.2.7.3)."""
+    """Return the recipients that were mailing lists. They count as delivered (RFC 3461 section 5.2.7.3)."""
     reply = Reply(250, "taken by a mailing list", "2.0.0")
     return [RecipientResult(recipient, RecipientAction.DELIVERED, reply) for recipient in expanded.relisted]
 
 
 def postpone(claim: Claim, reason: str, policy: RetryPolicy, at: datetime, rng: random.Random) -> Settlement:
-    """A sink failed: try again later, and hold the message for the operator after `FAILURES_MAX` failures."""
+    """Defer a delivery whose sink has failed, or hold it for the operator after `FAILURES_MAX` failures."""
     delivery = claim.delivery
     attempts = delivery.attempts + 1
     held = attempts >= FAILURES_MAX

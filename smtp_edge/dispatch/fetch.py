@@ -1,4 +1,4 @@
-"""Loads mail from disk while there is capacity in memory: when it is due, when some was stored, or every `IDLE_S`."""
+"""Loads due mail from disk while there is room for it in memory."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from smtp_edge.queue.store import StoreError
 log = structlog.get_logger()
 
 BATCH_MAX = 50
-"""A change of the store holds up those that follow: claiming so many takes some milliseconds."""
+"""Most deliveries in one claim. This many take some milliseconds, during which other changes of the store wait."""
 IDLE_S = 30.0
 """The disk is checked this often even without a sign of new mail (there may be a claim that was given back)."""
 DRY_S = 1.0
 """If due mail only belongs to classes that have used their share, the disk is checked again after this time."""
 LOOKS_APART_S, FEW = 0.5, 0.25
-"""Deferred mail that becomes due within this time is claimed together, because each look at the disk costs other mail
-some time. If less than this share of the free places was filled, what has become due meanwhile waits as well."""
+"""Deferred mail that becomes due within this time is claimed together, because each claim delays other mail. After a
+claim that fills less than the share `FEW` of the free places, the fetcher pauses for this time, too."""
 SOON = datetime.max.replace(tzinfo=UTC)
-"""It is about to find out when the next delivery is due: one that is deferred meanwhile may be missed."""
+"""Stands for the wake-up time while it is being read from the store, so that any deferral wakes the fetcher."""
 RETRY_S = 2.0
-"""If the store refuses (disk trouble), it is tried again after this time."""
+"""Pause after the store has failed."""
 
 
 class ClaimFetcher:
-    """Claims mail in the store. Run `run` in one task; `submit` takes over the claims."""
+    """Claims due mail in the store and passes it to `submit`. `run` is its loop."""
 
     def __init__(self, context: Context, active: ActiveSet, submit: Callable[[Iterable[Claim]], None]) -> None:
         self._store = context.store
@@ -44,24 +44,24 @@ class ClaimFetcher:
         self._unclaimed = True
         """There may be unclaimed mail on disk."""
         self._dry = False
-        """The last try to claim mail found none."""
+        """The last claim found no mail."""
         self._asleep_until = SOON
-        """When it looks at the disk again by itself."""
+        """When the fetcher looks at the disk again if nothing wakes it."""
         self._wanted = asyncio.Event()
         self._wanted.set()
 
     def note_unclaimed(self) -> None:
-        """Mail was stored without being claimed, or became due."""
+        """Look at the disk soon, because mail was stored without being claimed or has become due."""
         self._unclaimed = True
         self._wanted.set()
 
     def note_deferred(self, due_at: datetime) -> None:
-        """A delivery went back to disk until then."""
+        """Wake up in time for a delivery that was deferred until `due_at`."""
         if due_at < self._asleep_until:
             self._wanted.set()
 
     def note_room(self, class_id: str) -> None:
-        """A delivery of a class has left memory. The disk is checked only when several places are free."""
+        """Look at the disk if several places have become free for this class, and mail may be waiting there."""
         if self._unclaimed and self._active.shares().room(class_id) >= self._batch_min:
             self._wanted.set()
 
@@ -71,7 +71,7 @@ class ClaimFetcher:
             pass
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Claim mail whenever some is due and there is room. Runs until cancelled."""
         while True:
             try:
                 await self._wait()
@@ -84,7 +84,7 @@ class ClaimFetcher:
                 self._wanted.set()
 
     async def _claim_while_room(self) -> None:
-        """Claim mail until there is none, or only of classes that have used their share."""
+        """Claim mail until memory is full, or only classes that have used their share have any left."""
         self._dry = True
         while (room := min(BATCH_MAX, self._active.free)) > 0:
             async with self._claiming:

@@ -13,7 +13,7 @@ from smtp_edge.smtp.missing_fields import build_missing
 from smtp_edge.smtp.received import build_received
 
 AGE_MAX_S = 60 * 86400
-"""A peer's XAGE beyond this comes from a wrong clock; such mail would expire at once."""
+"""Largest age that is believed from a peer (XAGE). More comes from a wrong clock, and would expire the mail at once."""
 
 
 def build_entry(
@@ -27,7 +27,10 @@ def build_entry(
     lifetime: timedelta,
     fresh: DeliveryState,
 ) -> NewEntry:
-    """`fresh`: the state of deliveries that can be attempted now."""
+    """Build the queue entry of a received message, with one delivery for each class of its recipients.
+
+    `fresh` is the state of the deliveries that can be attempted now.
+    """
     transfer, client, recipients = message.transfer, message.client, message.envelope.recipients
     received = build_received(
         client,
@@ -70,7 +73,7 @@ def build_entry(
 def _build_deliveries(
     message: ReceivedMessage, groups: Groups, entry: QueueEntry, base: str, fresh: DeliveryState, at: datetime
 ) -> tuple[QueuedDelivery, ...]:
-    """`base`: the token of a transfer of the whole message."""
+    """Build the deliveries of a message that is split, held or deferred. `base` is its transfer token."""
     queue_id, deliveries = entry.queue_id, list[QueuedDelivery]()
     state = _state_of(message.transfer, fresh, at, entry.expires_at)
     parts = _part_held(groups, dict(message.held)) if message.held else _parts(groups)
@@ -95,7 +98,7 @@ def _build_deliveries(
 
 
 Part = tuple[str, tuple[Recipient, ...], str]
-"""Class id, recipients, and why they are held; empty = they are not."""
+"""A class id, its recipients, and the reason why they are held (empty if they are not)."""
 
 
 def _parts(groups: Groups) -> list[Part]:
@@ -103,7 +106,7 @@ def _parts(groups: Groups) -> list[Part]:
 
 
 def _part_held(groups: Groups, held: Mapping[Recipient, str]) -> list[Part]:
-    """Held recipients get deliveries of their own, one for each class and reason."""
+    """Split recipients into deliveries. Held recipients get their own, one for each class and reason."""
     found: dict[tuple[str, str], list[Recipient]] = {}
     for class_id, (_, recipients) in groups.items():
         for recipient in recipients:
@@ -112,7 +115,7 @@ def _part_held(groups: Groups, held: Mapping[Recipient, str]) -> list[Part]:
 
 
 class _State(TypedDict, total=False):
-    """State that a delivery keeps from the relay that had it before, or from quarantine."""
+    """The state that a delivery keeps from the previous relay, or gets from a quarantine."""
 
     state: DeliveryState
     last_reply: str

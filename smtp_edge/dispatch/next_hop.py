@@ -18,7 +18,7 @@ Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
 
 
 def build_facts(waiting: WaitingDelivery) -> MailFacts:
-    """The properties of a delivery that may cause a refusal."""
+    """Return the properties of a delivery that may have caused a refusal."""
     delivery = waiting.claim.delivery
     return MailFacts(
         delivery.queue_id,
@@ -65,13 +65,13 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteReq
 
 
 def answer_refusal(waiting: WaitingDelivery) -> Unreachable:
-    """Bounces recipients that a sink refused after it had accepted others; the report has the sink's reply."""
+    """Return the answer that bounces recipients whom a sink refused after it had accepted others."""
     status, _, text = waiting.claim.delivery.last_reply.partition(" ")
     return Unreachable(text, for_good=True, status=status)
 
 
 def answer_order(waiting: WaitingDelivery, now: float) -> Route | Unreachable:
-    """The route of a delivery that the operator moves to a hop; route sinks are not asked."""
+    """Return the route of a delivery that the operator moves to a hop. Route sinks are not asked about it."""
     until, _ = waiting.avoid.get(waiting.only, (0.0, 0.0))
     return Route((NextHop(waiting.only),)) if until <= now else Unreachable(f"{waiting.only} failed")
 
@@ -83,8 +83,11 @@ def choose_free(
     inflight: Mapping[str, int],
     now: float,
 ) -> DeliveryTarget | str:
-    """The first hop of a route that may take it and has a free connection; else why the last one may not, or ""."""
-    in_doubt, why = waiting.hop_in_doubt(now), ""
+    """Return the first hop of a route that may take the delivery and has a free connection.
+
+    If there is none, returns the reason why the last hop may not take it, or an empty string if all are merely busy.
+    """
+    in_doubt, why = "" if waiting.fresh else waiting.hop_in_doubt(now), ""
     for hop in route.hops:
         if in_doubt and hop.hop != in_doubt:
             why = f"{in_doubt} may have it already; waiting for it to come back"

@@ -26,11 +26,11 @@ from smtp_edge.sinks.message.message import read
 from smtp_edge.smtp.dot_stuffing import DotStuffing
 
 RECIPIENTS_MAX = 1000
-"""Recipients of one delivery. A class with more of them gets several deliveries."""
+"""Most recipients of one delivery. A class with more recipients gets several deliveries."""
 
 
 def group(classifier: Classifier, chain: SinkChain, envelope: Envelope, data: MailData, user: str = "") -> Groups:
-    """Recipients of a client's message by class; those that a sink may expand are a class of their own."""
+    """Group the recipients of a client's message by class. Those that a sink may expand form a class of their own."""
     size_bytes = routed_bytes(data.size_bytes, from_peer=False)
     facts = MessageFacts(None, envelope.sender, envelope.recipients, data.size_bytes, lambda name: read(data, name))
     claimed = chain.claimed("expand", facts)
@@ -44,12 +44,15 @@ def group(classifier: Classifier, chain: SinkChain, envelope: Envelope, data: Ma
 
 @dataclass(frozen=True, slots=True)
 class Originator:
-    """Makes the entries of messages that begin on this node."""
+    """Builds the queue entries of messages that begin on this node."""
 
     context: Context
 
     async def make(self, mail: Mail, chain: SinkChain, at: datetime, client: str) -> NewEntry:
-        """The entry of a sink's message. `client`: who sends it, for people. StoreError, SinkFailure."""
+        """Build the entry of a message that a sink has written. Raises StoreError or SinkFailure.
+
+        `client` names the author for operators.
+        """
         body_type = BodyType.SEVEN_BIT if mail.content.isascii() else BodyType.EIGHT_BIT_MIME
         addresses = (mail.sender, *(item.address for item in mail.recipients))
         envelope = Envelope(
@@ -67,7 +70,7 @@ class Originator:
         )
 
     def follow(self, entry: QueueEntry, envelope: Envelope, data: MailData, at: datetime) -> NewEntry:
-        """An entry for other recipients of a message that is here already; it keeps its age and trace field."""
+        """Build an entry that sends a queued message to other recipients. It keeps the age and the Received field."""
         new = self._entry(envelope, data, at, entry.received_at, f"expansion of {entry.queue_id}")
         new = replace(new, expires_at=entry.expires_at, received_field=entry.received_field, user=entry.user)
         size_bytes = routed_bytes(data.size_bytes, from_peer=False)

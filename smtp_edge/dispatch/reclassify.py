@@ -1,12 +1,12 @@
-"""Gives stored deliveries new classes after the routes changed.
+"""Gives stored deliveries new classes after the routes have changed, or after mail of another relay was added.
 
     round:   deliveries in memory ──take_out──> regroup ──> disk
              deliveries on disk   ── page by page ──> regroup
              until a round changes nothing and no attempt under way has an outdated class
 
-It runs beside the delivery of mail: until a delivery is reached, it waits, because its class has no exit, or is sent by
-the old routes. An in-doubt transfer that would have to be split (the peer does not know the tokens of the parts) keeps
-its class until the time for its confirmation is over.
+Mail is delivered meanwhile, and each delivery that is claimed from disk is checked before it is routed. An in-doubt
+transfer that would have to be split keeps its class until the time for its confirmation is over, because the peer does
+not know the tokens of the parts.
 
 A file records the routes by which the mail on disk was classified, so that a start with other routes begins a round.
 """
@@ -34,9 +34,9 @@ log = structlog.get_logger()
 FILE = "routes.digest"
 PAGE_COUNT = 500
 ROUND_S = 1.0
-"""Time between two rounds, for attempts under way, or a disk that refuses."""
+"""Pause between two rounds, in which attempts can end and a failing disk can recover."""
 FIRST = ("", -1)
-"""Before every delivery."""
+"""A key that sorts before that of every delivery."""
 
 
 class Reclassifier:
@@ -50,7 +50,7 @@ class Reclassifier:
         """Some deliveries may still have outdated classes."""
 
     def begin(self) -> None:
-        """The routes changed."""
+        """Have all stored mail checked against the current routes."""
         self.busy = True
         self._wanted.set()
 
@@ -106,7 +106,7 @@ class Reclassifier:
         return bool(items)
 
     async def _sort_disk(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
-        """True if a delivery was changed, or left unchanged because its transfer is in doubt."""
+        """Reclassify the unclaimed deliveries. Returns True if any had an outdated class."""
         after, misplaced = FIRST, False
         while claims := await self._store.page(after, PAGE_COUNT):
             after = (claims[-1].delivery.queue_id, claims[-1].delivery.copy)
@@ -137,7 +137,7 @@ class Reclassifier:
 
 
 def _plan(classifier: Classifier, claim: Claim, parts_doubts: bool) -> Reclassification | None:
-    """The change that a delivery needs now, if any."""
+    """Return the change that a delivery needs now, if any. With `parts_doubts`, in-doubt transfers may be split."""
     plan = classifier.plan(claim)
     if plan is not None and len(plan.groups) > 1 and claim.delivery.in_doubt_hop and not parts_doubts:
         return None

@@ -1,11 +1,11 @@
 """Keeps messages that a host has deferred from delaying other mail when they are tried again.
 
-A host that defers the mail of one sender still takes that of others. So its retries never take the last free
-connection, and beside each other only as many are open as the host's replies justify: one at first, one more for each
-that it accepts, half as many after each that it defers again. Without deferred mail there is no limit.
+A host that defers the mail of one sender still takes that of others. So retries never take a host's last free
+connection, and the number of simultaneous retries follows its replies: one at first, one more for each retry that it
+accepts, and half as many after each that it defers again. A host that has deferred nothing has no such limit.
 
-A class whose retry has to wait, or was deferred again, is asked again in its turn. There is one turn every `TURN_S` for
-all classes together, so that hosts which go on deferring cost this node little, however much mail waits for them.
+A queue whose retry has to wait, or was deferred again, is not served until its turn. There is one turn every `TURN_S`
+for all queues together, so hosts that keep deferring cost this node little, however much mail waits for them.
 """
 
 from __future__ import annotations
@@ -20,45 +20,45 @@ from smtp_edge.dispatch.class_queues import ClassQueue
 from smtp_edge.dispatch.tasks import Tasks
 
 WIDTH_MAX = 64
-"""A host that accepted so many retries in a row defers no more: the limit ends."""
+"""The limit of a host is dropped when it has grown beyond this."""
 TURN_S = 0.1
 YIELDS = "a host has deferred it: other mail comes first"
 HOPS_MAX = 10_000
-"""Hosts with a limit; beyond it all begin anew."""
+"""Most hosts whose limit is tracked. The table is cleared when full."""
 
 
 @dataclass(slots=True)
 class Lane:
-    """The limit of one host."""
+    """The limit on simultaneous retries at one host."""
 
     width: int = 1
     """Retries that may be open at once."""
 
 
 class RetryLanes:
-    """The retries at each next hop, by hop id."""
+    """Counts and limits the simultaneous retries at each next hop."""
 
     def __init__(self) -> None:
         self._lanes: dict[str, Lane] = {}
         self._open: dict[str, int] = {}
 
     def admits(self, hop_id: str, *, inflight: int, free: int) -> bool:
-        """True if one more retry may begin. `inflight`: all transactions with the hop; `free`: further ones."""
+        """Return True if one more retry may begin at a hop with `inflight` transactions and `free` slots."""
         lane = self._lanes.get(hop_id)
         return lane is None or not inflight or (free > 1 and self._open.get(hop_id, 0) < lane.width)
 
     def begin(self, hop_id: str) -> None:
-        """A retry takes a connection."""
+        """Count a retry that takes a connection to the hop."""
         self._open[hop_id] = self._open.get(hop_id, 0) + 1
 
     def end(self, hop_id: str) -> None:
-        """Its connection is free."""
+        """Count a retry that has freed its connection to the hop."""
         self._open[hop_id] -= 1
         if not self._open[hop_id]:
             del self._open[hop_id]
 
     def learn(self, hop_id: str, result: AttemptResult, *, retry: bool) -> None:
-        """Take the result of an attempt."""
+        """Adjust the limit of a hop to the result of an attempt."""
         lane = self._lanes.get(hop_id)
         if is_deferral(result):
             if lane is None:
@@ -73,21 +73,21 @@ class RetryLanes:
 
 
 def is_deferral(result: AttemptResult) -> bool:
-    """The host took the session, and put the message off."""
+    """Return True if the host accepted the session but refused the message with 4yz."""
     return result.kind is OutcomeKind.MESSAGE_REFUSED and result.reply is not None and result.reply.transient
 
 
 class RetryTurns:
-    """The classes whose retries wait for their turn."""
+    """Serves the queues of retries in turn, one every `TURN_S`."""
 
     def __init__(self, tasks: Tasks, serve: Callable[[ClassQueue], None]) -> None:
-        """`serve` is called with a class when its turn has come."""
+        """Set up the turns. `serve` is called with a queue when its turn has come."""
         self._tasks, self._serve = tasks, serve
         self._waiting: deque[ClassQueue] = deque()
         self._running = False
 
     def wait(self, queue: ClassQueue) -> None:
-        """Serve the class no more until its turn comes."""
+        """Keep a queue from being served until its turn comes."""
         if queue.yields:
             return
         queue.yields, queue.held_because = True, YIELDS

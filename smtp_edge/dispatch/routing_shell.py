@@ -47,7 +47,7 @@ log = structlog.get_logger()
 TICK_S = 0.5
 """Time between two updates of backlogs and arrivals; timers and probes are checked at least as often."""
 PUBLISH_PER_LINK_S = 0.0005
-"""Between two advertisements of the links."""
+"""Shortest time between two advertisements of the links, for each link that this node has."""
 ANY_DOMAIN = DomainSettings(name="*")
 NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
 _SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
@@ -62,7 +62,7 @@ _MEASURED = attrgetter(
 
 
 class Advertiser(Protocol):
-    """The part of gossip that is used here."""
+    """The part of the gossip service that publishes this node's state."""
 
     def publish_links(self, links: Sequence[LinkState]) -> None:
         """Advertise this node's links."""
@@ -74,14 +74,14 @@ class Advertiser(Protocol):
 
 
 class Prober(Protocol):
-    """The part of the outbound client that is used here."""
+    """The part of the outbound client that tests hops."""
 
     async def probe(self, target: DeliveryTarget) -> AttemptResult:
         """Test whether the target accepts a session."""
         ...
 
     def forget(self, hop: Hop) -> None:
-        """The hop is down: close its idle connections, and end the transactions there that are not in doubt."""
+        """Close the idle connections to a hop that is down, and end its transactions that are not in doubt."""
         ...
 
 
@@ -89,25 +89,25 @@ class PeerAddresses(Protocol):
     """Finds the target of a hop id."""
 
     def learn(self, snapshot: Snapshot) -> None:
-        """Take the addresses of peers."""
+        """Update the addresses of peers from a gossip snapshot."""
         ...
 
     def find(self, hop_id: str) -> DeliveryTarget | None:
-        """The target of a hop id; None if it is not known here."""
+        """Return the target of a hop id, or None if it is not known here."""
         ...
 
 
 class DeliveryTargets:
-    """Hop ids to targets: smart hosts from the configuration, peers from gossip, MX by domain."""
+    """Finds the targets of hop ids: smart hosts in the configuration, peers by gossip, MX hosts by domain."""
 
     def __init__(self, settings: Settings) -> None:
         self._peers: dict[str, DeliveryTarget] = {}
-        """By hop id, as `_hosts` is."""
+        """The targets of peers, by hop id."""
         self._peer_connections_max = settings.router.window_max
         self.configure(settings)
 
     def configure(self, settings: Settings) -> None:
-        """Replace smart hosts and exchangers; the addresses of peers come from gossip."""
+        """Replace the settings of smart hosts and MX delivery. The addresses of peers are kept."""
         oauth = {section.name: section for section in settings.oauth}
         own = [(host, _host_target(host, oauth.get(host.oauth))) for host in settings.smart_host if not host.elsewhere]
         self._hosts = {target.hop.id: target for _, target in own}
@@ -116,7 +116,7 @@ class DeliveryTargets:
         self._domains = {domain.name: domain for domain in settings.domain}
 
     def limit_recipients(self, known: Mapping[str, RevealedLimits]) -> None:
-        """Put no more recipients into a message than smart hosts take; by hop id."""
+        """Apply the limits on recipients per message that smart hosts have revealed, given by hop id."""
         for hop_id, host in self._hosts.items():
             limits = known.get(hop_id, NO_LIMITS)
             most = min(filter(None, (self._recipients_set.get(hop_id, 0), limits.recipients_max)), default=0)
@@ -124,7 +124,7 @@ class DeliveryTargets:
                 self._hosts[hop_id] = replace(host, recipients_max=most)
 
     def learn(self, snapshot: Snapshot) -> None:
-        """Take the mesh addresses of peers from a snapshot."""
+        """Update the addresses of peers from a gossip snapshot."""
         for node in snapshot.nodes:
             endpoint = Endpoint.find(node.info.mesh_address)
             if endpoint is not None:
@@ -134,7 +134,7 @@ class DeliveryTargets:
                     self._peers[hop.id] = target
 
     def find(self, hop_id: str) -> DeliveryTarget | None:
-        """The target of a hop id; None if it is not known here."""
+        """Return the target of a hop id, or None if it is not known here."""
         return self._hosts.get(hop_id) or self._peers.get(hop_id) or self._find_domain(hop_id)
 
     def _find_domain(self, hop_id: str) -> DeliveryTarget | None:
@@ -179,7 +179,7 @@ def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> Delive
 
 
 class RoutingShell:
-    """Implements `AttemptObserver`; `run` is its timer loop."""
+    """Feeds the routing engine and acts on its changes. Implements `AttemptObserver`; `run` is its timer loop."""
 
     def __init__(
         self,
@@ -212,11 +212,11 @@ class RoutingShell:
         self._probes: set[asyncio.Task[None]] = set()
         self._wakes: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
-        """Classes of which the engine may have a backlog."""
+        """Classes for which the engine may have recorded a backlog."""
         self._has_neighbours = False
         self._ticks_at = 0.0
         self._publish_at, self._published_until = math.inf, -math.inf
-        """When changed links are to be advertised, and until when the last advertisement is young."""
+        """When changed links are to be advertised, and the earliest time for the next advertisement."""
         self._arrivals: dict[str, int] = {}
         """Messages from clients since the last tick, by class."""
         self._planner: asyncio.Task[None] | None = None
@@ -264,11 +264,11 @@ class RoutingShell:
         return AttemptOutcome(hop, result.kind, attempt.began, result.latency_s, size_bytes, False, waiting.key[0])
 
     def free_slots(self, hop: Hop) -> int:
-        """Further transactions that may begin with a hop now."""
+        """Return how many more transactions may begin with the hop now."""
         return self._engine.free_slots(hop, self._now())
 
     def has_alternative(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        """An exit other than this one, that has not refused the delivery, could take it: here, or at another relay."""
+        """Return True if an exit other than `hop`, here or at a peer, is up and has not refused the delivery."""
         tried = (hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable))
         claim = waiting.claim
         return self._engine.has_alternative(claim.delivery.class_id, tried, self._now(), trace=claim.entry.trace)
@@ -287,16 +287,16 @@ class RoutingShell:
         return not tried.issuperset(map(Hop.parse, view.wanted.exits))
 
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
-        """What a hop that refused the delivery at `since` did with the mail of others after it."""
+        """Return how the hop has treated other mail after it refused the delivery at `since`."""
         class_id = waiting.claim.delivery.class_id
         return self._engine.standing(hop, class_id, build_facts(waiting), since, self._now())
 
     def arrived(self, class_id: str) -> None:
-        """A client submitted a message of the class."""
+        """Count a message that a client (not a peer) has submitted."""
         self._arrivals[class_id] = self._arrivals.get(class_id, 0) + 1
 
     def note_backlog(self, class_id: str) -> None:
-        """Tell the engine how much of a class is stored here, for it to compare with what the neighbours have."""
+        """Tell the engine how much mail of a class is here, so that it can compare that with the neighbours."""
         if self._has_neighbours:
             self._told.add(class_id)
             self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
@@ -304,20 +304,20 @@ class RoutingShell:
     # -- gossip --------------------------------------------------------------------------------------------------------
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """The database changed."""
+        """Pass a new state of the gossip database to the engine."""
         self._targets.learn(snapshot)
         self._has_neighbours = len(snapshot.nodes) > 1
         self.act(self._engine.apply(snapshot, self._now()))
 
     def on_session(self, node_id: NodeId, up: bool, reason: str) -> None:
-        """A neighbour appeared or is lost."""
+        """Tell the engine that a gossip session with a neighbour has begun or ended."""
         log.info("gossip.session", peer=node_id, up=up, reason=reason)
         self.act(self._engine.peer_session(node_id, up, self._now()))
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Timers, probes, backlogs; ends by cancellation."""
+        """Handle timers, send probes and advertise backlogs. Runs until cancelled."""
         try:
             while True:
                 if self._now() >= self._ticks_at:
@@ -389,7 +389,7 @@ class RoutingShell:
         self.act(self._engine.record(outcome, "", self._now()))
 
     def _publish(self) -> None:
-        """Advertise the links, if that is due: the more there are, the more changes go out together."""
+        """Advertise the links if that is due. The more links there are, the more changes are sent together."""
         now = self._now()
         if self._advertiser is not None and now >= self._publish_at:
             self._publish_at, self._published_until = math.inf, now + PUBLISH_PER_LINK_S * len(self._engine.edges())
@@ -435,7 +435,7 @@ class RoutingShell:
 
 
 def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:
-    """The outcome of an attempt that failed, or that may show which mail a hop refuses."""
+    """Describe an attempt that failed, or that may show which mail a hop refuses."""
     crowded = result.kind is OutcomeKind.HOP_TEMPFAIL and not result.replies and _is_busy(result.reply)
     telling = result.unclear or crowded or result.recipients_max or result.kind is ACCEPTED
     return AttemptOutcome(
@@ -455,9 +455,9 @@ def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult,
 
 
 def _name_cause(hop: Hop, delivery: QueuedDelivery, result: AttemptResult) -> str:
-    """What may have caused the failure of a session besides the hop: the message, or a mailbox of a domain.
+    """Return what, other than the hop, may have caused a failure: a queue id or a recipient's address.
 
-    Empty if the hop refused the session itself.
+    Returns an empty string if the hop refused the session itself.
     """
     if result.kind is not OutcomeKind.HOP_TEMPFAIL or hop.kind is HopKind.PEER:
         return delivery.queue_id
@@ -469,7 +469,7 @@ def _is_busy(reply: Reply | None) -> bool:
 
 
 def _log_refusal(change: RefusalChange) -> None:
-    """One line when a hop that answers begins to refuse mail, one when it takes it again."""
+    """Log that a reachable hop has begun to refuse mail, or accepts it again."""
     if change.refusing:
         log.warning("route.refusing", next_hop=change.hop.id, class_id=change.class_id, reply=change.reply)
     else:

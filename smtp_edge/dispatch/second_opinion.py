@@ -39,7 +39,10 @@ class Next(enum.Enum):
 def choose_next(
     kind: HopKind, result: AttemptResult, standing: Standing, *, alternative: bool, waited: bool = False
 ) -> Next:
-    """`alternative`: another exit could take it. `waited`: `VERDICT_S` is over."""
+    """Choose what follows a refusal.
+
+    `alternative` says that another exit could take the message, and `waited` that `VERDICT_S` has passed.
+    """
     if not result.unclear or kind is HopKind.PEER:
         return Next.SETTLE
     refuses_others = standing is Standing.REFUSES_OTHERS

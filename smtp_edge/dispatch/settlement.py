@@ -4,9 +4,8 @@ recipient's reply          becomes
 2yz                        relayed (LMTP: delivered), reported where the sender asks and the hop will not do it
 held (a sink on deliver)   HELD, once no other recipient of the delivery remains to be tried
 5yz from a foreign host    failed, reported by a DSN in the same commit; deferred if that host refuses all mail
-                           (second_opinion.py)
-5yz of this node, because  another hop is tried at once; after the second such result for the same hop: failed
-the hop lacks something
+5yz of this node, because  another hop is tried at once; after the second such result for the same hop: failed, or
+the hop lacks something    deferred while the route has an exit that has not been tried
 5yz from a peer            deferred: the peers' configurations may differ for a while, which must not bounce mail
 4yz, none                  tried elsewhere at once if only the hop was at fault, else deferred with back-off
 none, lost after the dot   deferred briefly, and the same peer is tried first (it recognises the transfer)
@@ -61,12 +60,12 @@ EXCEPTIONS_MAX = 5
 """Refused recipients that are named in the history line of an attempt, if others were accepted."""
 REPORT_REFUSED = "this report does not reach its sender"
 UNTOLD = "dropped"
-"""The history event of a message that failed without a report to anyone."""
+"""The history event of a message that failed without a bounce to anyone."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reporting:
-    """The settings of this node that the decision needs."""
+    """The settings that decide when mail is retried and how senders are notified."""
 
     policy: RetryPolicy
     reporter: Reporter
@@ -84,10 +83,10 @@ def plan_settlement(
     rng: random.Random,
     spared: bool = False,
 ) -> Settlement | None:
-    """The settlement of a claim after an attempt; None = keep the claim and ask for another hop at once.
+    """Plan the end of a claim after an attempt. Returns None if another hop is to be tried at once.
 
-    `tries` counts attempts of this claim including this one; `notes` are those of the earlier ones, oldest first.
-    `spared`: the hop refuses all mail, so its refusal bounces none.
+    `tries` counts the unsuccessful attempts of this claim, including this one. `notes` are the history lines of the
+    earlier attempts, oldest first. With `spared`, a permanent refusal defers the delivery instead of bouncing it.
     """
     if result.kind is ACCEPTED and _all_is_said(claim, hop, result):  # nearly always
         delivery, note = claim.delivery, note_of_attempt(hop, result, at)
@@ -136,7 +135,7 @@ def plan_settlement(
 
 
 def _all_is_said(claim: Claim, hop: Hop, result: AttemptResult) -> bool:
-    """The hop has accepted every recipient with one reply, and no sender is to hear of it from this node."""
+    """Return True if the hop has accepted all recipients with one reply, and this node owes no success DSN."""
     recipients, reply = claim.delivery.recipients, result.reply
     if reply is None or not reply.positive or result.replies != (reply,) * len(recipients):
         return False
@@ -146,7 +145,7 @@ def _all_is_said(claim: Claim, hop: Hop, result: AttemptResult) -> bool:
 def _hold_untold_report(
     claim: Claim, state: DeliveryState, reply: str, notes: Sequence[HistoryNote]
 ) -> tuple[DeliveryState, str]:
-    """An undeliverable report of this node is held for the operator, unless it is reported elsewhere."""
+    """Return the state and reply to store: an undeliverable bounce of which nobody is told is held."""
     if state.final and is_report(claim.entry) and UNTOLD in [note.event for note in notes]:
         return DeliveryState.HELD, f"{REPORT_REFUSED}: {reply}"
     return state, reply
@@ -157,7 +156,7 @@ def _held_because(result: AttemptResult) -> str:
 
 
 def _hop_in_doubt(claim: Claim, hop: Hop, result: AttemptResult) -> str:
-    """The hop that may have the message. Later attempts without a reply, or on other hops, do not change it."""
+    """Return the hop that may have the message. Only a reply from that hop ends the doubt."""
     if result.kind is OutcomeKind.IN_DOUBT:
         return hop.id
     before = claim.delivery.in_doubt_hop
@@ -174,9 +173,9 @@ def plan_parking(
     reporting: Reporting,
     at: datetime,
 ) -> Settlement:
-    """Defer a delivery without a next hop; expire it when its lifetime is over.
+    """Plan to defer a delivery that has no next hop, or to expire it if its lifetime is over.
 
-    `for_good`: bounce it with this status instead; empty = do not.
+    If `for_good` is not empty, the delivery bounces with that enhanced status code instead.
     """
     claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     state, action, delayed = DeliveryState.DEFERRED, RecipientAction.FAILED, False
@@ -210,7 +209,7 @@ def plan_parking(
 
 
 def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
-    """A delivery that remains after a hand-over before it was due keeps its next attempt, count and last reply."""
+    """Make a delivery that stays here after an early handover keep its next attempt, count and last reply."""
     if settlement.state is not DeliveryState.DEFERRED:
         return settlement
     delivery = claim.delivery
@@ -220,7 +219,7 @@ def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
 
 
 def note_of_attempt(hop: Hop, result: AttemptResult, at: datetime, recipients: Sequence[Recipient] = ()) -> HistoryNote:
-    """The history line of an attempt. It names the recipients that were refused when others were accepted."""
+    """Build the history line of an attempt. If only some recipients were refused, the line names them."""
     event = "relayed" if result.kind is ACCEPTED else "attempt"
     words: list[str] = [
         result.kind,
@@ -238,7 +237,7 @@ def note_of_attempt(hop: Hop, result: AttemptResult, at: datetime, recipients: S
 
 
 def _exceptions(recipients: Sequence[Recipient], result: AttemptResult) -> list[str]:
-    """The recipients that were refused when others were accepted."""
+    """Describe the recipients that were refused while others were accepted."""
     pairs = zip(recipients, result.replies, strict=False)
     others = [(who, reply) for who, reply in pairs if reply is None or not reply.positive]
     named = [f"; {who.address}: {reply or 'no reply'}" for who, reply in others[:EXCEPTIONS_MAX]]
@@ -249,10 +248,10 @@ def _exceptions(recipients: Sequence[Recipient], result: AttemptResult) -> list[
 def _goes_on_at_once(
     claim: Claim, hop: Hop, result: AttemptResult, tries: int, notes: Sequence[HistoryNote], at: datetime
 ) -> bool:
-    """True if only the hop was at fault, or only this hop cannot take such a message, and others may be tried now."""
+    """Return True if another hop may be tried now, because the hop failed or cannot take such a message."""
     if tries >= MEMORY_ATTEMPTS_MAX or at >= claim.entry.expires_at:
         return False
-    if result.unable and hop.kind is not HopKind.MX:  # all exchangers were tried already
+    if result.unable and hop.kind is not HopKind.MX:  # all MX hosts were tried already
         return all(note.hop != hop.id for note in notes)
     return result.kind in HOP_FAULTS and not any(
         reply is not None and (reply.positive or _is_refusal(hop, reply)) for reply in result.replies
@@ -262,7 +261,7 @@ def _goes_on_at_once(
 def _sort_recipients(
     claim: Claim, hop: Hop, result: AttemptResult, *, spared: bool
 ) -> tuple[list[RecipientResult], list[RecipientResult], tuple[Recipient, ...]]:
-    """The recipients that were relayed, those refused for good, and those that remain."""
+    """Split the recipients into those that were relayed, those that bounce, and those that remain."""
     relayed: list[RecipientResult] = []
     refused: list[RecipientResult] = []
     remaining: list[Recipient] = []
@@ -284,12 +283,12 @@ def _is_refusal(hop: Hop, reply: Reply) -> bool:
 
 
 def _author(result: AttemptResult) -> str:
-    """The host that sent the replies; empty for replies of this node."""
+    """Return the host that sent the replies, or an empty string if this node made them."""
     return "" if result.own_reply or result.reply is None else result.remote
 
 
 def _successes(hop: Hop, result: AttemptResult, accepted: Sequence[Recipient]) -> Sequence[Recipient]:
-    """Recipients whose success this node must report: a hop that supports DSN reports it itself."""
+    """Return the recipients for whom this node may owe a success DSN. A hop that supports DSN sends its own."""
     if result.takes_reports or hop.kind is PEER:
         return ()
     return [recipient for recipient in accepted if recipient.notify is not NOTIFY_DEFAULT]
@@ -308,7 +307,7 @@ def _next_state(
     at: datetime,
     rng: random.Random,
 ) -> tuple[DeliveryState, tuple[Recipient, ...] | None, datetime | None, bool]:
-    """State, recipients that remain (None = unchanged), next attempt, whether a delay DSN is due."""
+    """Return the state, the remaining recipients (None if all), the retry time, and whether to send a delay DSN."""
     if not remaining:
         return (DeliveryState.RELAYED if relayed else DeliveryState.FAILED), None, None, False
     if at >= claim.entry.expires_at:
@@ -330,7 +329,7 @@ def _delay_due(claim: Claim, reporting: Reporting, at: datetime) -> bool:
 def _report(
     claim: Claim, results: Sequence[RecipientResult], reporting: Reporting, at: datetime
 ) -> tuple[tuple[NewEntry, ...], tuple[HistoryNote, ...]]:
-    """One report for all recipients of the decision, and its history lines."""
+    """Build one DSN for all these results, and its history lines. Both are empty if no DSN is due."""
     report = build_dsn(reporting.reporter, claim.entry, results, at=at) if results else None
     if report is not None:
         actions = dict.fromkeys(result.action.value for result in results)

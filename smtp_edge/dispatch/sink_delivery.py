@@ -30,31 +30,31 @@ from smtp_edge.sinks.message.message import Content
 log = structlog.get_logger()
 
 FAILURES_MAX = 10
-"""Attempts that end in an exception of the sink, before the message is held for the operator."""
+"""The message is held for the operator when this many attempts have ended in an exception of the sink."""
 ABSENT = "no such sink is bound to deliver"
 LEFT_OUT = Reply(451, "the rule of the sink leaves this recipient out", "4.3.5")
 
 
 @dataclass(slots=True)
 class DeliveryAnswers:
-    """One for each recipient of a delivery."""
+    """A sink's answer for each recipient of a delivery."""
 
     recipients: tuple[Recipient, ...]
     said: dict[Recipient, Answer] = field(default_factory=dict)
 
     def replies(self) -> tuple[Reply | None, ...]:
-        """The replies in the order of the recipients; None for those that are held."""
+        """Return the replies in the order of the recipients, with None for each recipient that is held."""
         found = (self.said[recipient] for recipient in self.recipients)
         return tuple(None if isinstance(answer, Quarantine) else answer for answer in found)
 
     def held(self) -> tuple[tuple[Recipient, str], ...]:
-        """Recipients whose mail is held for the operator, and why."""
+        """Return the recipients whose mail is held for the operator, each with the reason."""
         pairs = ((recipient, self.said[recipient]) for recipient in self.recipients)
         return tuple((recipient, answer.reason) for recipient, answer in pairs if isinstance(answer, Quarantine))
 
 
 async def deliver(chain: SinkChain, name: str, claim: Claim) -> AttemptResult:
-    """Ask the binding `name` once. MailDataLost."""
+    """Make one attempt to deliver a message by the binding `name`. Raises MailDataLost."""
     chain.hold()
     began = time.monotonic()
     try:
@@ -105,7 +105,7 @@ def _select(binding: Binding, delivery: Delivery) -> tuple[Recipient, ...]:
 def _spread(
     binding: Binding, recipients: Sequence[Recipient], answer: Reply | Sequence[object] | None
 ) -> dict[Recipient, Answer]:
-    """The answer for each recipient. SinkFailure for an invalid one."""
+    """Convert a sink's answer into one answer for each recipient. Raises SinkFailure if it is invalid."""
     try:
         return spread(recipients, answer)
     except ValueError as error:

@@ -1,23 +1,24 @@
 """Cut-through: a message that the next hop accepts while the client still waits is never written to disk.
 
-    begin ─> passing ──relayed in time─────> the client hears 250: the next hop has the message
+    begin ─> passing ──relayed in time─────> the client gets 250: the next hop has the message
                 │                             its history is written later, many messages in one commit
-                ├──refused for all───────────> the client hears the refusal, if `answers_refusals`: no report is sent
+                ├──refused for all───────────> the client gets the refusal, if `answers_refusals`: no bounce is sent
                 ├──timeout, not relayed, reclassified, or the store closes
                 v
-             storing ──committed──────────> the client hears 250: this store has the message, as after `put`
-                └──the disk fails─────────> the message is not here. If the next hop accepts all of it yet, the client
-                                            hears 250, else 4yz; it is answered when the attempt has ended
+             storing ──committed──────────> the client gets 250: this store has the message, as after `put`
+                └──the disk fails─────────> the message is not here. When the attempt has ended, the client gets 250
+                                            if the next hop has accepted all recipients, else 4yz
 
-It saves a commit for each message, and disk space. It costs a client up to `PASS_S` (more for large mail) when the next
-hop is slow. A class that was too slow is paused: its next message is stored at once, after another failure two, then
-four, up to `PAUSE_COUNT_MAX`.
+This saves a commit for each message, and disk space. A client waits up to `PASS_S` longer (more for large mail) if the
+next hop is slow. A class that was too slow is paused: its next message is stored at once, after another failure two,
+then four, up to `PAUSE_COUNT_MAX`.
 
 If the process is killed while a message is passing, the client has no answer and the next hop may have the message. A
 second copy is possible then, as after every lost answer (RFC 1047).
 
-Mail from peers passes if it is certainly no repeat of an earlier transfer (recent_transfers.py). Before a slow exit the
-last relay stores it, and those before it wait `PEER_S` longer for that: the mail is on one disk."""
+Mail from a peer passes only if it is certainly not a repeat of an earlier transfer (`RecentTransfers`). If the exit is
+slow, the last relay stores the message. The relays before it wait `PEER_S` longer, so that only one disk is written.
+"""
 
 from __future__ import annotations
 
@@ -43,25 +44,25 @@ PASS_S, PASS_BYTES_PER_S, PASS_MAX_S = 0.05, 2 * 1024 * 1024, 1.0
 PEER_S = 0.1
 """More time if the next hop is a peer, which waits as long for its own next hop, and then stores the message."""
 EXTENDED_COUNT_MAX = 32
-"""If more messages in a row need that time, the peer is far away or slow, and the class is paused."""
+"""If more messages in a row than this need `PEER_S`, the peer is far away or slow, and the class is paused."""
 PASS_BYTES_MAX = 1024 * 1024
 """Mail up to this size passes from memory; larger mail passes from the file into which it was received."""
 LARGE_BYTES = 64 * 1024
 """Mail data of this size is freed as soon as the next hop has it, smaller data with its history."""
 LOOK_S = 0.005
-"""Shortest time between two looks for messages whose time is up."""
+"""Shortest time between two checks for messages whose time is up."""
 PAUSE_COUNT_MAX = 64
 PAUSED_CLASSES_MAX = 10_000
 HISTORY_S = 0.5
 """Longest delay before the history of relayed messages is written."""
 HISTORY_COUNT_MAX = 256
-"""Messages in one such commit."""
+"""Most messages whose history is written in one commit."""
 UNWRITTEN_COUNT_MAX = 4096
-"""Unwritten histories; with more of them messages are stored first, until the disk has caught up."""
+"""Most unwritten histories. Beyond that, messages are stored first until the disk has caught up."""
 
 
 class CutThroughStage(enum.Enum):
-    """Stages of the diagram above."""
+    """The stages in the diagram of this module's docstring."""
 
     PASSING = enum.auto()
     STORING = enum.auto()
@@ -74,40 +75,40 @@ _PASSING, _OVER = CutThroughStage.PASSING, CutThroughStage.OVER
 
 
 class CutThroughMessage(msgspec.Struct, eq=False):
-    """One message, claimed, in memory only."""
+    """A claimed message that exists only in memory, while its client waits for the reply."""
 
     new: NewEntry
     claims: tuple[Claim, ...]
     accept_token: str
     """The transfer token of a peer, by which a repeat is recognised; empty if a client sent it."""
     ends_at: float
-    """Loop time at which it is stored."""
+    """Loop time at which the message is stored if the next hop has not answered."""
     on_answer: Callable[[bool | StoreError], None] | None = None
     """Gets the `outcome` as soon as there is one."""
     stage: CutThroughStage = _PASSING
     kept: asyncio.Future[None] | None = None
-    """While it is being stored: done once it is, or is refused."""
+    """Set when storing begins; done when the message is stored or the disk has refused it."""
     error: StoreError | None = None
     answers_refusals: bool = False
-    """The client gets a refusal of the next hop, because its sender may be forged and must get no report."""
+    """The client gets a refusal of the next hop, because its sender may be forged and must get no bounce."""
     offered_to: str = ""
-    """The peer to which it is being sent. That is on record only if the message is stored."""
+    """The peer to which the message is being sent. This is written to disk only if the message is stored."""
     extended: bool = False
-    """It has been given `PEER_S`."""
+    """The message has been given the extra `PEER_S`."""
     outcome: bool | StoreError | None = None
     """Set when responsibility has passed from the client: True = to the next hop, False = to the store.
 
     StoreError: the client stays responsible. NextHopRefusal if the next hop refuses the message."""
 
     def tell(self, outcome: bool | StoreError) -> None:
-        """Set the outcome. Only the first call counts."""
+        """Set the outcome and pass it to `on_answer`. Only the first call counts."""
         if self.outcome is None:
             self.outcome = outcome
             if self.on_answer is not None:
                 self.on_answer(outcome)
 
     async def wait(self) -> bool:
-        """Wait for the outcome, in place of `on_answer`. An error is raised."""
+        """Wait for the outcome, in place of `on_answer`. Raises StoreError if the client keeps the message."""
         if self.outcome is None:
             told = asyncio.Event()
             self.on_answer = lambda _outcome: told.set()
@@ -147,7 +148,7 @@ class _Pauses:
         pause.size = pause.left = min(PAUSE_COUNT_MAX, pause.size * 2 or 1)
 
     def note_extended(self, class_id: str) -> None:
-        """A peer has taken a message, but needed `PEER_S`."""
+        """Count a message that a peer accepted only within the extra `PEER_S`."""
         pause = self._find(class_id)
         pause.extended_count += 1
         if pause.extended_count > EXTENDED_COUNT_MAX:
@@ -159,7 +160,7 @@ class _Pauses:
         return self.of.setdefault(class_id, _Pause())
 
     def take(self, class_id: str) -> bool:
-        """Count a message; True if its class is paused."""
+        """Count a message of a class. Returns True if the class is paused, so that the message has to be stored."""
         pause = self.of.get(class_id)
         if pause is None or pause.left == 0:
             return False
@@ -168,7 +169,7 @@ class _Pauses:
 
 
 class CutThrough:
-    """The messages that are passing. `put` stores an entry, claimed; `record` writes history; both raise StoreError."""
+    """Keeps the messages that are being sent before they are stored."""
 
     def __init__(
         self,
@@ -178,8 +179,12 @@ class CutThrough:
         count: Callable[[str, int], None],
         note_offer: Callable[[Key, str], None] = lambda _key, _hop: None,
     ) -> None:
-        """`count` is called with a class and the change of its `count_classes`; `note_offer` with a
-        delivery that is about to be stored, and the peer that may have it already."""
+        """Set up cut-through for one store.
+
+        `put` stores an entry as claimed, and `record` writes the history of relayed messages; both may raise
+        StoreError. `count` is called with a class id and the change of its number in `count_classes`. `note_offer` is
+        called with a delivery that is about to be stored and the peer that may already have it.
+        """
         self._put, self._record, self._clock, self._count = put, record, clock, count
         self._note_offer = note_offer
         self._loop = asyncio.get_running_loop()
@@ -191,7 +196,7 @@ class CutThrough:
         self._unwritten: list[CutThroughResult] = []
         self._being_written = 0
         self.transfers = set[str]()
-        """Tokens of peers' mail of which the disk has no trace yet."""
+        """Tokens of transfers from peers that are not recorded on disk yet."""
         self._history_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -202,11 +207,11 @@ class CutThrough:
         return queue_id in self._open
 
     def count_classes(self) -> Counter[str]:
-        """Passing messages of clients by class. Those of peers still count as the backlog of their senders."""
+        """Count the passing messages of clients by class. Mail of peers counts as the backlog of its sender."""
         return Counter(item.new.deliveries[0].class_id for item in self._open.values() if not item.accept_token)
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
-        """Let a message with one delivery pass; None if it should be stored at once."""
+        """Start cut-through for a message with one delivery. Returns None if it should be stored at once."""
         class_id = new.deliveries[0].class_id
         if self._pauses.take(class_id) or len(self._unwritten) + self._being_written >= UNWRITTEN_COUNT_MAX:
             return None
@@ -222,7 +227,7 @@ class CutThrough:
         return message
 
     def offer(self, queue_id: str, hop: str) -> bool:
-        """A message is being sent to a peer (empty: the peer does not have it). False if it is stored mail."""
+        """Record the peer that may have a message (empty if none). Returns False if the message is not passing."""
         message = self._open.get(queue_id)
         if message is None or message.stage is not _PASSING:
             return False
@@ -230,7 +235,7 @@ class CutThrough:
         return True
 
     def settle_relayed(self, settlement: Settlement) -> bool:
-        """Settle a message that is passing and was relayed; False if it is another one: call `settle`."""
+        """Settle a passing message that was relayed and needs no DSN. Returns False otherwise: call `settle`."""
         message = self._open.get(settlement.queue_id)
         if message is None or message.stage is not _PASSING or settlement.state is not IS_RELAYED or settlement.reports:
             return False
@@ -238,7 +243,7 @@ class CutThrough:
         return True
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Settle what is passing; returns the settlements that concern stored mail."""
+        """Apply the settlements of passing messages, and return those that concern stored mail."""
         left = []
         for settlement in settlements:
             if not await self._settle(settlement):
@@ -246,7 +251,7 @@ class CutThrough:
         return left
 
     async def store(self, queue_ids: Iterable[str]) -> None:
-        """Store those of these messages that are passing. StoreError."""
+        """Store those of these messages that are passing. Raises StoreError."""
         for queue_id in queue_ids:
             message = self._store_if_passing(queue_id)
             if message is not None:
@@ -256,7 +261,7 @@ class CutThrough:
                     raise message.error
 
     async def write_down(self, accept_token: str) -> None:
-        """A transfer has come again: have on disk what shows it."""
+        """Write everything about this transfer to disk, so that a repeat of it can be recognised there."""
         await self.store([key for key, message in self._open.items() if message.accept_token == accept_token])
         await self.write_history()
 
@@ -266,7 +271,7 @@ class CutThrough:
         await asyncio.gather(*self._tasks)
 
     async def close(self) -> None:
-        """Store what is passing and write all history."""
+        """Store all passing messages and write all history."""
         if self._timer is not None:
             self._timer.cancel()
         for message in list(self._open.values()):
@@ -279,7 +284,7 @@ class CutThrough:
     # -- private -------------------------------------------------------------------------------------------------------
 
     async def _settle(self, settlement: Settlement) -> bool:
-        """True if the settlement was handled here; False if it is about stored mail."""
+        """Apply one settlement. Returns False if it concerns stored mail."""
         message = self._open.get(settlement.queue_id)
         if message is None:
             return False
@@ -403,7 +408,7 @@ class CutThrough:
 
 
 def _without_large_body(new: NewEntry) -> NewEntry:
-    """The entry without large mail data: the unwritten history keeps it for a while."""
+    """Return the entry without its inline mail data, which the unwritten history would keep in memory."""
     data = new.entry.data
     if data.inline is None:
         return new
