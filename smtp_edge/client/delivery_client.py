@@ -44,6 +44,8 @@ from smtp_edge.client.transaction.result import TransactionProgress, merge
 from smtp_edge.client.transaction.stream_sender import JUST_ANSWERED_S, PeerStreams
 from smtp_edge.config.settings import OutboundSettings
 from smtp_edge.reply import Reply
+from smtp_edge.runtime.breadcrumbs import working_on
+from smtp_edge.runtime.content_thread import run_in_content_thread
 from smtp_edge.smtp.conversion import CannotConvert
 
 log = structlog.get_logger()
@@ -204,7 +206,7 @@ class DeliveryClient:
                 break
             assert result.reply is not None
             try:
-                converted = await asyncio.to_thread(convert_job, job, result.reply)
+                converted = await working_on(job.queue_id, run_in_content_thread(convert_job, job, result.reply))
             except CannotConvert as error:
                 return replace(result, reason=f"{result.reason}; {error}")
             if converted is None:

@@ -26,6 +26,7 @@ from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.retry_lanes import RetryLanes
 from smtp_edge.dispatch.sink_delivery import deliver
 from smtp_edge.envelope import Transfer
+from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.runtime.end_of_turn import Batch
 from smtp_edge.runtime.logs import record_writer
 
@@ -97,7 +98,7 @@ class Attempts:
 
     async def _deliver(self, waiting: WaitingDelivery, sink: str, on_result: OnResult) -> None:
         try:
-            result = await deliver(self._context.configuration.sinks, sink, waiting.claim)
+            result = await working_on(waiting.key[0], deliver(self._context.configuration.sinks, sink, waiting.claim))
         except Exception as error:
             on_result(error)
         else:

@@ -26,6 +26,7 @@ from smtp_edge.dsn import complete_bounces, is_report
 from smtp_edge.queue.classify import Classifier
 from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, NewEntry, Reclassification, Settlement
 from smtp_edge.queue.store import StoreError
+from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
 from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
@@ -111,7 +112,7 @@ class ClaimCommitter:
 
         async def run() -> None:
             try:
-                await work
+                await working_on(waiting.key[0], work)
             except Exception as error:
                 self.fail(waiting, error, attempt)
 

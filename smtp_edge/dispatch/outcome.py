@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import structlog
 
-from router.decision import CANCELLED, MX
+from router.decision import ACCEPTED, CANCELLED, MX
 from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.context import Context
@@ -19,6 +20,7 @@ from smtp_edge.dispatch.second_opinion import VERDICT_S, Next, choose_next
 from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX, keep_schedule, note_of_attempt, plan_settlement
 from smtp_edge.queue.entry import DeliveryState, Settlement
 from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.runtime.breadcrumbs import call_for
 from smtp_edge.sinks.api import Unreachable
 
 log = structlog.get_logger()
@@ -41,7 +43,10 @@ class Outcomes:
         settled = []
         for attempt in attempts:
             try:
-                settlement = self._decide(attempt, last, waited_since)
+                if attempt.result.kind is ACCEPTED:
+                    settlement = self._decide(attempt, last, waited_since)
+                else:  # this may build a bounce from the message's header and the remote's reply
+                    settlement = call_for(attempt.waiting.key[0], partial(self._decide, attempt, last, waited_since))
             except MailDataLost as error:  # the next claim sets the message aside if it is damaged
                 log.error("queue.mail_data_lost", queue_id=attempt.waiting.key[0], reason=str(error))
                 self._committer.park(attempt.waiting, Unreachable(str(error)))

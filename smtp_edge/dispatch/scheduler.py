@@ -35,6 +35,7 @@ from smtp_edge.dispatch.retry_lanes import YIELDS, RetryTurns, is_deferral
 from smtp_edge.dispatch.running_expansions import RunningExpansions
 from smtp_edge.dispatch.settlement import note_of_attempt
 from smtp_edge.queue.classify import EXPANSION, REFUSED
+from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import Route, RouteRequest, Unreachable
 
 HEADS_SCANNED_MAX = 8
@@ -116,7 +117,7 @@ class Scheduler:
         with contextlib.suppress(StopIteration):
             while True:
                 try:
-                    answer = await self._context.configuration.sinks.route(request)
+                    answer = await working_on(request.queue_id, self._context.configuration.sinks.route(request))
                 except Exception as error:
                     request = scan.throw(error)
                 else:

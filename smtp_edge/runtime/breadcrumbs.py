@@ -121,6 +121,12 @@ async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
         _job.set(outer)
 
 
+def call_for(queue_id: str, work: Callable[[], T]) -> T:
+    """Call `work` on the event loop, and blame this message if the process ends meanwhile."""
+    breadcrumbs = asyncio.get_running_loop().get_task_factory()
+    return breadcrumbs.call(LOOP_SLOT, queue_id, work) if isinstance(breadcrumbs, Breadcrumbs) else work()
+
+
 class MarkingExecutor(ThreadPoolExecutor):
     """A thread pool whose jobs count as work on the message of the task that submits them."""
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome, Sink
 from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
@@ -51,7 +52,8 @@ class Reports:
             await self._news.wait()
             self._news.clear()
             while self._waiting:
-                await self._tell(self._waiting.popleft())
+                report = self._waiting.popleft()
+                await working_on("" if isinstance(report, LinkOutcome) else report.queue_id, self._tell(report))
 
     async def _tell(self, report: Report) -> None:
         chain = self._chain()

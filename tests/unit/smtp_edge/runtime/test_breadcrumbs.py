@@ -13,7 +13,7 @@ PROCESS = """
 import asyncio, os, re, resource, signal, sys, threading, uvloop
 from pathlib import Path
 from smtp_edge.runtime import busy_loop
-from smtp_edge.runtime.breadcrumbs import Breadcrumbs, working_on
+from smtp_edge.runtime.breadcrumbs import Breadcrumbs, call_for, working_on
 from smtp_edge.runtime.content_thread import run_in_content_thread
 
 def kill(): os.kill(os.getpid(), signal.SIGKILL)
@@ -54,11 +54,21 @@ uvloop.run(main())
         ("await asyncio.gather(kill_in_task())", -9, "SUSPECT"),
         ("await run_in_content_thread(kill)", -9, "SUSPECT"),
         ("await asyncio.to_thread(os.abort)", -6, "SUSPECT"),
+        ("call_for('INNER', kill)", -9, "INNER"),
         ("await hang()", EXIT_HUNG, "SUSPECT"),
         ("asyncio.get_running_loop().call_soon(kill); await wait()", -9, ""),
         ("return asyncio.create_task(outlive(over))", -9, ""),
     ],
-    ids=["loop", "its task", "content thread", "fatal signal in a thread", "hang", "all wait", "work that outlives"],
+    ids=[
+        "loop",
+        "its task",
+        "content thread",
+        "fatal signal in a thread",
+        "call",
+        "hang",
+        "all wait",
+        "work that outlives",
+    ],
 )
 def test_only_the_message_that_was_computed_for_is_blamed(tmp_path: Path, work: str, code: int, culprit: str) -> None:
     command = [sys.executable, "-c", PROCESS.format(work=work), str(tmp_path)]

@@ -1,0 +1,69 @@
+"""A message that ends the node at each start is held; mail that was only in flight at the time is delivered."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+from smtp_edge.demo.cluster import Cluster
+from smtp_edge.sinks.api import Delivery, Reply, Sink
+from tests.closed_port import closed_port
+from tests.e2e.one_relay import send
+from tests.e2e.scene import wait_until
+from tests.e2e.test_drain import list_deliveries, smtpmesh
+
+EXIT = """
+[[sink]]
+use = "tests.e2e.test_crashing_mail:Fragile"
+name = "fragile"
+[[smart_host]]
+name = "fragile"
+sink = "fragile"
+[[route]]
+name = "fragile"
+domains = ["*"]
+via = ["fragile"]
+[queue]
+cut_through = false
+"""
+
+
+class Fragile(Sink):
+    """Is steered by files in its folder: `armed` lets poison end the process, and `open` lets other mail finish."""
+
+    async def deliver(self, delivery: Delivery) -> list[Reply]:
+        folder, poison = self.node.data_dir, b"poison" in await delivery.read()
+        while not (folder / "open").exists():
+            if poison and (folder / "armed").exists():
+                os._exit(9)
+            await asyncio.sleep(0.05)
+        (folder / ("poison" if poison else "innocent")).touch()
+        return [Reply(250, "stored", "2.0.0")]
+
+
+def test_poison_is_held_after_three_crashes_and_innocent_mail_is_delivered(folder: Path) -> None:
+    with Cluster(folder, relays=("A",), hosts=(), external={"k": closed_port()}) as cluster:
+        relay = cluster.relays["relay A"]
+        text = relay.config.read_text()
+        relay.config.write_text(text[: text.index("[[smart_host]]")] + EXIT)
+        cluster.start()
+        assert [send(relay, b"Subject: %s\r\n\r\n" % word)[0] for word in (b"innocent", b"poison")] == [250, 250]
+        steering = relay.data_dir / "sinks" / "fragile"
+        wait_until(steering.exists, 30, "the sink has begun")
+        (steering / "armed").touch()
+        for _ in range(3):
+            assert relay.server.process.wait(90) == 9
+            relay.server.spawn()
+        cluster.wait_relay(relay)
+        (steering / "open").touch()
+        wait_until((steering / "innocent").exists, 30, "innocent mail is delivered")
+        (held,) = list_deliveries(relay, "--state", "held")
+        health = smtpmesh(relay, "health")
+        assert health.returncode == 2
+        assert f"{held['queue_id']} is held: the node crashed or hung 3 times" in health.stdout
+        assert "crashed or hung" in smtpmesh(relay, "why", held["queue_id"]).stdout
+
+        assert smtpmesh(relay, "queue", "release", held["queue_id"]).returncode == 0
+        wait_until((steering / "poison").exists, 30, "released mail is delivered")
+        wait_until(lambda: smtpmesh(relay, "health").returncode == 0, 30, "health is OK again")
