@@ -86,7 +86,6 @@ class ChangeReports:
 log = structlog.get_logger()
 
 SAVE_S = 10.0
-AFTER_BUG_S = 1.0
 WAITING_PER_CLASS_S = 0.006
 """How long a count of the waiting mail is reused, for each class: a minute for ten thousand classes."""
 WAITING_S = 5.0
@@ -179,8 +178,11 @@ class GossipService:
 
     # -- life ----------------------------------------------------------------------------------------------------------
 
-    async def start(self) -> str:
-        """Start listening and dialling, and return the bound host:port. Raises GossipError if it cannot be bound."""
+    async def start(self, *, run_timer: bool = True) -> str:
+        """Start listening and dialling, and return the bound host:port. Raises GossipError if it cannot be bound.
+
+        A caller that supervises its tasks passes `run_timer=False`, and runs `run_timer` itself until `stop`.
+        """
         credentials = ServerCertificates(self._identity).credentials()
         self._server = grpc.aio.server(options=OPTIONS)
         pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
@@ -195,7 +197,8 @@ class GossipService:
         await self._server.start()
         self._save(self._encode_state())
         self._bound = f"{host}:{port}"
-        self._timer = asyncio.create_task(self._run())
+        if run_timer:
+            self._timer = asyncio.create_task(self.run_timer())
         return self._bound
 
     async def stop(self) -> None:
@@ -304,13 +307,10 @@ class GossipService:
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 
-    async def _run(self) -> None:
+    async def run_timer(self) -> None:
+        """Send heartbeats, dial and save the state, until cancelled. Without this the node falls silent."""
         while True:
-            try:
-                await self._run_once()
-            except Exception:  # without the timer this node would fall silent
-                log.exception("gossip.bug", task="timer")
-                await asyncio.sleep(AFTER_BUG_S)
+            await self._run_once()
 
     async def _run_once(self) -> None:
         now = time.monotonic()

@@ -41,7 +41,7 @@ class LearnedLimitsFile:
         """Apply the engine's current limits, and save them in the background."""
         self._apply(self._engine.limits.known())
         self._again = True
-        if self._writing is None:
+        if self._writing is None or self._writing.done():
             self._writing = asyncio.create_task(self._write())
 
     async def _write(self) -> None:
@@ -51,7 +51,6 @@ class LearnedLimitsFile:
                 await asyncio.to_thread(save_limits, self._path, self._engine.limits.known())
             except OSError as error:
                 log.warning("limits.not_kept", path=str(self._path), reason=str(error))
-        self._writing = None
 
 
 def load_limits(path: Path) -> dict[str, RevealedLimits]:

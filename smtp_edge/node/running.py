@@ -78,6 +78,8 @@ class Node:
         )
         self._crashing = CrashingMail(settings.node.data_dir, parts.store, parts.queue_commands, parts.problems)
         self._background = BackgroundTasks()
+        self._gossip_timer = BackgroundTasks()
+        """Stopped after the other tasks, because copies need gossip until their end."""
         self._health_updates: set[asyncio.Task[None]] = set()
 
     def _build_metrics(self, listen: str) -> MetricsServer:
@@ -109,7 +111,8 @@ class Node:
         await blame_async("sink", parts.sinks.start(parts.build_services))
         await parts.outbound.start()
         addresses["mesh"] = await blame_async("mesh.listen", parts.inbound.start_mesh())
-        addresses["gossip"] = await blame_async("gossip.listen", parts.gossip.start())
+        addresses["gossip"] = await blame_async("gossip.listen", parts.gossip.start(run_timer=False))
+        self._gossip_timer.start("gossip", parts.gossip.run_timer)
         revocations = blame(
             "cluster.revocations", lambda: load_revocations(settings.cluster.revocations_folder, parts.identity)
         )
@@ -175,6 +178,7 @@ class Node:
         await parts.memos.write()
         await self._copies.stop()
         await self._takeovers.doubts.stop()
+        await self._gossip_timer.stop()
         await parts.gossip.stop()
         await self._copies.keeper.close()
         await self._admin.stop()

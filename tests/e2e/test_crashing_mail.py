@@ -20,10 +20,6 @@ name = "fragile"
 [[smart_host]]
 name = "fragile"
 sink = "fragile"
-[[route]]
-name = "fragile"
-domains = ["*"]
-via = ["fragile"]
 [queue]
 cut_through = false
 """
@@ -46,7 +42,7 @@ def test_poison_is_held_after_three_crashes_and_innocent_mail_is_delivered(folde
     with Cluster(folder, relays=("A",), hosts=(), external={"k": closed_port()}) as cluster:
         relay = cluster.relays["relay A"]
         text = relay.config.read_text()
-        relay.config.write_text(text[: text.index("[[smart_host]]")] + EXIT)
+        relay.config.write_text(text.replace('via = ["k"]', 'via = ["fragile"]') + EXIT)
         cluster.start()
         assert [send(relay, b"Subject: %s\r\n\r\n" % word)[0] for word in (b"innocent", b"poison")] == [250, 250]
         steering = relay.data_dir / "sinks" / "fragile"

@@ -33,6 +33,7 @@ from smtp_edge.client.tls.mta_sts import (
     parse_record,
     unpack,
 )
+from smtp_edge.runtime.background import BackgroundTasks
 
 log = structlog.get_logger()
 
@@ -80,7 +81,7 @@ class MtaStsCache:
         self._learning: dict[str, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(LEARNING_MAX)
         self._saving: asyncio.Task[None] | None = None
-        self._refreshing: asyncio.Task[None] | None = None
+        self._background = BackgroundTasks()
 
     def configure(self, resolver: Resolver, fetcher: PolicyFetcher, *, policies_max: int, wait_s: float) -> None:
         """Replace resolver and fetcher; known policies are kept."""
@@ -97,11 +98,12 @@ class MtaStsCache:
             pass
         except (OSError, ValueError) as error:
             log.error("mta_sts.file_unreadable", path=str(self._path), reason=str(error))
-        self._refreshing = asyncio.create_task(self._refresh_loop())
+        self._background.start("MTA-STS refresh", self._refresh_loop)
 
     async def close(self) -> None:
         """Cancel the running fetches and save unsaved changes."""
-        tasks = [*self._learning.values(), *(task for task in (self._refreshing, self._saving) if task is not None)]
+        await self._background.stop()
+        tasks = [*self._learning.values(), *([self._saving] if self._saving is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

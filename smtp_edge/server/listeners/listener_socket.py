@@ -23,6 +23,7 @@ import structlog
 from smtp_edge.config.listener_settings import LimitsSettings
 from smtp_edge.config.networks import Networks
 from smtp_edge.reply import Reply
+from smtp_edge.runtime.background import BackgroundTasks
 from smtp_edge.runtime.descriptors import find_client_limit
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.listeners.listen_address import listen_on
@@ -98,7 +99,8 @@ class ListenerSocket:
         self._client_limits = ClientLimits(LimitsSettings(), connections_max=0, connections_per_client_max=0)
         self._sessions: dict[SmtpSession, CountedConnection] = {}
         self._socket: socket.socket | None = None
-        self._loops: list[asyncio.Task[None]] = []
+        self._background = BackgroundTasks()
+        self._rests: list[asyncio.Task[None]] = []
         self._pending: dict[asyncio.Task[None], tuple[float, SocketOptions]] = {}
         """Connections without a session yet, oldest first, with the time of their arrival and their options."""
         self._drained = False
@@ -133,17 +135,18 @@ class ListenerSocket:
     async def serve(self) -> None:
         """Accept connections, including those that arrived since `bind`."""
         assert self._socket is not None
-        self._loops.append(asyncio.create_task(self._check_sessions()))
+        self._background.start("session timeouts", self._check_sessions)
         self._watch_socket()
 
     async def pause(self) -> None:
         """Stop accepting until `serve` is called. New connections wait in the kernel's backlog."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
-        loops, self._loops = self._loops, []
-        for task in loops:
+        rests, self._rests = self._rests, []
+        for task in rests:
             task.cancel()
-        await asyncio.gather(*loops, return_exceptions=True)
+        await self._background.stop()
+        await asyncio.gather(*rests, return_exceptions=True)
 
     async def release(self) -> None:
         """Stop accepting and release the address. `bind` and `serve` take it again."""
@@ -160,7 +163,7 @@ class ListenerSocket:
         await self.pause()
         self._take_waiting()
         await self.release()
-        self._loops.append(asyncio.get_running_loop().create_task(self._check_sessions()))
+        self._background.start("session timeouts", self._check_sessions)
 
     def _take_waiting(self) -> None:
         """Accept what is in the kernel's backlog, which would be reset when the socket is closed."""
@@ -180,7 +183,7 @@ class ListenerSocket:
     async def stop(self, grace_s: float) -> None:
         """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
         await self.release()
-        self._loops.append(asyncio.get_running_loop().create_task(self._check_sessions()))
+        self._background.start("session timeouts", self._check_sessions)
         for caller in list(self._pending):
             caller.cancel()
         for session in list(self._sessions):
@@ -280,7 +283,7 @@ class ListenerSocket:
             self._watch_socket()
 
         asyncio.get_running_loop().remove_reader(listening)
-        self._loops = [*(task for task in self._loops if not task.done()), asyncio.create_task(rest())]
+        self._rests = [*(task for task in self._rests if not task.done()), asyncio.create_task(rest())]
 
     def _admit(self, accepted: socket.socket, address: str) -> None:
         task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self._options))

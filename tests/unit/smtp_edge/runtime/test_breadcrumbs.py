@@ -63,7 +63,7 @@ uvloop.run(main())
         "loop",
         "its task",
         "content thread",
-        "fatal signal in a thread",
+        "thread aborts",
         "call",
         "hang",
         "all wait",
