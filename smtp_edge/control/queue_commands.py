@@ -30,10 +30,10 @@ from smtp_edge.queue.store import MessageStore
 log = structlog.get_logger()
 
 PAGE = 500
-"""Deliveries changed in one call."""
+"""Most deliveries that are changed in one call."""
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 0.05
-"""Before the next round: a delivery that was just claimed takes a moment to appear in memory."""
+"""Pause before the next round, because a delivery that was just claimed takes a moment to appear in memory."""
 DAMAGED_ACTIONS = {OrderAction.RETRY, OrderAction.RELEASE, OrderAction.REMOVE}
 """Orders for deliveries that cannot be read; these must be named by their ids."""
 STOPPING_ACTIONS = {OrderAction.HOLD, OrderAction.BOUNCE, OrderAction.REMOVE}
@@ -68,9 +68,9 @@ class QueueOrder:
     by: str
     reason: str = ""
     class_id: str = ""
-    """Of a move to another class."""
+    """The target of a move to another class."""
     hop: str = ""
-    """Of a move to a peer: its hop id."""
+    """The hop id of the peer, for a move to a peer."""
     all: bool = False
     """Confirms that an empty selection means every delivery."""
     dry_run: bool = False
@@ -92,7 +92,7 @@ class QueueCommands:
         self._on_late = on_late
 
     async def carry_out(self, order: QueueOrder, after: SearchPosition = FIRST) -> QueueOrderResult:
-        """One page of an order. QueueOrderError, StoreError."""
+        """Apply an order to one page of the selected deliveries. Raises QueueOrderError or StoreError."""
         if order.selection.everything and not order.all:
             kinds = "ids, a class, a domain, a sender, a state, an age, or all"
             raise QueueOrderError(f"select deliveries: {kinds}")
@@ -129,7 +129,7 @@ class QueueCommands:
         return QueueOrderResult(tuple(changed), under_way=len(todo), unfit=unfit)
 
     async def _change_once(self, order: QueueOrder, claims: Sequence[Claim]) -> list[Key]:
-        """The deliveries that could be changed."""
+        """Try the order once, and return the keys of the deliveries that were changed."""
         transition = QueueTransition(order.action, order.by, self._clock(), order.reason, order.class_id)
         taken, reporting = self._take_out(claims), self.reporting
         try:
@@ -156,12 +156,12 @@ class QueueCommands:
         return changed
 
     def _take_out(self, claims: Sequence[Claim]) -> dict[Key, WaitingDelivery]:
-        """Take those that wait in memory out of it, so that no attempt begins."""
+        """Take the deliveries that wait in memory away from the dispatcher, so that no attempt begins."""
         wanted = {_key(claim) for claim in claims}
         return {waiting.key: waiting for waiting in self._dispatcher.take_out(lambda claim: _key(claim) in wanted)}
 
     async def _find_again(self, order: QueueOrder, todo: Sequence[Claim], changed: Sequence[Key]) -> list[Claim]:
-        """The deliveries that changed meanwhile, as they are now; without finished ones."""
+        """Read again the deliveries that could not be changed, leaving out those that have finished."""
         left = {_key(claim) for claim in todo} - set(changed)
         if not left:
             return []
@@ -170,7 +170,7 @@ class QueueCommands:
         return [claim for claim in page.found if _key(claim) in left]
 
     async def _change_damaged(self, order: QueueOrder) -> int:
-        """Deliveries that cannot be read are found only by their ids."""
+        """Apply the order to unreadable deliveries, which only their ids can select, and return their number."""
         ids = order.selection.queue_ids
         if not ids:
             return 0
@@ -186,7 +186,10 @@ class QueueCommands:
 
     @staticmethod
     def _fits(order: QueueOrder, claim: Claim) -> bool:
-        """To a peer goes only mail that is not held, has not passed it before, and is not in doubt elsewhere."""
+        """Return True if the order applies to this delivery.
+
+        A peer gets only mail that is not held, has not passed that peer before, and is not in doubt at another hop.
+        """
         if not order.hop:
             return claim.delivery.state in APPLIES_TO[order.action]
         delivery, node_id = claim.delivery, order.hop.partition(":")[2]

@@ -1,4 +1,4 @@
-"""What keeps a node from starting, as one error that names the configuration key at fault."""
+"""Turns whatever keeps a node from starting into one error that names the configuration key at fault."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ START_ERRORS = (
 
 
 class NodeError(Exception):
-    """The node cannot start; `str()` names the configuration key at fault and says how to mend it."""
+    """The node cannot start. `str()` names the configuration key at fault and says how to fix it."""
 
 
 def blame(key: str, build: Callable[[], T]) -> T:
-    """The result of `build`; its errors become a NodeError about this configuration key."""
+    """Call `build`, and turn its `START_ERRORS` into a NodeError about this configuration key."""
     try:
         return build()
     except START_ERRORS as error:
@@ -45,7 +45,7 @@ def blame(key: str, build: Callable[[], T]) -> T:
 
 
 async def blame_async(key: str, work: Awaitable[T]) -> T:
-    """The result of `work`; its errors become a NodeError about this configuration key."""
+    """Await `work`, and turn its `START_ERRORS` into a NodeError about this configuration key."""
     try:
         return await work
     except START_ERRORS as error:
@@ -53,7 +53,7 @@ async def blame_async(key: str, work: Awaitable[T]) -> T:
 
 
 def describe(error: Exception) -> str:
-    """The error in words, with the file's name where the operating system reports one."""
+    """Describe an error in words, with the file's name if the operating system reports one."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return str(error)

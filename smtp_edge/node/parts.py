@@ -65,12 +65,12 @@ class Reactions:
     """What the whole node does when one of its parts reports a change."""
 
     on_overload: Callable[[Overload], None]
-    """The node can take more or less mail than before."""
+    """Called when the amount of mail that the node can accept has changed."""
     on_drain: Callable[[bool], Awaitable[None]]
-    """The operator began (True) or ended a drain of this node."""
+    """Called when the operator begins (True) or ends a drain of this node."""
     on_gossip_event: Callable[[GossipEvent], None]
     add_calls: Callable[[grpc.aio.Server], None]
-    """Adds further calls of members to the gossip listener."""
+    """Adds further gRPC services for members to the gossip listener."""
 
 
 class NodeParts:
@@ -227,13 +227,13 @@ class NodeParts:
         )
 
     def _reclassify(self) -> None:
-        """Mail was stored by routes that have changed meanwhile."""
+        """Reclassify mail that was stored under routes which have changed since."""
         self.reclassifier.begin()
 
     # -- built again when the configuration changes --------------------------------------------------------------------
 
     def build_reporting(self) -> Reporting:
-        """When to try again, and how senders are informed."""
+        """Build the retry policy and the settings for bounces from the current configuration."""
         settings, queue = self.settings, self.settings.queue
         return Reporting(
             policy=RetryPolicy.from_settings(queue),
@@ -249,14 +249,14 @@ class NodeParts:
         )
 
     def build_sinks(self, settings: Settings) -> SinkChain:
-        """The sinks of a configuration, and the mesh's own router as the last one. SinkError."""
+        """Build the chain of a configuration's sinks, with the mesh's own router as the last one. Raises SinkError."""
         bindings = load_bindings(settings.sink)
         check_exits(bindings, settings.smart_host)
         check_alone(bindings, self.worker.count)
         return SinkChain([*bindings, Binding("mesh", self._mesh_router)], rank=self._mesh_router.rank)
 
     def build_services(self, name: str) -> Services:
-        """What the sink with this binding may ask of the node."""
+        """Build the services that the node offers to the sink with this name."""
         return Services(
             name,
             self.identity.node_id,
@@ -290,13 +290,13 @@ class NodeParts:
         )
 
     def advertise_load(self) -> None:
-        """Publish the node's record and how much mail it can take; before gossip has started: nothing."""
+        """Publish the node's record and how much mail it can accept. Does nothing before gossip has started."""
         if "gossip" in self.addresses:
             self.advertise()
             self.gossip.publish_load(self.engine.load(time.monotonic()))
 
     def publish_order(self, text: str) -> None:
-        """Show what an operator ordered to everybody who watches events."""
+        """Show an operator's order in `smtpmesh monitor`."""
         self.events.publish(GossipEvent(EventKind.ORDER, self.identity.node_id, text))
 
 

@@ -33,11 +33,14 @@ log = structlog.get_logger()
 
 ONLY_WORKER = Worker()
 GC_THRESHOLDS = (20_000, 20, 50)
-"""For `gc.set_threshold`: Python's own first value, 700, costs a sixteenth of the processor time."""
+"""Arguments for `gc.set_threshold`.
+
+With Python's default of 700, collecting costs a sixteenth of the processor time.
+"""
 STOP_MAX_S = 72.0
-"""For the whole stop. A process that hangs for longer prints where each of its threads is, and ends as if killed."""
+"""Time limit for stopping. After it, the process prints the stack of each thread and ends as if killed."""
 EMPTY_CHECK_S = 1.0
-"""Between two looks whether a retiring worker still holds mail."""
+"""Time between two checks whether a retiring worker still holds mail."""
 
 EXIT_DONE = 0
 EXIT_TRY_AGAIN = 75
@@ -45,7 +48,7 @@ EXIT_BAD_CONFIGURATION = 78
 
 
 def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER) -> int:
-    """Run a node, or one worker of it with that worker's settings, until SIGTERM or SIGINT; the exit code.
+    """Run a node or one of its workers until SIGTERM or SIGINT, and return the exit code.
 
     A retiring worker ends when it holds no more mail.
     """
@@ -65,7 +68,7 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
 
 
 def _run_loop(main: Coroutine[None, None, int]) -> int:
-    """On uvloop where it is installed, else on asyncio: the behaviour is the same."""
+    """Run `main` on uvloop if that is installed, and on asyncio's own loop otherwise."""
     try:
         import uvloop
     except ImportError:
@@ -100,14 +103,15 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
 
 
 def describe(view: NodeView) -> str:
-    """One line for `systemctl status`."""
+    """Return the status line that `systemctl status` shows."""
     counters, overload = view.counters, view.overload.pressure
     state = "drains" if view.overrides.draining else f"takes no mail: {overload}" if overload.overloaded else "serves"
     return f"{state}; {counters.accepted} messages accepted, {counters.relayed} deliveries made"
 
 
 def _tune_garbage_collector() -> None:
-    """Exempt what is there now, and lives as long as the node. Then collect rarely: messages hardly form cycles."""
+    """Exempt all existing objects, which live as long as the node, and collect rarely, since messages form few cycles.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -115,7 +119,7 @@ def _tune_garbage_collector() -> None:
 
 
 async def _wait_empty(node: Node, stop: asyncio.Event) -> None:
-    """Wait until the node holds no mail, or must stop."""
+    """Wait until the node holds no mail, or until `stop` is set."""
     while not stop.is_set():
         progress = await read_progress(node.view, datetime.now(UTC))
         if progress.done:

@@ -1,4 +1,4 @@
-"""Gives a running node another configuration, whole or not at all, while mail goes on."""
+"""Applies a new configuration to a running node, completely or not at all, without interrupting mail."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Reconfiguration:
     def __init__(self, parts: NodeParts) -> None:
         self._parts = parts
         self._retiring: set[asyncio.Task[None]] = set()
-        """Sinks of earlier configurations, until their last answer."""
+        """The tasks that stop the sinks of earlier configurations after their last answer."""
 
     @property
     def settings(self) -> Settings:
@@ -32,11 +32,12 @@ class Reconfiguration:
         return self._parts.settings
 
     async def reconfigure(self, settings: Settings) -> int:
-        """Use other settings, and read the files that they name again. ReloadError: nothing has changed.
+        """Apply new settings, and read the files that they name again. Raises ReloadError, and then nothing has
+        changed.
 
-        What can fail and what takes time comes first: files are read, addresses are bound. Then all parts change in one
-        step of the event loop. Sessions and attempts under way keep the settings that they began with; the number of
-        such client sessions comes back.
+        The steps that can fail or take time come first: reading files and binding addresses. Then all parts change in
+        one step of the event loop. Running sessions and attempts keep the settings that they began with. Return the
+        number of such client sessions.
         """
         parts = self._parts
         async with AsyncExitStack() as undo:
@@ -68,11 +69,11 @@ class Reconfiguration:
         return stale
 
     async def wait_retired(self) -> None:
-        """Until every sink of an earlier configuration has stopped."""
+        """Wait until every sink of an earlier configuration has stopped."""
         await asyncio.gather(*self._retiring)
 
     async def _prepare_sinks(self, settings: Settings, undo: AsyncExitStack) -> SinkChain:
-        """The running sinks if their settings are the same, else new ones, started. SinkError."""
+        """Return the running sinks if their settings are unchanged, and otherwise start new ones. Raises SinkError."""
         parts = self._parts
         if settings.sink == parts.settings.sink:
             return parts.sinks
@@ -82,7 +83,7 @@ class Reconfiguration:
         return sinks
 
     def _exchange_sinks(self, sinks: SinkChain) -> None:
-        """Waiting mail is put to the new sinks; questions that are under way are answered by the old ones."""
+        """Route waiting mail by the new sinks. The old sinks still answer the questions that they have been asked."""
         parts = self._parts
         if sinks is parts.sinks:
             return
@@ -94,7 +95,7 @@ class Reconfiguration:
         task.add_done_callback(self._retiring.discard)
 
     def _switch(self, settings: Settings, hostname: str) -> bool:
-        """Change every part but the listeners, in one step. True if mail may take other routes now."""
+        """Change every part except the listeners, in one step. Return True if mail may take other routes now."""
         parts = self._parts
         before, parts.settings, queue = parts.settings, settings, settings.queue
         rerouted = hostname != parts.hostname or routing_of(before) != routing_of(settings)
@@ -124,5 +125,5 @@ class Reconfiguration:
 
 
 def routing_of(settings: Settings) -> tuple[object, ...]:
-    """The settings that decide where mail goes, and how it gets in there."""
+    """Return the settings that decide where mail goes and how the node logs in there."""
     return settings.smart_host, settings.oauth, settings.route, settings.mx, settings.domain, settings.node.tags

@@ -45,14 +45,14 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 STOP_GRACE_S = 10.0
-"""For transactions under way when the node stops."""
+"""Time that running transactions get to finish when the node stops."""
 VERDICT_GRACE_S = 50.0
-"""For next hops that have a whole message and have not answered. A service manager allows 75 s for the whole stop."""
+"""Time that a next hop gets to answer a complete message. A service manager allows 75 s for the whole stop."""
 VERDICT_CHECK_S = 0.1
 SETTLE_S = 3.0
-"""For writing down how the last attempts ended."""
+"""Time for storing the results of the last attempts."""
 PRUNE_S = 60.0
-"""Between two removals of old history."""
+"""Time between two removals of old history."""
 
 
 class Node:
@@ -166,7 +166,7 @@ class Node:
             start("memos", parts.memos.run)
 
     async def stop(self) -> None:
-        """Accept no more mail; transactions under way get some time to finish, the rest stays in the queue."""
+        """Stop accepting mail, give running transactions time to finish, and leave all other mail in the queue."""
         parts = self._parts
         log.info("node.stopping")
         self._show_closed("stopping")
@@ -190,7 +190,7 @@ class Node:
         log.info("node.stopped")
 
     async def _finish_deliveries(self) -> None:
-        """Let attempts finish. Without the reply to a final dot its message would be sent twice."""
+        """Let running attempts finish. A message whose final dot is not answered would be sent twice."""
         dispatcher, client = self._parts.dispatcher, self._parts.outbound.client
         deadline = time.monotonic() + VERDICT_GRACE_S
         await dispatcher.finish(STOP_GRACE_S)
@@ -209,7 +209,7 @@ class Node:
             await self._parts.inbound.tidy()
 
     async def _on_clock_set_back(self, by_s: float) -> None:
-        """Deferred mail would wait longer by as much: it is tried now."""
+        """Retry deferred mail now, because it would otherwise wait longer by the time that the clock was set back."""
         log.warning("clock.set_back", by_s=round(by_s))
         await self._parts.dispatcher.wake(list(self._parts.store.backlog_counts()))
 
@@ -222,7 +222,7 @@ class Node:
             self._parts.advertise()  # from now on others may send their mail through this node
 
     async def _on_drain(self, draining: bool) -> None:
-        """Refuse new mail, hand over what is here, and inform peers and health checks; or the reverse."""
+        """Begin or end a drain, in which the node refuses new mail and hands over its own. Inform peers and probes."""
         parts = self._parts
         parts.engine.draining = draining
         parts.acceptor.set_draining(draining)
@@ -236,7 +236,7 @@ class Node:
         await self._admin.show_draining(draining)
 
     def _on_overload(self, overload: Overload) -> None:
-        """Peers learn how much more mail may come, operators and health checks why none may."""
+        """Tell peers how much more mail they may send, and tell operators and probes about an overload."""
         parts = self._parts
         parts.engine.headroom_permille = overload.headroom_permille
         parts.advertise_load()

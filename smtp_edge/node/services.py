@@ -1,4 +1,4 @@
-"""What sinks may ask of their node (`Sink.node`): who it is, a folder of their own, to send mail, to flush a queue."""
+"""What a node offers its sinks (`Sink.node`): its name, a private folder, sending mail, and flushing the queue."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from smtp_edge.sinks.api import Mail
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """For one binding. Satisfies `smtp_edge.sinks.api.NodeServices`."""
+    """The services for one sink. Satisfies `smtp_edge.sinks.api.NodeServices`."""
 
     name: str
-    """Of the binding."""
+    """The sink's name in the configuration."""
     node_id: str
     _hostname: Callable[[], str]
     _folder: Path
@@ -40,13 +40,13 @@ class Services:
         return folder
 
     async def submit(self, mail: Mail) -> str:
-        """Queue a new message; its queue id."""
+        """Queue a new message and return its queue id."""
         if not mail.recipients:
             raise ValueError("a message needs a recipient")
         return await self._acceptor().originate(mail, f"sink {self.name}")
 
     async def flush(self, domains: Sequence[str]) -> int:
-        """Make deferred mail for these domains due now; how many deliveries that are."""
+        """Make deferred mail for these domains due now, and return the number of deliveries."""
         if not domains:
             return 0
         selection = Selection(domains=tuple(name.lower() for name in domains), states=(DeliveryState.DEFERRED,))
