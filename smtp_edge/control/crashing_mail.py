@@ -1,21 +1,21 @@
 """Holds a message that crashes or hangs the node at each start, so that all other mail can be delivered.
 
 `runtime.breadcrumbs` tells which message the previous process was computing for when it ended. Once may be chance, so
-such ends are counted in a file. A message that is held for this reason is a problem in `smtpmesh health` until the
-operator releases or removes it; then its count starts again.
+such ends are counted in a file. From `CRASHES_MAX` on, the dispatcher holds the message instead of delivering it, and
+`smtpmesh health` names it. Only the operator's release resets the count. The count outlives the message's stay in the
+queue, because relays that take over each other's mail would otherwise pass the message around forever.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
-from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
-from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.queue.selection import Selection
 from smtp_edge.queue.store import MessageStore, StoreError
@@ -26,19 +26,20 @@ log = structlog.get_logger()
 
 FILE = "crashes.json"
 CRASHES_MAX = 3
+COUNTED_MAX = 100
+"""Most messages that are counted. Beyond that, the one whose last crash is oldest is forgotten."""
 REASON = f"the node crashed or hung {CRASHES_MAX} times while it worked on this message"
 CHECK_S = 1.0
-"""Time between two checks whether the counted messages are still in the queue."""
+"""Time between two checks whether such messages are held here."""
 
 
 class CrashingMail:
     """Counts the crashes of each message. `folder` is the node's data directory."""
 
-    def __init__(self, folder: Path, store: MessageStore, commands: QueueCommands, problems: Problems) -> None:
-        self._folder, self._store, self._commands, self._problems = folder, store, commands, problems
+    def __init__(self, folder: Path, store: MessageStore, problems: Problems) -> None:
+        self._folder, self._store, self._problems = folder, store, problems
         self._counts: dict[str, int] = {}
-        """By queue id."""
-        self._culprit = ""
+        """By queue id, in the order of the last crashes."""
 
     def begin(self) -> None:
         """Count the end of the previous process, and leave breadcrumbs from now on.
@@ -46,47 +47,51 @@ class CrashingMail:
         Call this when the queue is open, because its lock shows that the previous process has ended.
         """
         self._counts = _load(self._folder / FILE)
-        self._culprit, traceback = find_culprit(self._folder)
-        if self._culprit:
-            self._counts[self._culprit] = self._counts.get(self._culprit, 0) + 1
+        culprit, traceback = find_culprit(self._folder)
+        if culprit:
+            self._counts[culprit] = self._counts.pop(culprit, 0) + 1
+            self._counts = dict(list(self._counts.items())[-COUNTED_MAX:])
             self._save()
-        if self._culprit or traceback:
-            log.warning("node.crashed", queue_id=self._culprit, traceback=traceback)
+        if culprit or traceback:
+            log.warning("node.crashed", queue_id=culprit, count=self._counts.get(culprit, 0), traceback=traceback)
         try:
             Breadcrumbs(self._folder).install()
         except (OSError, ValueError) as error:  # a node with a full disk must start, to deliver its mail
             log.warning("node.no_breadcrumbs", reason=str(error))
 
-    async def set_aside(self) -> None:
-        """Hold the message that ended the previous process, if it did so too often. Call this before deliveries."""
-        try:
-            if self._counts.get(self._culprit, 0) >= CRASHES_MAX:
-                selection = Selection(queue_ids=(self._culprit,))
-                await self._commands.carry_out(QueueOrder(OrderAction.HOLD, selection, "smtpmesh", REASON))
-            await self._check()
-        except StoreError as error:
-            log.error("queue.not_set_aside", queue_id=self._culprit, reason=str(error))
+    def find_reason(self, queue_id: str) -> str:
+        """Return why this message must be held, or "" if it may be delivered."""
+        return REASON if self._counts.get(queue_id, 0) >= CRASHES_MAX else ""
+
+    def forget(self, queue_ids: Collection[str]) -> None:
+        """Reset the counts of messages that the operator releases."""
+        counted = self._counts.keys() & queue_ids
+        for queue_id in counted:
+            del self._counts[queue_id]
+        if counted:
+            self._save()
 
     async def run(self) -> None:
-        """Keep the reported problems up to date, until cancelled."""
+        """Keep the reported problem up to date, until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_S)
             try:
-                await self._check()
+                await self.check()
             except StoreError as error:  # `health` shows the store's trouble already
                 log.debug("queue.crashes_not_checked", reason=str(error))
+            await asyncio.sleep(CHECK_S)
 
-    async def _check(self) -> None:
-        for queue_id, count in list(self._counts.items()):
-            page = await self._store.find(Selection(queue_ids=(queue_id,)), PAGE)
-            states = {claim.delivery.state for claim in page.found if not claim.delivery.state.final}
-            if count >= CRASHES_MAX and DeliveryState.HELD in states:
-                text = f"{queue_id} is held: {REASON} (`smtpmesh why {queue_id}`)"
-                self._problems.report(f"crashes:{queue_id}", text)
-            elif count >= CRASHES_MAX or not states:
-                self._problems.clear(f"crashes:{queue_id}")
-                del self._counts[queue_id]
-                await asyncio.to_thread(self._save)
+    async def check(self) -> None:
+        """Report the crashing messages that are in the queue, or clear the problem if there are none."""
+        crashing, held = tuple(filter(self.find_reason, self._counts)), list[str]()
+        if crashing:
+            waiting = tuple(state for state in DeliveryState if not state.final)
+            page = await self._store.find(Selection(queue_ids=crashing, states=waiting), COUNTED_MAX)
+            held = sorted({claim.delivery.queue_id for claim in page.found})
+        if held:
+            more = f" (and {len(held) - 1} more)" if len(held) > 1 else ""
+            self._problems.report("crashes", f"{held[0]}{more} is held: {REASON} (`smtpmesh why {held[0]}`)")
+        else:
+            self._problems.clear("crashes")
 
     def _save(self) -> None:
         try:

@@ -90,6 +90,8 @@ class QueueCommands:
     ) -> None:
         self._store, self._dispatcher, self.reporting, self._clock = store, dispatcher, reporting, clock
         self._on_late = on_late
+        self.on_release: Callable[[Sequence[str]], None] = lambda _: None
+        """Called with the queue ids of held messages just before they are released."""
 
     async def carry_out(self, order: QueueOrder, after: SearchPosition = FIRST) -> QueueOrderResult:
         """Apply an order to one page of the selected deliveries. Raises QueueOrderError or StoreError."""
@@ -118,6 +120,8 @@ class QueueCommands:
             return QueueOrderResult(tuple(_key(claim) for claim in todo), unfit=unfit)
         if order.hop:
             return replace(await self._hand_over(order, todo), unfit=unfit)
+        if order.action is OrderAction.RELEASE:
+            self.on_release([claim.delivery.queue_id for claim in todo])
         changed: list[Key] = []
         for number in range(ROUNDS_MAX):
             if number:

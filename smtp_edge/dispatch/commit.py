@@ -24,7 +24,7 @@ from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.settlement import UNTOLD, plan_parking
 from smtp_edge.dsn import complete_bounces, is_report
 from smtp_edge.queue.classify import Classifier
-from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, NewEntry, Reclassification, Settlement
+from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, HistoryNote, NewEntry, Reclassification, Settlement
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
@@ -91,6 +91,21 @@ class ClaimCommitter:
     def give_back(self, waiting: WaitingDelivery) -> None:
         """Move a delivery that is not due, and that no peer has taken, back to disk unchanged."""
         self.run_for(waiting, self.write(waiting, _plan_unchanged(waiting)))
+
+    def hold(self, waiting: WaitingDelivery, reason: str) -> None:
+        """Hold a delivery for the operator without attempting it."""
+        delivery = waiting.claim.delivery
+        settlement = Settlement(
+            *waiting.key,
+            waiting.claim.token,
+            DeliveryState.HELD,
+            reply=reason,
+            attempted=False,
+            in_doubt_hop=delivery.in_doubt_hop,
+            delay_notified=delivery.delay_notified,
+            notes=(HistoryNote(self._context.clock(), "held", detail=f"because {reason}"),),
+        )
+        self.run_for(waiting, self.write(waiting, settlement))
 
     def drop(self, waiting: WaitingDelivery) -> None:
         """Forget a delivery that another relay has taken over."""

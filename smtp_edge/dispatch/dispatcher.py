@@ -45,6 +45,8 @@ class Dispatcher:
         self._context = context
         self.reports = Reports(lambda: context.configuration.sinks)
         """Tells sinks about results of deliveries and changes of links."""
+        self.find_hold_reason: Callable[[str], str] = lambda _: ""
+        """Returns why a stored message must be held without any work on it (`control.crashing_mail`), if it must."""
         self._queues = ClassQueues()
         self._active = ActiveSet(lambda: context.configuration.queue.active_max)
         self._fetcher = ClaimFetcher(context, self._active, self.submit)
@@ -138,6 +140,9 @@ class Dispatcher:
             if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
                 waiting.prefer_until = self._active.doubt(waiting.key, waiting.since + hold_s)
             self._active.enter(waiting)
+            if reason := self.find_hold_reason(waiting.key[0]):
+                self._committer.hold(waiting, reason)
+                continue
             try:
                 plan = self._check_class(waiting.claim) if self._check_class and not waiting.early else None
             except Exception as error:

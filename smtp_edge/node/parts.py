@@ -301,5 +301,5 @@ class NodeParts:
 
 
 def cluster_files(settings: Settings) -> tuple[Path, Path, Path]:
-    """The authority's certificate, the node's certificate and its key."""
+    """Return the paths of the authority's certificate, the node's certificate and its key."""
     return settings.cluster.ca, settings.cluster.certificate, settings.cluster.key

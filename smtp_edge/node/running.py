@@ -76,7 +76,9 @@ class Node:
         self._renewal = CertificateRenewal(
             parts.identity, lambda: parts.settings.cluster, on_renewed=parts.gossip.renewed
         )
-        self._crashing = CrashingMail(settings.node.data_dir, parts.store, parts.queue_commands, parts.problems)
+        self._crashing = CrashingMail(settings.node.data_dir, parts.store, parts.problems)
+        parts.dispatcher.find_hold_reason = self._crashing.find_reason
+        parts.queue_commands.on_release = self._crashing.forget
         self._background = BackgroundTasks()
         self._gossip_timer = BackgroundTasks()
         """Stopped after the other tasks, because copies need gossip until their end."""
@@ -121,7 +123,6 @@ class Node:
         parts.advertise()
         parts.gossip.publish_links(parts.engine.links(self.view.now()))
         parts.routing.on_snapshot(parts.gossip.snapshot())
-        await self._crashing.set_aside()
         self._start_background()
         await parts.reclassifier.begin_if_changed()
         await parts.dispatcher.start()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from smtp_edge.demo.cluster import Cluster
 from smtp_edge.sinks.api import Delivery, Reply, Sink
-from tests.closed_port import closed_port
+from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.scene import wait_until
 from tests.e2e.test_drain import list_deliveries, smtpmesh
@@ -39,7 +39,7 @@ class Fragile(Sink):
 
 
 def test_poison_is_held_after_three_crashes_and_innocent_mail_is_delivered(folder: Path) -> None:
-    with Cluster(folder, relays=("A",), hosts=(), external={"k": closed_port()}) as cluster:
+    with Keeper() as keeper, Cluster(folder, relays=("A",), hosts=(), external={"k": keeper.port}) as cluster:
         relay = cluster.relays["relay A"]
         text = relay.config.read_text()
         relay.config.write_text(text.replace('via = ["k"]', 'via = ["fragile"]') + EXIT)

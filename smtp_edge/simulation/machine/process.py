@@ -155,6 +155,9 @@ class Process(asyncio.AbstractEventLoop):
         if not self.ended:
             self.world.call_exception_handler(context)
 
+    def get_task_factory(self) -> None:
+        return None
+
     def get_debug(self) -> bool:
         return False
 

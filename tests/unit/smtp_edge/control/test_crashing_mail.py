@@ -1,0 +1,61 @@
+"""Counting the crashes of a message over several starts, around a real store and dispatcher."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from smtp_edge.control import crashing_mail
+from smtp_edge.control.crashing_mail import REASON, CrashingMail
+from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.queue.entry import DeliveryState
+from smtp_edge.queue.selection import Selection
+from smtp_edge.runtime.problems import Problems
+from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, until
+from tests.unit.smtp_edge.queue.builders import build_new
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Return a function that begins a run after the previous one has ended while it worked on `culprit`."""
+    monkeypatch.setattr(crashing_mail.Breadcrumbs, "install", lambda self: self._traceback.close())
+
+    def start(culprit: str, store=None, problems=None) -> CrashingMail:
+        monkeypatch.setattr(crashing_mail, "find_culprit", lambda _: (culprit, ""))
+        crashing = CrashingMail(tmp_path, store, problems)
+        crashing.begin()
+        return crashing
+
+    return start
+
+
+def test_third_crash_of_the_same_message_counts_and_other_ends_do_not(start) -> None:
+    reasons = [start(culprit).find_reason("A") for culprit in ("A", "", "B", "A", "", "A", "")]
+    assert reasons == ["", "", "", "", "", REASON, REASON]
+
+
+async def test_message_is_held_whenever_it_comes_and_is_delivered_after_its_release(tmp_path: Path, start) -> None:
+    """The message is not in the queue at the start, as if another relay had taken it over and then died too."""
+    new, problems = build_new("default"), Problems()
+    queue_id = new.entry.queue_id
+    async with Bench(tmp_path / "queue", Ordered("host:a")) as bench:
+        crashing = [start(queue_id, bench.store, problems) for _ in range(3)][-1]
+        commands = QueueCommands(bench.store, bench.dispatcher, bench.reporting)
+        bench.dispatcher.find_hold_reason, commands.on_release = crashing.find_reason, crashing.forget
+        await crashing.check()
+        assert problems.current() == []
+
+        bench.dispatcher.submit((await bench.store.put(new)).claims)
+        await until(lambda: bench.dispatcher.active_count == 0)
+        assert [claim.delivery.state for claim in await bench.store.list()] == [DeliveryState.HELD]
+        assert not bench.client.attempts
+        await crashing.check()
+        assert [problem.text.partition(":")[0] for problem in problems.current()] == [f"{queue_id} is held"]
+
+        await commands.carry_out(QueueOrder(OrderAction.RELEASE, Selection(queue_ids=(queue_id,)), "sue"))
+        await until(lambda: bench.counters.relayed == 1)
+        await crashing.check()
+        assert problems.current() == []
+        assert start("").find_reason(queue_id) == ""
