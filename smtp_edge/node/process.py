@@ -110,7 +110,7 @@ def describe(view: NodeView) -> str:
 
 
 def _tune_garbage_collector() -> None:
-    """Exempt all existing objects, which live as long as the node, and collect rarely, since messages form few cycles."""
+    """Exempt the existing objects, which live as long as the node, and collect rarely: messages form few cycles."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
