@@ -289,6 +289,7 @@ class Mesh(MeshDeclaration):
         rng, span = random.Random(f"faults {self._seed} {self.now:.3f}"), (self.now, self.now + duration_s)
         faults = draw_faults(rng, count, span, list(self.relays), list(self._topology.hosts), parse_kinds(kinds))
         self.played = [fault for fault in faults if only is None or fault.number in only]
+        self._reroutes.enabled = False
         player = FaultPlayer(
             self._topology, self.relays, self._faults, self._audit, now=lambda: self.now, note=self._note_event
         )
@@ -346,7 +347,9 @@ class Mesh(MeshDeclaration):
             self.relays[plan.name] = machines[plan.node_id] = relay
             self._topology.servers[relay.server.hop.id] = relay.server
         spawn = self._runner.spawn
-        reroutes = RerouteTimer(self.relays, self.rerouted, self._leaving, now=lambda: self.now, spawn=spawn)
+        self._reroutes = reroutes = RerouteTimer(
+            self.relays, self.rerouted, self._leaving, now=lambda: self.now, spawn=spawn
+        )
         self._faults = FaultInjector(self._topology, self.relays, self._clock, reroutes, self._audit)
         for relay in self.relays.values():
             relay.start()

@@ -152,6 +152,7 @@ class SimulatedRelay:
         """End the process, and remember what is on the disk, which is about to be removed."""
         self._last_contents = self.read_queue(), self.read_copies(), self.unfinished()
         self.kill()
+        self.disk.close()
 
     async def call(self, work: Callable[[SimulatedNode], Awaitable[T]]) -> T | None:
         """Run `work` in the process and return its result. Returns None if the relay is not alive, or dies first."""
@@ -342,15 +343,15 @@ class SimulatedRelay:
 
     def read_queue(self) -> list[StoredParcel]:
         """Return the mail that waits in the queue."""
-        return read_queue(self.disk.folder) if self._last_contents is None else self._last_contents[0]
+        return read_queue(self.disk) if self._last_contents is None else self._last_contents[0]
 
     def read_copies(self) -> set[Parcel]:
         """Return the mail of other relays of which this one keeps copies."""
-        return read_copies(self.disk.folder) if self._last_contents is None else self._last_contents[1]
+        return read_copies(self.disk) if self._last_contents is None else self._last_contents[1]
 
     def unfinished(self) -> list[Claim]:
         """Return the stored deliveries that are not final."""
-        return read_claims(self.disk.folder) if self._last_contents is None else self._last_contents[2]
+        return read_claims(self.disk) if self._last_contents is None else self._last_contents[2]
 
     def inflight(self, hop: str) -> int:
         """Return the number of transactions under way with a next hop."""

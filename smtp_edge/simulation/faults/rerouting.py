@@ -40,9 +40,13 @@ class RerouteTimer:
     ) -> None:
         """`pending`: (relay, hop) -> when the hop failed, while the relay still uses it."""
         self._relays, self._found, self._pending, self._now, self._spawn = relays, found, pending, now, spawn
+        self.enabled = True
+        """Random faults turn this off: under overlapping faults the times mean little, and they cost time."""
 
     def start(self, hop: str, hop_id: str, relays: Iterable[str] | None = None) -> None:
         """A next hop has failed, for all relays or for some."""
+        if not self.enabled:
+            return
         for name in self._relays if relays is None else relays:
             relay = self._relays[name]
             if (name, hop) not in self._pending and relay.alive and relay.edge_state(hop_id) in IN_USE:

@@ -13,10 +13,10 @@ from smtp_edge.copies.kept_queue import SUFFIX
 from smtp_edge.copies.second_copies import FOLDER
 from smtp_edge.queue.classify import UNROUTABLE
 from smtp_edge.queue.entry import Claim, DeliveryState
-from smtp_edge.queue.folder.layout import DATABASE
 from smtp_edge.queue.spool import SPOOL
 from smtp_edge.queue.sql.read import list_deliveries
 from smtp_edge.queue.sql.rows import FINAL_STATES
+from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.message import Parcel, read_bounced
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)
@@ -35,10 +35,11 @@ class StoredParcel:
     """No route takes it. `health` reports such mail."""
 
 
-def read_queue(folder: Path) -> list[StoredParcel]:
-    """Return the mail that waits in the queue of a data folder."""
+def read_queue(disk: Disk) -> list[StoredParcel]:
+    """Return the mail that waits in the queue on a disk."""
+    folder = disk.folder
     rows = _query(
-        folder / "queue" / DATABASE,
+        disk.open_queue(),
         "SELECT d.queue_id, d.copy, d.state, d.class_id, json_extract(e.document, '$.envid'), d.recipients, b.content,"
         " e.spool FROM body b CROSS JOIN delivery d USING (queue_id) CROSS JOIN entry e USING (queue_id)"
         f" WHERE d.state NOT IN ({_FINAL})",
@@ -51,25 +52,27 @@ def read_queue(folder: Path) -> list[StoredParcel]:
     ]
 
 
-def read_copies(folder: Path) -> set[Parcel]:
-    """Return the mail of other relays of which a data folder has copies."""
+def read_copies(disk: Disk) -> set[Parcel]:
+    """Return the mail of other relays of which a disk has copies."""
     query = (
         "SELECT json_extract(json_extract(m.columns, '$.document'), '$.envid'),"
         " json_extract(d.columns, '$.recipients'), p.content FROM message m JOIN delivery d USING (queue_id)"
         " JOIN piece p USING (queue_id)"
         f" WHERE m.columns != '' AND p.number = 0 AND json_extract(d.columns, '$.state') NOT IN ({_FINAL})"
     )
-    rows = [row for path in (folder / FOLDER).glob(f"*{SUFFIX}") for row in _query(path, query)]
+    rows = []
+    for path in (disk.folder / FOLDER).glob(f"*{SUFFIX}"):
+        with closing(sqlite3.connect(path)) as connection:
+            rows += _query(connection, query)
     return {parcel for name, recipients, content in rows for parcel in _list_parcels(name, recipients, content)}
 
 
-def read_claims(folder: Path) -> list[Claim]:
-    """Return all deliveries in the queue of a data folder that are not final, without their mail data."""
-    path = folder / "queue" / DATABASE
-    if not _query(path, "SELECT 1 FROM body LIMIT 1"):
+def read_claims(disk: Disk) -> list[Claim]:
+    """Return all deliveries in the queue on a disk that are not final, without their mail data."""
+    connection = disk.open_queue()
+    if connection is None or not _query(connection, "SELECT 1 FROM body LIMIT 1"):
         return []
-    with closing(sqlite3.connect(path)) as connection:
-        return list_deliveries(connection, UNFINISHED, "", 2**31, folder.joinpath)
+    return list_deliveries(connection, UNFINISHED, "", 2**31, disk.folder.joinpath)
 
 
 def _list_parcels(name: str, recipients: str, content: bytes) -> Iterator[Parcel]:
@@ -83,10 +86,8 @@ def _read_spool(folder: Path, name: str) -> bytes:
     return (folder / "queue" / SPOOL / name).read_bytes()
 
 
-def _query(path: Path, query: str) -> list[sqlite3.Row]:
-    if not path.exists():
+def _query(connection: sqlite3.Connection | None, query: str) -> list[sqlite3.Row]:
+    """Return the rows of a query, or none if the database has no tables yet."""
+    if connection is None or not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'delivery'").fetchall():
         return []
-    with closing(sqlite3.connect(path)) as connection:
-        if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'delivery'").fetchone() is None:
-            return []
-        return connection.execute(query).fetchall()
+    return connection.execute(query).fetchall()

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip.linkstate import NodeId
+from smtp_edge.queue.folder.layout import DATABASE
 from smtp_edge.queue.sql.peer_offers import FILE as OFFERS
 
 COMMIT_S = 0.002
@@ -68,10 +69,25 @@ class Disk:
         """The memos that other relays have left here. A real relay keeps them in the state file of its gossip."""
         self.commit_s = COMMIT_S
         self.fault: DiskFault | None = None
+        self._reader: sqlite3.Connection | None = None
+
+    def open_queue(self) -> sqlite3.Connection | None:
+        """Return a connection for looking at the queue, or None if there is no queue yet. The disk closes it."""
+        path = self.folder / "queue" / DATABASE
+        if self._reader is None and path.exists():
+            self._reader = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        return self._reader
+
+    def close(self) -> None:
+        """Close the connection of `open_queue`."""
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            reader.close()
 
     def detach(self) -> Path:
         """Continue with a copy of the folder. Returns the old folder, which the caller removes."""
         old, self.folder = self.folder, self._copy(self.folder)
+        self.close()
         return old
 
     def forget_unsynced(self) -> None:
@@ -84,6 +100,7 @@ class Disk:
 
     def replace(self, backup: Backup | None) -> None:
         """Replace the contents with those of a backup, or with nothing. No process may be running."""
+        self.close()
         shutil.rmtree(self.folder)
         self.folder = self._create_folder() if backup is None else self._copy(backup.folder)
         self.memos = {} if backup is None else dict(backup.memos)

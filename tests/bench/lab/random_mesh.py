@@ -13,19 +13,21 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.search import Experiment
 
-DURATION_S = 25.0
+DURATION_S = 20.0
 FAULTS_MIN, FAULTS_MAX = 6, 10
-MESSAGES = 50
+MESSAGES = 30
 GONE, LATE = HostReply(550, recipient="gone*"), HostReply(450, recipient="late*", status="4.2.1")
-MAILBOXES, WEIGHTS = ("user", "late", "gone"), (85, 12, 3)
+MAILBOXES, WEIGHTS = ("user", "late", "gone"), (72, 25, 3)
 INLINE_BYTES_MAX = 4000
+STORAGES = ((1, "majority"), (2, "majority"), (2, "alone"))
+"""`copies` and `copies_takeover`. Two relays have no majority, so they mostly take over alone."""
 
 
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     """Return the mesh of a seed, with its mail."""
     rng = random.Random(f"mesh {seed}")
     names = "abcde"[: rng.choice((2, 2, 3, 3, 3, 4, 5))]
-    copies, takeover = rng.choice(((1, "majority"), (2, "majority"), (2, "majority"), (2, "alone")))
+    copies, takeover = rng.choices(STORAGES, (3, 1, 4) if len(names) == 2 else (3, 5, 2))[0]
     queue = QueueSettings(
         copies=copies,
         copies_takeover=takeover,
@@ -53,7 +55,7 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         mailboxes = rng.choices(MAILBOXES, WEIGHTS, k=rng.choice((1, 1, 2, 3)))
         to = [f"{box}{number}@{rng.choice(('rare', 'common'))}.test" for number, box in enumerate(mailboxes)]
         size_bytes = 2 * INLINE_BYTES_MAX if rng.random() < 0.05 else 0
-        mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=rng.uniform(0, DURATION_S) * rng.choice((1, 0.4)))
+        mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=rng.uniform(0, DURATION_S) * rng.choice((1, 0.1)))
     return mesh
 
 
