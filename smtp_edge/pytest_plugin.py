@@ -75,12 +75,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     """Show what the mesh did when a test of it fails."""
     outcome = yield
     report = outcome.get_result()
-    if call.when != "call" or not report.failed:
+    if call.when != "call" or report.passed:
         return
     found = getattr(item, "funcargs", {}).get("mesh")
     if found is None or not type(found).__module__.startswith("smtp_edge.simulation"):
         return
     from smtp_edge.simulation.report import build_report, render
 
-    if found.now > 0:
+    found.close()  # the test has not run to its end, so a failure that never happened is no second error
+    if report.failed and found.now > 0:
         report.sections.append(("simulated mesh", render(build_report(found))))

@@ -27,6 +27,8 @@ class Ledger:
     """Message -> when its sender got a report that it failed for good."""
     destroyed: set[str] = field(default_factory=set)
     """Messages in queues whose disks are gone."""
+    removed: set[str] = field(default_factory=set)
+    """Messages that the operator of a random fault has ordered to be removed."""
     unanswered: Counter[str] = field(default_factory=Counter)
     """Message -> copies at smart hosts of whose acceptance no relay learnt: each is sent again, as SMTP has it."""
     delays_s: list[float] = field(default_factory=list)

@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from router.planning.graph_copy import MeshGraph, copy_read_only
+from router.policy import DestinationClass
 from smtp_edge.simulation.faults.rerouting import RerouteTime
 from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.relay import SimulatedRelay
@@ -34,12 +35,8 @@ class Measurements:
 
     def __init__(self) -> None:
         self._topology = Topology()
-        self._sources: set[str] = set()
-        """Relays to which clients submit mail."""
-        self._destinations: set[str] = set()
-        """Hosts that this mail may leave by."""
-        self._failures = 0
-        """Failures that were asked for, also those to come."""
+        self._sources: dict[DestinationClass, set[str]] = {}
+        """The relays to which clients submit mail of each class."""
         self._leaving: dict[tuple[str, str], float] = {}
         """(relay, hop) -> when the hop failed, while the relay still uses it."""
         self._bound: tuple[frozenset[str], float] | None = None
@@ -103,7 +100,8 @@ class Measurements:
     def _find_lost(self) -> set[str]:
         waiting = {item.parcel.name for relay in self.relays.values() for item in relay.read_queue()}
         waiting.update(parcel.name for relay in self.relays.values() for parcel in relay.read_copies())
-        return self.ledger.accepted.keys() - (self.ledger.deliveries.keys() | self.ledger.bounced.keys() | waiting)
+        ledger = self.ledger
+        return ledger.accepted.keys() - ledger.deliveries.keys() - ledger.bounced.keys() - ledger.removed - waiting
 
     def queue(self, relay: str = "") -> list[tuple[float, int]]:
         """(time, deliveries in the queue) of one relay or of all, every `sample_s`."""
@@ -151,16 +149,16 @@ class Measurements:
 
     @property
     def reroute_s(self) -> float:
-        """The longest time that any relay went on using something that had failed; 0 without a failure.
+        """The longest time that any relay went on using something that had failed. Raises MeshError if none did.
 
         Of what still is in use: the time until now. A slow next hop is not left, but used for less (`shares`).
         """
         found = [item.after_s for item in self.rerouted] + [self.now - at for at in self._leaving.values()]
-        if not found and self._failures:
+        if not found:
             raise MeshError(
                 "there is no reroute_s: nothing that a relay used has failed yet, or it was back before it was left"
             )
-        return max(found, default=0.0)
+        return max(found)
 
     def throughput_mps(self, since: float = 0.0, until: float | None = None) -> float:
         """Messages a second at the smart hosts."""
@@ -195,11 +193,7 @@ class Measurements:
         running = frozenset(name for name, relay in self.relays.items() if relay.alive)
         if self._bound is None or self._bound[0] != running:
             draining = {name for name, relay in self.relays.items() if relay.draining}
-            arcs = [
-                arc
-                for name in sorted(running)
-                for arc in self._topology.usable_arcs(name, self.relays[name].drained | draining)
-            ]
-            sources = self._sources & running - draining
-            self._bound = running, self._topology.compute_bound_mps(arcs, sources, self._destinations)
+            avoided = {name: self.relays[name].drained | draining for name in sorted(running)}
+            sources = {wanted: names & running - draining for wanted, names in self._sources.items()}
+            self._bound = running, self._topology.compute_bound_mps(sources, avoided)
         return self._bound[1]

@@ -97,6 +97,8 @@ class Mesh(MeshDeclaration):
         self._began = 0.0
         self._audit = Audit(self.relays, self.ledger, lambda: self.now)
         self._clients: list[asyncio.Task[None]] = []
+        self.failures_to_come: list[str] = []
+        """The failures that are planned and have not happened yet."""
         self.played: list[Fault] = []
         """The schedule of the last `play_faults`."""
         self._root: TemporaryDirectory[str] | None = None
@@ -171,14 +173,14 @@ class Mesh(MeshDeclaration):
         check_number(speed, "speed", high=100)
         check_number(error_rate, "error_rate", high=1)
         text = f"degrade {name}{f' -> {to}' if to else ''} to {speed:.0%}, {error_rate:.0%} errors"
-        self._at(at, lambda: self._faults.degrade(name, to, speed, error_rate), text)
+        self._at(at, lambda: self._faults.degrade(name, to, speed, error_rate), text, fails=speed < 1 or error_rate > 0)
 
     def answer(self, host: str, *replies: HostReply, at: float | None = None) -> None:
         """From now on a host refuses what these replies say, and nothing else: without any it accepts all mail."""
         if host not in self._topology.hosts:
             raise MeshError(f"{host!r} is no host: only hosts have replies")
         text = f"{host} answers {', '.join(f'{item.reply} at {item.at}' for item in replies) or 'all mail with 250'}"
-        self._at(at, lambda: self._faults.answer(host, replies), text)
+        self._at(at, lambda: self._faults.answer(host, replies), text, fails=bool(replies))
 
     def partition(self, one: Iterable[str], other: Iterable[str], *, at: float | None = None) -> None:
         """Cut two groups of relays and hosts from each other, gossip and mail."""
@@ -236,8 +238,12 @@ class Mesh(MeshDeclaration):
             raise MeshError(
                 f"there is no class {class_id!r}; {relay} has {', '.join(rule.name for rule in table.rules)}"
             )
-        if hop in self._topology.hosts and self._topology.hop_id(hop) not in found.exits:
+        if not self._topology.allows(found, hop):
             raise MeshError(f"mail of {class_id} does not leave by {hop}")
+        if self._topology.link(relay, hop).missing:
+            raise MeshError(f"{relay} cannot send mail to {hop}: they are apart")
+        if hop in self._topology.relays and not self._topology.find_way(hop, found, avoided=relay):
+            raise MeshError(f"mail of {class_id} that is pinned to {hop} can reach no exit from there")
 
     # -- running -------------------------------------------------------------------------------------------------------
 
@@ -301,7 +307,7 @@ class Mesh(MeshDeclaration):
         except Exception as error:
             error.add_note(f"seed {self._seed}, with these faults:\n{describe_schedule(self.played)}")
             raise
-        if not self.accepted and not self.ledger.offered:
+        if not self.ledger.offered:
             raise MeshError("no mail was submitted, so the faults prove nothing: declare a load")
         return self
 
@@ -320,8 +326,13 @@ class Mesh(MeshDeclaration):
     def __enter__(self) -> Mesh:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        """Close the mesh. Raises MeshError if the run has ended before a planned failure."""
+        missed = self.failures_to_come if error_type is None and self._built and not self._runner.closed else []
+        now = self.now
         self.close()
+        if missed:
+            raise MeshError(f"{missed[0]} never happened: the mesh ran for {now:g} s; run it longer, or fail earlier")
 
     @property
     def now(self) -> float:
@@ -375,10 +386,10 @@ class Mesh(MeshDeclaration):
         )
 
     def _start_load(self, load: ClientLoad) -> None:
-        self._sources.update(load.relays)
         for name in load.relays:
-            found = self._table_of(name).classify(load.domain)
-            self._destinations.update(hop.partition(":")[2] for hop in (found.exits if found is not None else ()))
+            found = self._table_of(name).classify(load.domain, load.size_bytes, load.sender)
+            if found is not None:
+                self._sources.setdefault(found, set()).add(name)
         self._bound = None
         relays = [self.relays[name] for name in load.relays]
         rng = random.Random(self._rng.getrandbits(64))
@@ -407,16 +418,21 @@ class Mesh(MeshDeclaration):
         self._audit.record_fault()
 
     def _at(self, at: float | None, act: Callable[[], None], text: str, *, fails: bool = False) -> None:
-        """`fails`: relays should leave something because of it."""
+        """Plan an event for the timeline. `fails` says that a run which ends before the event proves nothing."""
         now = self.now
         if at is not None and not now <= at + ROUNDING_S:
             raise MeshError(f"{text} at {at:g} s: it is {now:g} s already")
 
+        planned = f"{text} at {now if at is None else at:g} s"
+
         def act_and_note() -> None:
+            if planned in self.failures_to_come:
+                self.failures_to_come.remove(planned)
             self._note_event(text)
             act()
 
-        self._failures += fails
+        if fails:
+            self.failures_to_come.append(planned)
         self._schedule(at, act_and_note)
 
     def _schedule(self, at: float | None, act: Callable[[], None]) -> None:

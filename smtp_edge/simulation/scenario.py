@@ -129,6 +129,9 @@ class MeshFile(Section):
 
     seed: int = 1
     duration_s: Annotated[float, Meta(gt=0, le=604_800)] = 60.0
+    copies: Annotated[int, Meta(ge=1, le=2)] = 1
+    copies_takeover: Literal["majority", "alone"] = "majority"
+    """`copies` and `copies_takeover` are those of `[queue]` in node.toml, for all relays."""
     host: tuple[HostSection, ...] = ()
     relay: tuple[RelaySection, ...] = ()
     route: tuple[RouteSection, ...] = ()
@@ -145,6 +148,8 @@ class EventSection(Section):
         "restart",
         "silence",
         "destroy",
+        "stop",
+        "freeze",
         "degrade",
         "answer",
         "partition",
@@ -162,7 +167,7 @@ class EventSection(Section):
     class_id: str = "default"
     """For pin: name of the route whose mail it is."""
     for_s: Annotated[float, Meta(gt=0)] = 3600.0
-    """For pin."""
+    """For pin and freeze."""
     speed: Share = 0.2
     error_rate: Share = 0.5
     every_s: Annotated[float, Meta(gt=0)] | None = None
@@ -212,7 +217,8 @@ def read_mesh(topology: str | Path, scenario: str | Path | None = None, **argume
     `arguments` are those of `Mesh`. ConfigurationError lists the mistakes of a file.
     """
     found = load_mesh(Path(topology))
-    mesh = Mesh(**{"seed": found.seed, **arguments})
+    stored = {"copies": found.copies, "copies_takeover": found.copies_takeover} if found.copies > 1 else {}
+    mesh = Mesh(**{"seed": found.seed, **stored, **arguments})
     declare(mesh, found)
     if scenario is not None:
         plan(mesh, load_scenario(Path(scenario)))
@@ -227,7 +233,12 @@ def build(
     strategy: Strategy | None = None,
 ) -> Mesh:
     """The mesh, ready to run. MeshError for names that do not fit together."""
-    mesh = Mesh(seed=topology.seed if seed is None else seed, strategy=strategy)
+    mesh = Mesh(
+        seed=topology.seed if seed is None else seed,
+        strategy=strategy,
+        copies=topology.copies,
+        copies_takeover=topology.copies_takeover,
+    )
     declare(mesh, topology)
     if scenario is not None:
         plan(mesh, scenario)
@@ -293,7 +304,10 @@ def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
         if event.times > 1 and event.every_s is None:
             raise MeshError(f"the event at {event.at:g} s ({event.do}) happens {event.times} times; say every_s, too")
         for number in range(event.times):
+            planned = len(mesh.failures_to_come)
             _plan(mesh, replace(event, at=event.at + number * (event.every_s or 0.0)))
+            if number:  # repetitions may go on beyond the end of the run
+                del mesh.failures_to_come[planned:]
 
 
 def _plan(mesh: Mesh, event: EventSection) -> None:
@@ -306,6 +320,10 @@ def _plan(mesh: Mesh, event: EventSection) -> None:
             mesh.silence(event.what, at=event.at)
         case "destroy":
             mesh.destroy(event.what, at=event.at)
+        case "stop":
+            mesh.stop(event.what, at=event.at)
+        case "freeze":
+            mesh.freeze(event.what, event.for_s, at=event.at)
         case "degrade":
             mesh.degrade(event.what, to=event.to, speed=event.speed, error_rate=event.error_rate, at=event.at)
         case "answer":

@@ -11,6 +11,8 @@ from smtp_edge.simulation.faults.schedule import Fault, describe_schedule
 from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.topology import MeshError
 
+FRAMES_SHOWN = 6
+
 
 @dataclass(frozen=True, slots=True)
 class Trial:
@@ -34,20 +36,27 @@ class Experiment:
     duration_s: float
     kinds: Sequence[str] = ()
 
-    def run(self, only: Collection[int] | None = None) -> Trial:
-        """Play the schedule of the mesh's seed, or only the faults with some numbers. Raises MeshError."""
+    def run(self, only: Collection[int] | None = None, show: Callable[[Mesh], None] | None = None) -> Trial:
+        """Play the schedule of the mesh's seed, or only the faults with some numbers. Raises MeshError.
+
+        `show` gets the closed mesh if no invariant was broken.
+        """
         broken = reason = ""
-        with self.build() as mesh:
-            try:
+        mesh = self.build()
+        try:
+            with mesh:
                 mesh.play_faults(self.count, self.duration_s, kinds=self.kinds, only=only)
-            except MeshError:
-                raise
-            except InvariantError as error:
-                broken, reason = error.invariant, str(error)
-            except Exception as error:
-                broken, reason = type(error).__name__, "".join(traceback.format_exception(error, limit=-6)).strip()
-            takeovers = sum(relay.counters.takeovers for relay in mesh.relays.values())
-            return Trial(tuple(mesh.played), broken, reason, mesh.accepted, mesh.doubled, takeovers)
+        except MeshError:
+            raise
+        except InvariantError as error:
+            broken, reason = error.invariant, str(error)
+        except Exception as error:
+            frames = "".join(traceback.format_tb(error.__traceback__, limit=-FRAMES_SHOWN))
+            broken, reason = type(error).__name__, f"{error!r} was raised at\n{frames.rstrip()}"
+        if show is not None and not broken:
+            show(mesh)
+        takeovers = sum(relay.counters.takeovers for relay in mesh.relays.values())
+        return Trial(tuple(mesh.played), broken, reason, mesh.accepted, mesh.doubled, takeovers)
 
     def shrink(self, failed: Trial) -> Trial:
         """Return a run that breaks the same invariant, and in which no single fault can be left out."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from gossip.linkstate import NodeId
 from router.decision import ExitHop, Hop, HopKind
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
+from router.policy import DestinationClass
 from smtp_edge.simulation.cheap_identity import node_id_of
 from smtp_edge.simulation.modelled_host import ModelledHost
 from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer
@@ -133,24 +134,62 @@ class Topology:
         """Ends of the links that pass nothing now."""
         return [ends for ends, link in self._links.items() if link.blocked]
 
-    def usable_arcs(self, here: str, avoided: set[str]) -> list[Arc]:
-        """The links by which mail can leave a relay now. `avoided`: names that an operator took out of service."""
-        arcs = []
-        for there in (*self.relays[here].exits, *(name for name in self.relays if name != here)):
-            link, server = self.link(here, there), self.servers[self.hop_id(there)]
-            if link.closed or server.refusing or server.silent or there in avoided:
-                continue
-            capacity = _mmps(link.capacity_mps * link.speed * (1 - link.loss))
-            arcs.append(Arc(self.relays[here].node_id, server.hop, 1.0, capacity, ()))
-        return arcs
+    def find_way(self, start: str, wanted: DestinationClass, avoided: str) -> bool:
+        """Return True if mail of a class can get from a relay to one of its exits without passing `avoided`."""
+        reached = [start]
+        for here in reached:
+            if any(self.allows(wanted, host) for host in self.relays[here].exits):
+                return True
+            reached += [
+                there
+                for there in self.relays
+                if there not in (*reached, avoided)
+                and not self.link(here, there).missing
+                and self.allows(wanted, there)
+            ]
+        return False
 
-    def compute_bound_mps(self, arcs: list[Arc], sources: set[str], hosts: set[str]) -> float:
-        """Messages a second that can get from these relays to these hosts: the maximum flow."""
-        exits = {
-            host.hop.id: _mmps(host.capacity_mps * host.speed * (1 - host.error_rate)) if name in hosts else 0
-            for name, host in self.hosts.items()
-        }
-        return compute_joint_bound(arcs, [self.relays[name].node_id for name in sources], exits) / 1000
+    def allows(self, wanted: DestinationClass, name: str) -> bool:
+        """Return True if the route of a class lets its mail go to a relay or host."""
+        if name in self.relays:
+            return wanted.policy.refuse_relay(self.relays[name].tags) is None
+        files = (relay.configuration.exit_hops for relay in self.relays.values() if relay.configuration is not None)
+        hop = next((hops[name] for hops in files if name in hops), self.exit_hops[name])
+        return self.hop_id(name) in wanted.exits and wanted.policy.refuse_exit(hop.terms) is None
+
+    def compute_bound_mps(self, sources: Mapping[DestinationClass, set[str]], avoided: Mapping[str, set[str]]) -> float:
+        """Return the most messages a second that can get from some relays to the exits of their classes.
+
+        `avoided` has the running relays, each with the next hops that an operator took out of service. The result is
+        the smaller of two maximum flows: with all classes in one graph, where they share the links, and with a graph
+        for each class, where each keeps to its policy. It is exact unless classes with different policies share a link.
+        """
+        exits = {host.hop.id: self._find_capacity(name) for name, host in self.hosts.items()}
+        together, apart, starts = dict[tuple[str, str], Arc](), list[Arc](), list[str]()
+        for layer, (wanted, names) in enumerate(sources.items()):
+            starts += [f"{layer} {name}" for name in names]
+            for here, there in self._list_usable(avoided):
+                if self.allows(wanted, there):
+                    together[here, there] = self._build_arc("", here, there)
+                    apart.append(self._build_arc(f"{layer} ", here, there))
+        bound = compute_joint_bound(list(together.values()), set[str]().union(*sources.values()), exits)
+        return min(bound, compute_joint_bound(apart, starts, exits) if len(sources) > 1 else bound) / 1000
+
+    def _list_usable(self, avoided: Mapping[str, set[str]]) -> Iterator[tuple[str, str]]:
+        for here, unwanted in avoided.items():
+            for there in (*self.relays[here].exits, *(name for name in self.relays if name != here)):
+                server = self.servers[self.hop_id(there)]
+                if not (self.link(here, there).closed or server.refusing or server.silent or there in unwanted):
+                    yield here, there
+
+    def _build_arc(self, prefix: str, here: str, there: str) -> Arc:
+        link = self.link(here, there)
+        hop = self.hosts[there].hop if there in self.hosts else Hop(HopKind.PEER, prefix + there)
+        return Arc(NodeId(prefix + here), hop, 1.0, _mmps(link.capacity_mps * link.speed * (1 - link.loss)), ())
+
+    def _find_capacity(self, name: str) -> int:
+        host, limit = self.hosts[name], self.exit_hops[name].messages_per_minute
+        return _mmps(min(host.capacity_mps * host.speed * (1 - host.error_rate), limit / 60 or float("inf")))
 
 
 def _mmps(capacity_mps: float) -> int:

@@ -2,20 +2,24 @@
 
     python3 deploy/run.py bench custody --minutes 15 --processes 2
     python3 deploy/run.py bench custody --seed 17 --only 2,5 --logs
+    python3 deploy/run.py bench custody --plant --minutes 10
 
 A seed chooses the cluster (2 to 5 relays, with or without second copies), the mail and 6 to 10 faults. A failure is
 printed with its seed, a shrunk schedule and the command that replays it. The exit code is then 1.
+
+`--plant` puts known bugs back, one at a time, and prints after how many seeds the search finds each.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import itertools
 import multiprocessing
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator
 from typing import Any
 
 import structlog
@@ -23,6 +27,7 @@ import structlog
 from smtp_edge.simulation.gossip import BEGIN_S
 from smtp_edge.simulation.mesh import WARM_UP_S
 from smtp_edge.simulation.search import Trial, describe_failure
+from tests.bench.lab.planted import BUGS, plant
 from tests.bench.lab.random_mesh import plan_experiment
 
 COMMAND = "python3 deploy/run.py bench custody"
@@ -35,7 +40,7 @@ def try_seed(seed: int) -> tuple[int, Trial]:
     return seed, plan_experiment(seed).run()
 
 
-def search(first: int, seeds: int | None, minutes: float, processes: int) -> Iterator[tuple[int, Trial]]:
+def search(first: int, seeds: int | None, minutes: float, processes: int) -> Generator[tuple[int, Trial], None, None]:
     """Run seeds in order, until their number or the time is used up."""
     numbers = itertools.islice(itertools.count(first), seeds)
     until = time.monotonic() + 60 * minutes
@@ -63,6 +68,20 @@ def run_search(arguments: argparse.Namespace) -> bool:
     print(f"{totals['accepted']} messages accepted, {totals['takeovers']} takeovers")
     print(f"invariants broken: {', '.join(f'{count} {name}' for name, count in broken.items()) or 'none'}")
     return not broken
+
+
+def find_planted(name: str, arguments: argparse.Namespace) -> bool:
+    """Search with one bug put back. Returns True if a seed fails that passes without the bug."""
+    with plant(name):
+        trials = search(arguments.first, arguments.seeds, arguments.minutes, arguments.processes)
+        first = next(trials)  # the workers are forked now, and keep the bug
+    for tried, (seed, trial) in enumerate(itertools.chain([first], trials), start=1):
+        if trial.broken and not plan_experiment(seed).run().broken:
+            print(f"{name}: found after {tried} seeds; seed {seed}: {trial.reason}", flush=True)
+            trials.close()
+            return True
+    print(f"{name}: not found in {tried} seeds", flush=True)
+    return False
 
 
 def replay(seed: int, only: list[int] | None, *, logs: bool) -> bool:
@@ -96,10 +115,15 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument("--only", help="with --seed: the numbers of the faults to play, such as 2,5")
     parser.add_argument("--logs", action="store_true", help="with --seed: print the logs of all relays")
+    parser.add_argument("--plant", nargs="*", choices=BUGS, help="put these bugs back; all if none is named")
     arguments = parser.parse_args()
     if arguments.seed is not None:
         only = [int(number) for number in arguments.only.split(",")] if arguments.only else None
-        return int(not replay(arguments.seed, only, logs=arguments.logs))
+        with plant(arguments.plant[0]) if arguments.plant else contextlib.nullcontext():
+            return int(not replay(arguments.seed, only, logs=arguments.logs))
+    if arguments.plant is not None:
+        found = [find_planted(name, arguments) for name in arguments.plant or BUGS]
+        return int(not all(found))
     return int(not run_search(arguments))
 
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import shlex
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -11,7 +14,9 @@ import click
 from smtp_edge.cli.watch.what_if import Rate
 
 if TYPE_CHECKING:
+    from smtp_edge.simulation import Mesh
     from smtp_edge.simulation.scenario import MeshFile
+    from smtp_edge.simulation.search import Experiment
 
 EXIT_NOT_DONE = 1
 EXIT_BAD_CONFIGURATION = 78
@@ -48,6 +53,15 @@ EXIT_BAD_CONFIGURATION = 78
 )
 @click.option("--seed", type=int, help="Seed of the random numbers. [default: seed of the file]")
 @click.option(
+    "--random-faults",
+    type=click.IntRange(1, 10_000),
+    metavar="COUNT",
+    help="Play this many overlapping faults that the seed chooses, and check that no mail is lost, stuck or doubled.",
+)
+@click.option("--kinds", metavar="KIND,...", help="With --random-faults: use only these kinds, such as kill,cut.")
+@click.option("--seeds", type=click.IntRange(min=1), help="With --random-faults: try this many seeds. [default: 1]")
+@click.option("--only", metavar="NUMBER,...", help="With --random-faults: play only the faults with these numbers.")
+@click.option(
     "--plot", "plots", type=click.Path(path_type=Path, dir_okay=False), multiple=True,
     help="Write a chart (.png, .svg) or a page (.html). Can be repeated.",
 )  # fmt: skip
@@ -61,25 +75,35 @@ def simulate(
     scenario: Path | None,
     duration: float | None,
     seed: int | None,
+    random_faults: int | None,
+    kinds: str | None,
+    seeds: int | None,
+    only: str | None,
     plots: tuple[Path, ...],
     as_json: bool,
 ) -> None:
     """Simulate a cluster and its failures in virtual time.
 
-    MESH is a TOML file of smart hosts, relays, links and loads. Every message is accounted for; the exit code is 1 if
-    one was lost. The same files and seed give the same run.
+    MESH is a TOML file of smart hosts, relays, links and loads. Every message is accounted for. The exit code is 1 if
+    one was lost, or if random faults broke another promise. The same files and seed give the same run.
     """
     if (mesh is None) == (live is None):
         raise click.UsageError("name what to simulate: a file MESH, or --from-live ADDRESS")
     if live is None and (load_mps is not None or write is not None):
         raise click.UsageError("--load and --write need --from-live; a file has its own loads")
+    if random_faults is None and (kinds or seeds or only):
+        raise click.UsageError("--kinds, --seeds and --only need --random-faults")
+    if seeds not in (None, 1) and (plots or as_json or only):
+        raise click.UsageError("--plot, --json and --only are about one run: leave out --seeds")
+    if only is not None and not all(number.isdecimal() for number in only.split(",")):
+        raise click.UsageError(f"--only takes numbers with commas between them, not {only!r}")
     from msgspec.structs import replace
 
     from smtp_edge.config.load import ConfigurationError
     from smtp_edge.simulation import MeshError
-    from smtp_edge.simulation.plot import PlotError, check_plots, save
-    from smtp_edge.simulation.report import PLOT_WINDOW_S, build_report, render
+    from smtp_edge.simulation.plot import PlotError, check_plots
     from smtp_edge.simulation.scenario import ScenarioFile, build, load_mesh, load_scenario
+    from smtp_edge.simulation.search import Experiment
 
     if plots:
         try:
@@ -89,20 +113,50 @@ def simulate(
     try:
         topology, events = (load_mesh(mesh), ()) if mesh is not None else _take(live or "", config, load_mps, write)
         story = load_scenario(scenario) if scenario is not None else ScenarioFile()
-        built = build(topology, replace(story, event=(*events, *story.event)), seed=seed)
+        story = replace(story, event=(*events, *story.event))
+        first, duration_s = topology.seed if seed is None else seed, duration or topology.duration_s
+        title = " + ".join(file.stem for file in (mesh or Path("live"), scenario) if file is not None)
+        show = partial(_show, plots=plots, title=title, as_json=as_json)
+        if random_faults is None:
+            with build(topology, story, seed=first) as built:
+                built.run(duration_s)
+            show(built)
+            return
+        words = [str(mesh or write or "MESH"), *(["--scenario", str(scenario)] if scenario else [])]
+        words += ["--duration", f"{duration_s:g}", "--random-faults", str(random_faults)]
+        command = shlex.join(["smtpmesh", "simulate", *words, *(["--kinds", kinds] if kinds else [])])
+        for number in range(first, first + (seeds or 1)):
+            make = partial(build, topology, story, seed=number)
+            experiment = Experiment(make, random_faults, duration_s, kinds.split(",") if kinds else ())
+            _play(experiment, number, only, command, show if seeds in (None, 1) else None)
     except (ConfigurationError, MeshError) as error:
         _fail(str(error), EXIT_BAD_CONFIGURATION)
-    with built:
-        try:
-            built.run(duration if duration is not None else topology.duration_s)
-        except MeshError as error:
-            _fail(str(error), EXIT_BAD_CONFIGURATION)
-        report = build_report(built)
+
+
+def _play(
+    experiment: Experiment, seed: int, only: str | None, command: str, show: Callable[[Mesh], None] | None
+) -> None:
+    """Play the random faults of one seed, and exit with a shrunk schedule if an invariant is broken."""
+    from smtp_edge.simulation.search import describe_failure
+
+    trial = experiment.run(None if only is None else [int(number) for number in only.split(",")], show)
+    if trial.broken:
+        text = describe_failure(seed, experiment.shrink(trial), f"{command} --seed {seed}")
+        _fail(f"{text}\nthis is a bug of smtpmesh", EXIT_NOT_DONE)
+    if show is None:
+        click.echo(f"seed {seed}: {len(trial.faults)} faults, {trial.accepted} messages, no promise broken")
+
+
+def _show(mesh: Mesh, *, plots: tuple[Path, ...], title: str, as_json: bool) -> None:
+    """Print and draw what a mesh did, and exit if it has lost mail."""
+    from smtp_edge.simulation.plot import save
+    from smtp_edge.simulation.report import PLOT_WINDOW_S, build_report, render
+
+    report = build_report(mesh)
     click.echo(json.dumps(report.values()) if as_json else render(report))
-    title = " + ".join(file.stem for file in (mesh or Path("live"), scenario) if file is not None)
     for path in plots:
         try:
-            save(build_report(built, PLOT_WINDOW_S), path, title, render(report))
+            save(build_report(mesh, PLOT_WINDOW_S), path, title, render(report))
         except OSError as error:
             _fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
     if report.lost > report.destroyed:
@@ -110,7 +164,7 @@ def simulate(
 
 
 def _take(address: str, config: Path, load_mps: float | None, write: Path | None) -> tuple[MeshFile, tuple[Any, ...]]:
-    """A running cluster, and what is down in it."""
+    """Return the mesh of a running cluster, and events for the links that are down in it."""
     from smtp_edge.admin.client import CallError, UnreachableError
     from smtp_edge.cli.shared.common import EXIT_UNREACHABLE
     from smtp_edge.cli.shared.endpoints import open_client

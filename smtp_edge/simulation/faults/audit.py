@@ -81,6 +81,7 @@ class Audit:
     def record_order(self, parcels: list[Parcel]) -> None:
         """Record that an operator asks for the removal of parcels. They may be gone even if no answer comes."""
         self._forfeit.update(parcels)
+        self._ledger.removed.update(parcel.name for parcel in parcels)
 
     def record_doubtful(self, parcels: list[Parcel]) -> None:
         """Record that a handover of parcels was interrupted, so that both sides may have them."""

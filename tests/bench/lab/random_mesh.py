@@ -44,7 +44,7 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     mesh = Mesh(seed=seed, queue=queue, sample_s=0, logs=logs, gossip_delay_s=(0.001, rng.choice((0.001, 0.03))))
     for host in ("common", "rare"):
         mesh.host(host, replies=[GONE, LATE], reply_delay_s=rng.choice((0.0, 0.0, 0.3)))
-        mesh.answer(host, GONE, at=DURATION_S + 5)
+        mesh.answer(host, GONE, at=DURATION_S)
     rare, common = rng.choice(names), rng.sample(names, rng.randint(1, len(names)))
     for name in names:
         mesh.relay(name, exits=["rare"] * (name == rare) + ["common"] * (name in common))

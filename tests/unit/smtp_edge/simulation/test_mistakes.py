@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 import structlog
@@ -196,9 +197,9 @@ def test_the_time_to_leave_what_a_cut_hides_is_measured(mesh: Mesh, fail: Callab
 def test_there_is_no_time_to_reroute_of_what_has_not_failed_or_is_only_slow(mesh: Mesh) -> None:
     mesh.load("a", 10)
     mesh.run(1)
-    assert mesh.reroute_s == 0
+    with pytest.raises(MeshError, match="nothing that a relay used has failed yet"):
+        mesh.reroute_s  # noqa: B018
     mesh.degrade("s1")
-    mesh.kill("s2", at=20)
     mesh.run(2)
     with pytest.raises(MeshError, match="nothing that a relay used has failed yet"):
         mesh.reroute_s  # noqa: B018
@@ -263,3 +264,50 @@ def test_relays_say_nothing_unless_asked(capsys: pytest.CaptureFixture[str], mon
             mesh.kill("s1")
             mesh.run(2)
         assert ("s1" in capsys.readouterr().out) == logs
+
+
+def test_a_failure_after_the_end_is_a_mistake() -> None:
+    def run() -> None:
+        with Mesh() as mesh:
+            mesh.host("s1")
+            mesh.relay("a", exits=["s1"])
+            mesh.kill("s1", at=50)
+            mesh.run(1)
+
+    with pytest.raises(MeshError, match="kill s1 at 50 s never happened: the mesh ran for 1 s"):
+        run()
+
+
+@pytest.mark.parametrize(
+    ("pinned", "reason"),
+    [("far", "they are apart"), ("foreign", "does not leave by foreign"), ("dead-end", "can reach no exit")],
+)
+def test_a_pin_that_mail_cannot_follow_is_a_mistake(pinned: str, reason: str) -> None:
+    with Mesh() as mesh:
+        mesh.host("s1")
+        mesh.relay("a", exits=["s1"])
+        mesh.relay("far", exits=["s1"])
+        mesh.relay("foreign", exits=["s1"], tags=["us"])
+        mesh.relay("dead-end")
+        mesh.route("default", forbid_tags=["us"])
+        mesh.apart("a", "far")
+        mesh.apart("dead-end", "far")
+        mesh.pin("a", "default", pinned, at=1)
+        with pytest.raises(MeshError, match=reason):
+            mesh.run(2)
+
+
+@pytest.mark.parametrize(
+    ("policy", "bound_mps"),
+    [({}, 70), ({"transit": False}, 30), ({"forbid_tags": ["us"]}, 10), ({"require_tags": ["eu"]}, 10)],
+)
+def test_the_bound_keeps_to_the_policy_of_the_route(policy: dict[str, Any], bound_mps: int) -> None:
+    with Mesh() as mesh:
+        mesh.host("near", 10, tags=["eu"])
+        mesh.host("abroad", 20, tags=["us"])
+        mesh.host("behind", 40, tags=["eu"])
+        mesh.relay("a", exits=["near", "abroad"], tags=["eu"])
+        mesh.relay("b", exits=["behind"], tags=["us"])
+        mesh.route("default", **policy)
+        mesh.load("a", 1)
+        assert mesh.run(0).bound_mps() == bound_mps

@@ -208,3 +208,24 @@ def test_an_event_can_happen_again_and_again(mesh: Path, tmp_path: Path) -> None
         78,
         "smtpmesh: the event at 1 s (kill) happens 3 times; say every_s, too\n",
     )
+
+
+def test_random_faults_are_played_on_a_mesh_with_second_copies(mesh: Path) -> None:
+    mesh.write_text("copies = 2\n" + re.sub(r"rate_mps = \d+", "rate_mps = 2", MESH))
+    result = simulate(mesh, "--random-faults", 3, "--kinds", "kill,cut", "--duration", 5, "--seeds", 2)
+    assert result.exit_code == 0, result.output
+    assert re.fullmatch(r"(seed [12]: 3 faults, \d+ messages, no promise broken\n){2}", result.stdout)
+
+
+def test_a_broken_promise_is_shown_with_the_command_that_replays_it(
+    mesh: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtp_edge.simulation.relay.read_queue", lambda _: [])
+    mesh.write_text(MESH.replace("capacity_mps = 20", "greylist_s = 60"))
+    result = simulate(mesh, "--random-faults", 1, "--kinds", "hold", "--duration", 1, "--seed", 4)
+    assert result.exit_code == 1
+    assert "smtpmesh: seed 4: lost at " in result.stderr
+    assert (
+        f"replay: smtpmesh simulate {mesh} --duration 1 --random-faults 1 --kinds hold --seed 4 --only 0"
+        in result.stderr
+    )

@@ -1,0 +1,130 @@
+"""The production code keeps the invariants of custody under random faults, and the search notices when it does not."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from smtp_edge.queue.sql import insert
+from smtp_edge.simulation import InvariantError, Mesh, MeshError
+from smtp_edge.simulation.faults.schedule import FaultKind
+from smtp_edge.simulation.search import Experiment, describe_failure
+from tests.bench.custody import COMMAND
+from tests.bench.lab.planted import BUGS, plant
+from tests.bench.lab.random_mesh import plan_experiment
+
+SEEDS = range(1, 25)
+DIGEST = """
+import hashlib
+from tests.bench.lab.random_mesh import plan_experiment
+for seed in (1, 2, 3):
+    plan_experiment(seed).run(show=lambda mesh: print(hashlib.sha256(repr(
+        (mesh.events, mesh.ledger.by_host, mesh.ledger.arrived, mesh.ledger.attempts, mesh.now)
+    ).encode()).hexdigest()))
+"""
+
+
+def build_pair(**arguments: object) -> Mesh:
+    """Two relays whose host defers all mail for the first ten seconds."""
+    mesh = Mesh(**arguments)  # type: ignore[arg-type]
+    mesh.host("s1", greylist_s=10)
+    mesh.relay("a", exits=["s1"])
+    mesh.relay("b", exits=["s1"])
+    mesh.load("a", rate_mps=2, until=3)
+    return mesh
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
+    experiment = plan_experiment(seed)
+    trial = experiment.run()
+    assert not trial.broken, describe_failure(seed, experiment.shrink(trial), f"{COMMAND} --seed {seed}")
+    assert trial.accepted > 0
+
+
+def test_a_seed_gives_the_same_run_in_another_process() -> None:
+    first, second = (
+        subprocess.run(
+            [sys.executable, "-c", DIGEST],
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=300,
+        ).stdout
+        for hash_seed in ("1", "2")
+    )
+    assert len(set(first.split())) == 3
+    assert first == second
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_each_planted_bug_still_fits_the_code(name: str) -> None:
+    function = BUGS[name][0].function
+    original = function.__code__
+    with plant(name):
+        assert function.__code__.co_code != original.co_code
+    assert function.__code__ is original
+
+
+def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(insert, "insert_all", lambda *_: None)
+    monkeypatch.setattr(insert, "insert", lambda *_, **__: None)
+    with build_pair(seed=5) as mesh, pytest.raises(InvariantError, match="got 250, and is on no disk") as raised:
+        mesh.play_faults(2, 5, kinds=["hold"])
+    assert raised.value.__notes__[0].startswith("seed 5, with these faults:\n   1 ")
+
+
+def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtp_edge.queue.sql.claim.void_claims", lambda connection, *_: forget_all(connection))
+    experiment = Experiment(lambda: build_pair(seed=2), 4, 8, kinds=["kill", "clock_step"])
+    failed = experiment.run()
+    shrunk = experiment.shrink(failed)
+    assert (failed.broken, len(failed.faults)) == ("lost", 4)
+    assert [(fault.kind, fault.target) for fault in shrunk.faults] == [(FaultKind.KILL, "a")]
+    assert describe_failure(2, shrunk, "run").endswith(f"replay: run --only {shrunk.faults[0].number}")
+
+
+def forget_all(connection: object) -> int:
+    return int(connection.execute("DELETE FROM delivery").rowcount)  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(("copies", "lost"), [(1, True), (2, False)])
+def test_only_a_second_copy_survives_a_lost_disk(copies: int, lost: bool) -> None:
+    with build_pair(copies=copies, copies_takeover="alone") as mesh:
+        mesh.destroy("a", at=4)
+        mesh.run(40)
+        assert mesh.accepted > 0
+        assert (mesh.lost, mesh.delivered) == ((mesh.accepted, 0) if lost else (0, mesh.accepted))
+
+
+def test_a_frozen_relay_sends_nothing_that_its_keeper_has_taken_over() -> None:
+    with build_pair(copies=2, copies_takeover="alone") as mesh:
+        mesh.freeze("a", 25, at=4)
+        mesh.run(45)
+        assert mesh.relays["b"].counters.takeovers == 1
+        assert (mesh.delivered, mesh.doubled, mesh.queued) == (mesh.accepted, 0, 0)
+
+
+def test_a_relay_that_is_stopped_for_a_moment_keeps_its_mail() -> None:
+    with build_pair(copies=2, copies_takeover="alone") as mesh:
+        mesh.stop("a", at=4)
+        mesh.restart("a", at=14)
+        mesh.run(45)
+        assert mesh.relays["b"].counters.takeovers == 0
+        assert (mesh.delivered, mesh.doubled) == (mesh.accepted, 0)
+
+
+def test_an_unknown_kind_of_fault_is_a_mistake() -> None:
+    with build_pair() as mesh, pytest.raises(MeshError, match="the kinds are kill, power_cut"):
+        mesh.play_faults(kinds=["flood"])
+
+
+def test_faults_without_mail_prove_nothing() -> None:
+    with Mesh() as mesh:
+        mesh.relay("a")
+        with pytest.raises(MeshError, match="declare a load"):
+            mesh.play_faults(1, 1, kinds=["kill"])
