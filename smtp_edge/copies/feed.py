@@ -148,10 +148,12 @@ class Feed:
     async def confirm(self) -> bool:
         """Return True if no relay would deliver from copies that lack the changes so far. Waits `CONFIRM_S` at most.
 
-        A keeper that has been missing for a while knows that its copies may be out of date, unless it acts alone.
+        If the only other relay has been missing for a while, it will not deliver its old copies unless it acts alone.
         """
         if self._owner.alone or not self.wanted:
-            return not (self._owner.keepers and self._settings().copies_takeover == "alone")
+            standing = self._cluster.standing()
+            is_pair = len(standing.heard_at) + len(standing.away_s) <= 1
+            return not self._owner.keepers or (is_pair and self._settings().copies_takeover != "alone")
         try:
             async with asyncio.timeout(CONFIRM_S):
                 return await self.wait_kept() or not self._owner.keepers

@@ -311,6 +311,15 @@ def test_an_order_to_remove_mail_fails_on_a_relay_that_is_cut_off(build) -> None
     assert "has not confirmed" in site.remove_all()
 
 
+def test_an_order_to_remove_mail_fails_while_a_stopped_keeper_has_no_successor(build) -> None:
+    site = build()
+    site.send()
+    for name in site.others("a"):
+        site.relays[name].stop()
+    site.mesh.run(20)
+    assert "has not confirmed" in site.remove_all()
+
+
 # -- the choice of the keeper ------------------------------------------------------------------------------------------
 
 
