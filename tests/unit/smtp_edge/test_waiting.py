@@ -78,3 +78,18 @@ async def test_waiting_node_is_alive_but_not_ready_and_can_be_stopped(tmp_path: 
     assert [(await get(address, path))[0] for path in ("/livez", "/metrics")] == [200, 503]
     stop.set()
     assert await starting is False
+
+
+@pytest.mark.parametrize(
+    ("text", "waits"),
+    [
+        ("Connection refused", True),
+        ("FATAL:  the database system is starting up", True),
+        ('FATAL:  password authentication failed for user "mail"', False),
+    ],
+)
+def test_only_a_refused_login_is_not_worth_waiting_for(text: str, waits: bool) -> None:
+    psycopg = pytest.importorskip("psycopg")
+    from smtp_edge.queue.sql.postgres_connection import translate
+
+    assert isinstance(translate(psycopg.OperationalError(f"connection failed: {text}")), StoreAway) is waits
