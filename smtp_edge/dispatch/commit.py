@@ -16,8 +16,7 @@ from datetime import timedelta
 import structlog
 
 from router.choice.forwarding import NO_PATH
-from smtp_edge.dispatch.active_set import ActiveSet
-from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.faults import HeldMailWatch, describe_error, plan_fault
 from smtp_edge.dispatch.fetch import ClaimFetcher

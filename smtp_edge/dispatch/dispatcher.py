@@ -20,8 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 import structlog
 
 from router.decision import PEER
-from smtp_edge.dispatch.active_set import ActiveSet
-from smtp_edge.dispatch.class_queues import ClassQueues, QueuePosition, WaitingDelivery, explain_standing
+from smtp_edge.dispatch.class_queues import ActiveSet, ClassQueues, QueuePosition, WaitingDelivery, explain_standing
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.fetch import ClaimFetcher

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import structlog
 
-from smtp_edge.dispatch.active_set import ActiveSet
+from smtp_edge.dispatch.class_queues import ActiveSet
 from smtp_edge.dispatch.context import Context
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.store import StoreError

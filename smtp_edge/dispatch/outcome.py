@@ -1,22 +1,33 @@
 """Acts on the results of attempts: settles each claim, or sends the delivery to another hop.
 
-`second_opinion` and `settlement` decide. An unclear refusal may wait some seconds for what other mail shows.
+When an exit refuses a message for an unclear reason, a second opinion is sought.
+A bounce cannot be taken back, and a host that has this node on a blocklist refuses all mail with the replies that it
+has for spam. So no mail bounces before other exits and other messages show what the refusal is about:
+
+    refused                          another exit is there          no other, or all have refused
+    at MAIL, RCPT or DATA            it is tried at once            `for now`: deferred. For good: what does the host
+    after the final dot, while the   it is tried at once            do with the mail of others?
+    host refuses others' mail, too                                      takes it          the message bounces
+    after the final dot              not tried: the host may have       refuses it, too   it is kept and tried again
+                                     refused the content                not known         wait `VERDICT_S`, then as
+                                                                                          above, or it bounces
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
 import structlog
 
-from router.decision import ACCEPTED, CANCELLED, MX
+from router.decision import ACCEPTED, CANCELLED, MX, HopKind, Standing
+from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.next_hop import WAITS_FOR_EXIT
-from smtp_edge.dispatch.second_opinion import VERDICT_S, Next, choose_next
 from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX, keep_schedule, note_of_attempt, plan_settlement
 from smtp_edge.queue.entry import DeliveryState, Settlement
 from smtp_edge.queue.spool_read import MailDataLost
@@ -24,6 +35,40 @@ from smtp_edge.runtime.breadcrumbs import call_for
 from smtp_edge.sinks.api import Unreachable
 
 log = structlog.get_logger()
+VERDICT_S = 3.0
+"""How long to wait for other mail to show what a refusal is about."""
+
+
+class Next(enum.Enum):
+    """The next step for a refused delivery."""
+
+    SETTLE = enum.auto()
+    """Take the reply as it is: bounce or defer."""
+    ELSEWHERE = enum.auto()
+    """Try another exit."""
+    WAIT = enum.auto()
+    """Decide again after `VERDICT_S`."""
+    KEEP = enum.auto()
+    """The host refuses all mail: defer, even after a permanent refusal."""
+
+
+def choose_next(
+    kind: HopKind, result: AttemptResult, standing: Standing, *, alternative: bool, waited: bool = False
+) -> Next:
+    """Choose what follows a refusal.
+
+    `alternative` says that another exit could take the message, and `waited` that `VERDICT_S` has passed.
+    """
+    if not result.unclear or kind is HopKind.PEER:
+        return Next.SETTLE
+    refuses_others = standing is Standing.REFUSES_OTHERS
+    if alternative and (refuses_others or not result.after_dot):
+        return Next.ELSEWHERE
+    if result.reply is None or result.reply.transient or standing is Standing.TAKES_OTHERS:
+        return Next.SETTLE
+    if not waited:
+        return Next.WAIT
+    return Next.KEEP if refuses_others else Next.SETTLE
 
 
 class Outcomes:

@@ -21,7 +21,7 @@ import structlog
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
 from smtp_edge.queue.age_histogram import AgeHistogram, ShapeBy
-from smtp_edge.queue.cut_through import CutThrough, CutThroughMessage, CutThroughResult
+from smtp_edge.queue.cut_through import CutThrough, CutThroughMessage, CutThroughResult, RecentTransfers
 from smtp_edge.queue.entry import (
     Claim,
     ClassBacklog,
@@ -41,7 +41,6 @@ from smtp_edge.queue.entry import (
 from smtp_edge.queue.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.queue.fair_share import FairShare
 from smtp_edge.queue.ownership import OwnershipObserver
-from smtp_edge.queue.recent_transfers import RecentTransfers
 from smtp_edge.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, Selection
 from smtp_edge.queue.spool import SPOOL, write_whole
 from smtp_edge.queue.sql import changes

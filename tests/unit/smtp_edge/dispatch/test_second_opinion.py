@@ -6,7 +6,7 @@ import pytest
 
 from router.decision import HopKind, OutcomeKind, Standing
 from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch.second_opinion import Next, choose_next
+from smtp_edge.dispatch.outcome import Next, choose_next
 from smtp_edge.reply import Reply
 
 TAKES, REFUSES, UNKNOWN = Standing.TAKES_OTHERS, Standing.REFUSES_OTHERS, Standing.UNKNOWN

@@ -17,7 +17,7 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
-from smtp_edge.queue import cut_through, recent_transfers
+from smtp_edge.queue import cut_through
 from smtp_edge.queue.cut_through import CutThroughMessage
 from smtp_edge.queue.entry import ClassGroup, DeliveryState, NewEntry, Reclassification
 from smtp_edge.queue.spool import SpoolWriter
@@ -443,7 +443,7 @@ async def test_what_is_put_instead(tmp_path: Path) -> None:
 @pytest.fixture
 def trusting(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process has run for so long that it would remember a repeat."""
-    monkeypatch.setattr(recent_transfers, "INACCURATE_S", -1.0)
+    monkeypatch.setattr(cut_through, "INACCURATE_S", -1.0)
 
 
 async def test_mail_of_a_peer_is_stored_first_unless_it_is_certainly_new(store: SQLiteStore) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.queue.recent_transfers import INACCURATE_S, KEPT_S, RecentTransfers
+from smtp_edge.queue.cut_through import INACCURATE_S, KEPT_S, RecentTransfers
 
 STEP = st.tuples(st.floats(0, 3 * KEPT_S), st.integers(0, 5))
 
