@@ -4,7 +4,7 @@
     python3 deploy/run.py bench custody --seed 17 --only 2,5 --logs
     python3 deploy/run.py bench custody --plant --minutes 10
 
-A seed chooses the cluster (2 to 5 relays, with or without second copies), the mail and 6 to 10 faults. A failure is
+A seed chooses the cluster (2 to 5 relays, with or without second copies), the mail and 6 to 14 faults. A failure is
 printed with its seed, a shrunk schedule and the command that replays it. The exit code is then 1.
 
 `--plant` puts known bugs back, one at a time, and prints after how many seeds the search finds each.
@@ -20,6 +20,7 @@ import multiprocessing
 import time
 from collections import Counter
 from collections.abc import Generator
+from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import structlog
@@ -44,9 +45,9 @@ def search(first: int, seeds: int | None, minutes: float, processes: int) -> Gen
     """Run seeds in order, until their number or the time is used up."""
     numbers = itertools.islice(itertools.count(first), seeds)
     until = time.monotonic() + 60 * minutes
-    with multiprocessing.get_context("fork").Pool(processes) as pool:
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
         while time.monotonic() < until and (batch := list(itertools.islice(numbers, BATCH * processes))):
-            yield from pool.imap(try_seed, batch)
+            yield from pool.map(try_seed, batch)
 
 
 def report(seed: int, trial: Trial, *, shrink: bool) -> None:

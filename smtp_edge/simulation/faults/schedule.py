@@ -9,16 +9,18 @@ from __future__ import annotations
 import enum
 import random
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from smtp_edge.simulation.topology import MeshError
 
-KINDS_MIN, KINDS_MAX = 2, 5
+KINDS_MIN, KINDS_MAX = 1, 4
 """Kinds of faults in one schedule."""
-DURATIONS_S = ((0.02, 1.0), (1.0, 5.0), (5.0, 12.0), (5.0, 12.0), (12.0, 20.0))
+DURATIONS_S = ((0.02, 1.0), (1.0, 4.0), (4.0, 6.0), (4.0, 6.0), (6.0, 12.0))
 """Ranges for the duration of a fault: too short to be noticed, about as long as that takes, and past a takeover."""
-LONG_SHARE, LONG_S = 0.03, (30.0, 45.0)
+LONG_SHARE, LONG_S = 0.01, (30.0, 40.0)
 """A few faults outlast the half minute for which relays wait for one that was stopped, or for a lost reply."""
+RECOVERY_SHARE, RECOVERY_EXPONENTS = 0.5, (-2.0, 0.3)
+"""This share of the faults begins 10 ms to 2 s after the end of another one, evenly on a logarithmic scale."""
 
 
 class FaultKind(enum.StrEnum):
@@ -50,7 +52,15 @@ class FaultKind(enum.StrEnum):
 
 BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.MOVE})
 """Kinds that need two relays."""
-CRASHES = (FaultKind.KILL, FaultKind.POWER_CUT)
+OFTEN = (
+    (FaultKind.KILL, 0.6),
+    (FaultKind.POWER_CUT, 0.25),
+    (FaultKind.EMPTY_DISK, 0.15),
+    (FaultKind.CLOCK_STEP, 0.15),
+    (FaultKind.EXPORT, 0.15),
+    (FaultKind.DRAIN, 0.15),
+)
+"""Kinds that hand mail over or disturb the order of handovers, each with the share of schedules that get it anyway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,18 +113,27 @@ def draw_faults(
         raise MeshError(f"{', '.join(kinds)}: this mesh has too few relays or hosts for such faults")
     if not kinds:
         possible = rng.sample(possible, rng.randint(KINDS_MIN, KINDS_MAX))
-        possible += [rng.choice(CRASHES)] * rng.choice((0, 1, 2))  # most of the protocol runs only after a death
+        possible += [kind for kind, share in OFTEN if rng.random() < share]
     weights = [rng.uniform(0.2, 1.0) for _ in relays]
-    faults = []
-    for number, at in enumerate(sorted(rng.uniform(*span) for _ in range(count)), start=1):
+    faults: list[Fault] = []
+    for _ in range(count):
         kind, (relay,) = rng.choice(possible), rng.choices(relays, weights)
+        at = _draw_time(rng, span, faults)
         for_s = rng.uniform(*(LONG_S if rng.random() < LONG_SHARE else rng.choice(DURATIONS_S)))
         target = rng.choice(hosts) if kind is FaultKind.HOST_DOWN else relay
         other = rng.choice([name for name in relays if name != relay]) if kind in BETWEEN_RELAYS else ""
-        other = rng.choice(relays) if kind is FaultKind.EXPORT else other
+        other = rng.choice((relay, *relays)) if kind is FaultKind.EXPORT else other
         amount_s = _draw_amount(rng, kind, at - span[0])
-        faults.append(Fault(number, kind, round(at, 3), round(for_s, 3), target, other, round(amount_s, 3)))
-    return faults
+        faults.append(Fault(0, kind, round(at, 3), round(for_s, 3), target, other, round(amount_s, 3)))
+    return [replace(fault, number=number) for number, fault in enumerate(sorted(faults, key=lambda it: it.at), 1)]
+
+
+def _draw_time(rng: random.Random, span: tuple[float, float], earlier: Sequence[Fault]) -> float:
+    """Return any time, or one at which the relays are just recovering from an earlier fault."""
+    ends = [fault.at + fault.for_s for fault in earlier if fault.at + fault.for_s < span[1]]
+    if not ends or rng.random() >= RECOVERY_SHARE:
+        return rng.uniform(*span)
+    return min(span[1], rng.choice(ends) + 10 ** rng.uniform(*RECOVERY_EXPONENTS))
 
 
 def _draw_amount(rng: random.Random, kind: FaultKind, elapsed_s: float) -> float:

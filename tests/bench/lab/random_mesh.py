@@ -6,6 +6,7 @@ old mail meets every fault, and a few bounce. A message has up to three recipien
 
 from __future__ import annotations
 
+import itertools
 import random
 from functools import partial
 
@@ -14,10 +15,10 @@ from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.search import Experiment
 
 DURATION_S = 20.0
-FAULTS_MIN, FAULTS_MAX = 6, 10
-MESSAGES = 30
+FAULTS_MIN, FAULTS_MAX = 6, 14
+MESSAGES = 20
 GONE, LATE = HostReply(550, recipient="gone*"), HostReply(450, recipient="late*", status="4.2.1")
-MAILBOXES, WEIGHTS = ("user", "late", "gone"), (72, 25, 3)
+MAILBOXES, WEIGHTS = ("user", "late", "gone"), (62, 35, 3)
 INLINE_BYTES_MAX = 4000
 STORAGES = ((1, "majority"), (2, "majority"), (2, "alone"))
 """`copies` and `copies_takeover`. Two relays have no majority, so they mostly take over alone."""
@@ -26,16 +27,16 @@ STORAGES = ((1, "majority"), (2, "majority"), (2, "alone"))
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     """Return the mesh of a seed, with its mail."""
     rng = random.Random(f"mesh {seed}")
-    names = "abcde"[: rng.choice((2, 2, 3, 3, 3, 4, 5))]
-    copies, takeover = rng.choices(STORAGES, (3, 1, 4) if len(names) == 2 else (3, 5, 2))[0]
+    names = "abcde"[: rng.choice((2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5))]
+    copies, takeover = rng.choices(STORAGES, (2, 1, 5) if len(names) == 2 else (3, 5, 2))[0]
     queue = QueueSettings(
         copies=copies,
         copies_takeover=takeover,
         copies_missing=rng.choice(("accept", "accept", "defer")),
         cut_through=rng.random() < 0.8,
         inline_bytes_max=INLINE_BYTES_MAX,
-        in_doubt_hold_s=rng.choice((5.0, 30.0)),
-        retry_first_s=3.0,
+        in_doubt_hold_s=rng.choice((0.0, 2.0, 30.0)),
+        retry_first_s=4.0,
         retry_max_s=8.0,
         connect_timeout_s=1.0,
         attempt_timeout_s=rng.choice((3.0, 30.0)),
@@ -50,6 +51,8 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         mesh.relay(name, exits=["rare"] * (name == rare) + ["common"] * (name in common))
     mesh.route("rare", ["rare.test"], via=["rare"])
     mesh.route("default", via=["common"])
+    for here, there in itertools.permutations(names, 2) if rng.random() < 0.3 else ():
+        mesh.way(here, there, lost_replies=0.3)
     entries = rng.sample(names, rng.randint(1, len(names)))
     for _ in range(MESSAGES):
         mailboxes = rng.choices(MAILBOXES, WEIGHTS, k=rng.choice((1, 1, 2, 3)))
