@@ -188,8 +188,14 @@ class SimulatedRelay:
             finally:
                 await store.close()
 
+        async def clean_up() -> None:
+            store.close_files()
+
         process.create_task(run()).add_done_callback(lambda task: answer.done() or answer.set_result(task))
-        return (await answer).result()
+        try:
+            return (await answer).result()
+        finally:
+            process.end(clean_up)
 
     def find_keeper(self) -> tuple[Process, Keeper] | None:
         """Return the process that listens for calls of other relays, and its keeper."""

@@ -77,7 +77,11 @@ def find_planted(name: str, arguments: argparse.Namespace) -> bool:
         trials = search(arguments.first, arguments.seeds, arguments.minutes, arguments.processes)
         first = next(trials)  # the workers are forked now, and keep the bug
     for tried, (seed, trial) in enumerate(itertools.chain([first], trials), start=1):
-        if trial.broken and not plan_experiment(seed).run().broken:
+        if not trial.broken:
+            continue
+        if (without := plan_experiment(seed).run()).broken:
+            report(seed, without, shrink=False)
+        else:
             print(f"{name}: found after {tried} seeds; seed {seed}: {trial.reason}", flush=True)
             trials.close()
             return True

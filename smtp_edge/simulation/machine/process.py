@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from smtp_edge.simulation.machine.disk import COMMIT_S, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
@@ -84,7 +84,7 @@ class Process(asyncio.AbstractEventLoop):
 
     def _cancel_tasks(self, rounds: int, clean_up: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if not self._tasks or not rounds:
-            self.create_task(clean_up())
+            self._tasks[asyncio.Task(clean_up(), loop=self)] = None
             return
         for task in list(self._tasks):
             task.cancel()
@@ -120,6 +120,10 @@ class Process(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+        """Start a task. A process that has ended starts none, so that nothing can restart what is cancelled."""
+        if self.ended:
+            coro.close()
+            return cast("asyncio.Task[T]", self.create_future())
         task = asyncio.Task(coro, loop=self, **options)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
