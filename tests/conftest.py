@@ -21,7 +21,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-from tests.steady_loop import SteadyLoop
+from tests import steady_loop
 
 # No deadline, which a busy machine would miss. The examples are the same in each run unless you ask for new ones.
 settings.register_profile("explore", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -60,6 +60,12 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
         print(f"kept: {path}")
 
 
+@pytest.fixture
+def steady_monotonic(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `time.monotonic` follow the event loop's clock. Not for code that compares its readings with a thread's."""
+    monkeypatch.setattr("time.monotonic", steady_loop.monotonic)
+
+
 def pytest_collection() -> None:
     """Pause the garbage collector, which would scan the growing heap of modules again and again and free nothing."""
     gc.disable()
@@ -81,7 +87,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Choose the event loop of an asynchronous test. Tests of real processes use the real clock."""
-    return {"real": asyncio.new_event_loop} if item.path.parent in SLOW_FOLDERS else {"steady": SteadyLoop}
+    return {"real": asyncio.new_event_loop} if item.path.parent in SLOW_FOLDERS else {"steady": steady_loop.SteadyLoop}
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -6,7 +6,8 @@ no longer than the loop asked to wait, plus `ITERATION_MAX_S`. So timers fire in
 loopback connection can do without waiting is done before a timeout ends.
 
 The clock is never faster than the real one. As with uvloop, it stands still during an iteration. Waiting for a thread
-or a process takes real time, and so does everything that reads `time.monotonic`.
+or a process takes real time. So does code that reads `time.monotonic`, unless the test has the fixture
+`steady_monotonic`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
-import time
+from time import monotonic as real_monotonic
 
 ITERATION_MAX_S = 0.001
 """Most time that the work of one iteration counts for. With none, a loop that is never idle would fire no timers."""
@@ -23,12 +24,12 @@ ITERATION_MAX_S = 0.001
 class _Selector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
-        self.now = self._read_at = time.monotonic()
+        self.now = self._read_at = real_monotonic()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        began = time.monotonic()
+        began = real_monotonic()
         ready = super().select(timeout)
-        ended = time.monotonic()
+        ended = real_monotonic()
         self.now += min(began - self._read_at, ITERATION_MAX_S)
         self.now += min(ended - began, math.inf if timeout is None else timeout)
         self._read_at = ended
@@ -44,3 +45,12 @@ class SteadyLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self._clock.now
+
+
+def monotonic() -> float:
+    """Return the time of the `SteadyLoop` that runs in this thread or, if there is none, the real monotonic time."""
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        return real_monotonic()
+    return loop.time() if isinstance(loop, SteadyLoop) else real_monotonic()

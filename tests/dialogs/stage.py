@@ -29,6 +29,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.server.data.receive_memory import ReceiveMemory
 from smtp_edge.server.listeners.listener import SharedListenerOptions
 from tests.dialogs.script import Act, Check, Hear, Script, Send
+from tests.steady_loop import SteadyLoop
 from tests.unit.smtp_edge.server.listening import (
     HOSTNAME,
     QUEUE,
@@ -66,7 +67,7 @@ async def by_aiosmtpd(directory: Path, settings: dict[str, Any], shared: SharedL
 DOORS: Mapping[str, Open] = {"aiosmtpd": by_aiosmtpd}
 
 
-LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": asyncio.new_event_loop}
+LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": SteadyLoop}
 if importlib.util.find_spec("uvloop"):
     import uvloop
 

@@ -21,12 +21,18 @@ def name_of(script: Script) -> str:
     return str(script.path.relative_to(FOLDER).with_suffix(""))
 
 
-WAYS = [*((loop, "whole") for loop in LOOPS), (list(LOOPS)[-1], "crumbs")]
+def list_ways(script: Script) -> list[tuple[str, str]]:
+    """Return the event loops and cuts to play a script with. A client that must beat a timer needs the steady loop."""
+    races = "idle_timeout_s" in script.settings or "greeting_delay_s" in script.settings.get("limits", {})
+    loops = ["asyncio"] if races else list(LOOPS)
+    return [*((loop, "whole") for loop in loops), (loops[-1], "crumbs")]
+
+
 CASES = [
     pytest.param(script, door, loop, cut, id=f"{name_of(script)}-{door}-{loop}-{cut}")
     for script in SCRIPTS
     for door in DOORS
-    for loop, cut in WAYS
+    for loop, cut in list_ways(script)
     if cut == "whole" or not script.settings.get("whole")
 ]
 

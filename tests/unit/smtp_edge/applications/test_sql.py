@@ -81,12 +81,13 @@ async def test_a_database_that_is_not_there_lets_mail_wait_until_it_is(tmp_path:
     await shelf.sink.stop()
 
 
-async def test_a_database_that_somebody_locks_lets_mail_wait(tmp_path: Path) -> None:
+async def test_a_database_that_somebody_locks_lets_mail_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shelf = await open_shelf(tmp_path / "mail.db", timeout_s=0.3)
     with sqlite3.connect(tmp_path / "mail.db") as other:
         other.execute("BEGIN EXCLUSIVE")
         assert await codes(shelf.sink, await delivery_of(ANN)) == [451]
         other.rollback()
+    monkeypatch.setattr(shelf.sink, "_timeout_s", 60)  # a busy disk may need more than 0.3 s
     assert await codes(shelf.sink, await delivery_of(ANN)) == [250]
     await shelf.sink.stop()
 

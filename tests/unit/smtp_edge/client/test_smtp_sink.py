@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -13,6 +12,7 @@ import pytest
 from router.decision import Hop, OutcomeKind
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
+from smtp_edge.demo.cluster import find_port
 from tests.conftest import find_command
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, codes, job
 
@@ -25,9 +25,7 @@ async def smtp_sink(*switches: str) -> AsyncIterator[int]:
     """Its port."""
     command = find_command("smtp-sink")
     assert command is not None
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = find_port(set())
     process = await asyncio.create_subprocess_exec(
         command, *switches, "-u", "nobody", f"127.0.0.1:{port}", "10", stderr=asyncio.subprocess.PIPE
     )

@@ -20,6 +20,7 @@ import structlog.testing
 from router.decision import Hop
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
+from smtp_edge.demo.cluster import find_port
 from smtp_edge.dispatch import class_queues, scheduler, settlement
 from smtp_edge.queue.entry import DeliveryState
 from tests.unit.smtp_edge.client.servers import (
@@ -89,7 +90,7 @@ def build_liar(step: str, lie: str, times: int, keywords: tuple[str, ...]) -> Li
 
 
 @pytest.fixture(autouse=True)
-def haste(monkeypatch: pytest.MonkeyPatch) -> None:
+def haste(monkeypatch: pytest.MonkeyPatch, steady_monotonic: None) -> None:
     """Pauses of hundredths, so that only what the liar does takes time."""
     monkeypatch.setattr(class_queues, "AVOID_FIRST_S", 0.02)
     monkeypatch.setattr(scheduler, "SWEEP_S", 0.02)
@@ -167,8 +168,7 @@ async def test_a_hop_that_defers_for_long_gets_the_message_once_in_the_end(tmp_p
 
 
 async def test_nobody_listens_at_first(tmp_path: Path) -> None:
-    async with smtp_server() as server:
-        port = server.port
+    port = find_port(set())
     honest = SmtpServer(Script())
     honest.port = port
     waiting = asyncio.create_task(relay(tmp_path / "refused", honest))
