@@ -333,6 +333,7 @@ def test_many_are_bounced_only_after_a_question_at_a_terminal(served: Served, mo
     assert yes.stdout == "relay-a: 3 deliveries returned to their senders\n"
 
 
+@pytest.mark.slow
 def test_a_queue_of_any_size_is_listed_page_by_page(served: Served) -> None:
     """25 messages of 1,000 long recipients are more than gRPC's clients accept in one answer."""
     domain = ".".join(["d" * 60] * 3)

@@ -58,6 +58,7 @@ def test_a_text_without_header_is_the_body() -> None:
     assert content.endswith(b"\r\n\r\nbackup failed\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reply", "code"), [("250 2.1.5 Ok", 0), ("550 5.1.1 no", 65), ("451 4.3.0 later", 75)])
 async def test_the_command_submits_and_its_exit_code_says_whether_to_try_again(reply: str, code: int) -> None:
     async with smtp_server(Script(rcpt=lambda _line: reply)) as server:

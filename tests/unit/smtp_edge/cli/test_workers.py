@@ -56,6 +56,7 @@ def test_init_makes_all_that_workers_need(tmp_path: Path) -> None:
     assert check(folder).stdout == f"{folder}/node.toml: no mistakes. Nodes {names} of the cluster mesh\n"
 
 
+@pytest.mark.slow
 def test_ports_of_all_workers_are_kept_apart_from_those_of_other_nodes(tmp_path: Path) -> None:
     for name, count, parent in (("mx1", 12, ()), ("mx2", 2, ("--from", tmp_path / "mx1")), ("mx3", 30, ())):
         assert init(tmp_path / name, "--workers", str(count), *parent).exit_code == 0

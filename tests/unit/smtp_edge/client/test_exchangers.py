@@ -274,6 +274,7 @@ async def test_a_host_that_cannot_be_reached_keeps_a_refusal_for_good_from_the_o
         assert (result.kind, result.replies) == (OutcomeKind.CONNECT_FAILED, ())
 
 
+@pytest.mark.slow
 async def test_a_spool_file_that_breaks_off_halfway_goes_to_the_next_exchanger(tmp_path: Path) -> None:
     body = b"Subject: large\r\n\r\n" + b"0123456789\r\n" * 1_200_000
     path = tmp_path / "spooled"
@@ -500,6 +501,7 @@ def dane(record: str, **more: Sequence[str]) -> dict[str, Sequence[str]]:
     return {**TWO, "_PORT._tcp.a.test TLSA": [record], **more}
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("7672 2.2a")
 async def test_a_host_with_tlsa_records_must_show_the_certificate_in_them(keys: Keys, tmp_path: Path) -> None:
     other = issue("a.test", keys.root, names=("a.test",))
@@ -784,6 +786,7 @@ async def test_mail_that_requires_tls_takes_no_idle_connection_that_promises_les
         assert servers[0].seen.connections == 2
 
 
+@pytest.mark.slow
 async def test_the_reasons_of_all_hosts_are_told() -> None:
     records = {**TWO, "a.test A": SERVFAIL, "b.test A": ["127.0.1.1"]}
     async with lab(records, 1) as made:

@@ -111,6 +111,7 @@ def test_hosts_of_a_policy(host: str, permitted: bool) -> None:
     assert permits_host(parse_policy(POLICY), host) is permitted
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(list(Mode)),
     st.lists(st.from_regex(r"[a-z]{1,9}\.test", fullmatch=True)),

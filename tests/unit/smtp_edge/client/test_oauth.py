@@ -113,6 +113,7 @@ async def test_a_new_refresh_token_replaces_the_one_in_the_file(endpoint: Endpoi
     assert file.read_text() == "r2\n"
 
 
+@pytest.mark.slow
 async def test_a_command_prints_the_token() -> None:
     good = OAuthSettings(name="command", command=(sys.executable, "-c", "print('abc')"))
     assert await AccessTokens().get(good) == "abc"
@@ -121,6 +122,7 @@ async def test_a_command_prints_the_token() -> None:
         await AccessTokens().get(bad)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [0.0, 0.6], ids=["right clocks", "the host's clock is ahead"])
 async def test_tokens_that_expire_in_the_middle_of_a_burst_refuse_nothing(
     endpoint: Endpoint, tmp_path: Path, ahead_s: float

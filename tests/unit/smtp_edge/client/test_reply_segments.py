@@ -4,6 +4,7 @@ import asyncio
 from itertools import product
 from unittest.mock import Mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -35,6 +36,7 @@ async def test_each_form_of_a_line_is_read_alike():
         await compare([b"".join(parts)], 80)
 
 
+@pytest.mark.slow
 @given(st.lists(LINES, min_size=1, max_size=4), st.integers(1, 80))
 def test_segments_give_the_replies_of_their_lines(lines, size):
     asyncio.run(compare(lines, size))
