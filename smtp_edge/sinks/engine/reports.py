@@ -1,6 +1,7 @@
-"""Reports to sinks after the fact (`outcome`, `link`): in order, off every path that mail takes.
+"""Notifies sinks of `outcome` and `link` events, in order and without delaying any mail.
 
-Notifications that a slow sink does not take in time are counted and dropped; other sinks are not delayed.
+One queue serves all sinks, so a slow sink delays the notifications of the others. When the queue is full, new
+notifications are counted and dropped.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ Report = DeliveryOutcome | LinkOutcome
 
 
 class Reports:
-    """`chain` gives the bindings of the moment."""
+    """The queue of notifications for sinks. `chain` returns the current bindings."""
 
     def __init__(self, chain: Callable[[], SinkChain]) -> None:
         self._chain = chain
         self._waiting: deque[Report] = deque()
         self._news = asyncio.Event()
         self.dropped = 0
-        """Notifications that were dropped."""
+        """Number of notifications that were dropped."""
 
     def wanted(self, event: str) -> bool:
-        """Some binding listens: it is worth making a report."""
+        """Return True if some sink handles the event, so that a notification is worth building."""
         return bool(self._chain().of(event))
 
     def tell(self, report: Report) -> None:
-        """Hand it to the sinks later. With too many waiting, the oldest are dropped."""
+        """Queue a notification for the sinks, or drop it if `WAITING_MAX` are waiting."""
         if len(self._waiting) >= WAITING_MAX:
             self.dropped += 1
             if self.dropped % WAITING_MAX == 1:

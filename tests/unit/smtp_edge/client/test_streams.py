@@ -86,9 +86,8 @@ async def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         await made.client.close()
 
 
-@pytest.mark.parametrize("awaited", [False, True])
-async def test_a_message_arrives_as_in_a_transaction(link: Link, awaited: bool) -> None:
-    link.acceptor.awaited, link.acceptor.answer = awaited, lambda _message: QUEUED
+async def test_a_message_arrives_as_in_a_transaction(link: Link) -> None:
+    link.acceptor.answer = lambda _message: QUEUED
     what = job(Recipient("ann@example.org", "rfc822;a@b", Notify.SUCCESS), body=BODY + b"..dot\r\n", envid="E1")
     usual = await link.send(what)
     (expected,) = link.acceptor.messages
@@ -246,9 +245,8 @@ async def test_no_command_follows_a_stream(link: Link) -> None:
     assert await raw.replies(2) == ["421 4.5.0 that is no frame, closing", ""]
 
 
-@pytest.mark.parametrize("awaited", [False, True])
-async def test_an_error_of_this_program_is_a_temporary_refusal(link: Link, awaited: bool) -> None:
-    link.acceptor.awaited, link.acceptor.answer = awaited, lambda _message: 1 // 0
+async def test_an_error_of_this_program_is_a_temporary_refusal(link: Link) -> None:
+    link.acceptor.answer = lambda _message: 1 // 0
     raw = await link.dial_stream()
     raw.write(link.frame())
     assert await raw.reply() == "451 4.3.0 #0 local error in processing"

@@ -106,3 +106,7 @@ def test_bare_line_ends_are_found_at_every_place_of_small_and_large_segments(
 def test_the_first_end_is_found(pieces: list[bytes]) -> None:
     joined = b"".join(pieces)
     assert data_parser.find_end(joined) == joined.find(data_parser.END)
+
+
+def test_a_repair_leaves_no_lone_dot_even_in_consecutive_lines() -> None:
+    assert LineEnds(repair=True).feed(b"a\r\n.\r\n.\r\n.\n\r\n") == b"a\r\n..\r\n..\r\n..\r\n\r\n"

@@ -98,3 +98,9 @@ async def test_no_trick_gets_through_a_listener(tmp_path: Path, path: str) -> No
         await client.say("MAIL FROM:<a@b.c>")
         assert (await client.say(f"RCPT TO:{path}"))[:1] == "5"
         assert (await client.say("RCPT TO:<ann@ours.test>")).startswith("250")
+
+
+@pytest.mark.parametrize("address", ["ann@example.org", "ann@mx.example.net", "postmaster"])
+def test_case_does_not_matter_in_relay_domains_or_in_the_host_name(address: str) -> None:
+    chosen = RelayPolicy(ListenerSettings(relay_domains=("Example.ORG", "*.Example.NET")), "Relay.Example.Net")
+    assert chosen.permits(STRANGER, Recipient(address)) is None
