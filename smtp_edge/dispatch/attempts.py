@@ -53,7 +53,8 @@ class Attempts:
         self._running: dict[Attempt, AttemptHandle] = {}
         self._idle: asyncio.Event | None = None
         """Exists while shutdown waits for the running attempts."""
-        self._ended = Batch(self._end)
+        self.ended = Batch(self._end)
+        """Attempts whose results have arrived. They are handled at the end of the turn, or when this is flushed."""
         self._info = record_writer(log)
 
     def must_yield(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
@@ -83,10 +84,6 @@ class Attempts:
             except Exception as error:
                 on_result(error)
 
-    def flush(self) -> None:
-        """End the attempts whose results have arrived, without waiting for the end of the turn."""
-        self._ended.flush()
-
     async def wait(self) -> None:
         """Wait until all attempts have ended."""
         if any(self.inflight.values()):
@@ -112,7 +109,7 @@ class Attempts:
             attempt.error = outcome
         else:
             attempt.result = outcome
-        self._ended.add(attempt)
+        self.ended.add(attempt)
 
     def _end(self, ended: Sequence[Attempt]) -> None:
         """Free all slots first, so that the next choice of a hop can use them, and then pass the attempts on."""

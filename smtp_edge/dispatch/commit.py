@@ -18,7 +18,7 @@ import structlog
 from router.choice.forwarding import NO_PATH
 from smtp_edge.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.dispatch.context import Context
-from smtp_edge.dispatch.faults import HeldMailWatch, describe_error, plan_fault
+from smtp_edge.dispatch.faults import HeldMailWatch, count_routing_failure, describe_error, plan_fault
 from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.settlement import UNTOLD, plan_parking
 from smtp_edge.dsn import complete_bounces, is_report
@@ -27,7 +27,7 @@ from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, HistoryNote, NewEnt
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
-from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import RoutingFailed, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
 from smtp_edge.sinks.engine.reports import Reports
 
@@ -43,7 +43,7 @@ RETRY_S = 2.0
 REFUSALS_MAX = 5
 """If a store without disk trouble refuses a write this often, the fault is in what is written."""
 FAULT_SHOWN_S = 900.0
-"""How long `smtpmesh health` warns of an internal error."""
+"""How long `smtpmesh health` warns of a failure of our own code or of a sink."""
 
 
 class Gathered:
@@ -114,10 +114,14 @@ class ClaimCommitter:
         """End the claim of a delivery for which our own code has raised. `attempt` is the one being settled, if any."""
         context, queue_id = self._context, waiting.key[0]
         log.error("dispatcher.bug", queue_id=queue_id, exc_info=error)
-        text = f"internal error while delivering {queue_id} (see the log): {describe_error(error)}"
-        context.problems.report("delivery failed", text, critical=False, lasts_s=FAULT_SHOWN_S)
+        self.warn(waiting, f"internal error: {describe_error(error)}")
         settlement = plan_fault(waiting, error, attempt, context.configuration.reporting.policy, context.clock())
         context.tasks.spawn(self.write(waiting, settlement, insist=True))
+
+    def warn(self, waiting: WaitingDelivery, reason: str) -> None:
+        """Show in `smtpmesh health` for a while that our own code or a sink has failed for a delivery."""
+        text = f"the delivery of {waiting.key[0]} was interrupted (see the log): {reason}"
+        self._context.problems.report("delivery failed", text, critical=False, lasts_s=FAULT_SHOWN_S)
 
     def run_for(
         self, waiting: WaitingDelivery, work: Coroutine[None, None, None], attempt: Attempt | None = None
@@ -191,7 +195,7 @@ class ClaimCommitter:
             pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
             pause_s = 0.0
-        return plan_parking(
+        parking = plan_parking(
             claim,
             answer.reason or "no next hop",
             for_good=answer.status if answer.for_good else "",
@@ -200,6 +204,10 @@ class ClaimCommitter:
             reporting=reporting,
             at=at,
         )
+        if not isinstance(answer, RoutingFailed):
+            return parking
+        self.warn(waiting, answer.reason)
+        return count_routing_failure(claim, parking, reporting.policy, at)
 
     async def _commit(self, waiting: WaitingDelivery, ending: Settlement | Reclassification, insist: bool) -> bool:
         """Write to the store, and repeat that while the disk refuses. Returns False if the node stops first."""
@@ -256,7 +264,10 @@ class ClaimCommitter:
             else:
                 self._count(settlement.state)
             if tell:
-                self._reports.tell(_describe_outcome(waiting, settlement))
+                try:
+                    self._reports.tell(_describe_outcome(waiting, settlement))
+                except Exception:  # the claim has ended, and the others must still leave memory
+                    log.exception("dispatcher.bug", queue_id=settlement.queue_id)
             if settlement.reports:
                 self._fetcher.note_unclaimed()
             elif settlement.next_attempt_at is not None:

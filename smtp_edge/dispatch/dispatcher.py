@@ -67,7 +67,7 @@ class Dispatcher:
     async def finish(self, grace_s: float) -> None:
         """Start no more attempts, and wait up to `grace_s` for the running ones. May be called again before `stop`."""
         attempts, tasks = self._scheduler.attempts, self._context.tasks
-        attempts.flush()
+        attempts.ended.flush()
         tasks.begin_stop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_s):

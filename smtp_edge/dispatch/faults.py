@@ -4,6 +4,7 @@ The delivery gives up its claim and is deferred. After `FAILURES_MAX` failures i
 with the exception as the reason. It never bounces, because the fault is ours. Recipients that the next hop has already
 accepted are not sent to again. The count is part of the delivery's last reply, so it survives a restart.
 
+A delivery whose `route` sink keeps failing is held in the same way, after `ROUTING_FAILURES_MAX` failures.
 `smtpmesh health` is critical while such mail is held.
 """
 
@@ -27,14 +28,19 @@ from smtp_edge.queue.store import StoreError
 log = structlog.get_logger()
 
 FAILURES_MAX = 4
+ROUTING_FAILURES_MAX = 10
+"""Higher, because a sink usually fails when a service that it needs is down. With the default schedule: 85 minutes."""
 FIRST_PAUSE_S = 1.0
 """Pause after the first failure. Later pauses follow the retry schedule, which lets a passing shortage end."""
 REASON_CHARACTERS_MAX = 200
 CHECK_S = 2.0
 """Time between two checks of the number of held deliveries."""
 PAGE_COUNT = 500
+PER_HELD_S = 0.005
+"""Pause after a search for each held delivery, so that a large quarantine is not read all the time."""
 HELD_PROBLEM = "held after failures"
 _FAILED_BEFORE = re.compile(r"internal error (\d+) of \d+: ")
+_ROUTING_FAILED_BEFORE = re.compile(r" \(failure (\d+) of \d+\)$")
 _HELD_AFTER_FAILURES = re.compile(r", in \d+ attempts$")
 """The end of the reason of a delivery that is held after failures of this node or of a sink."""
 
@@ -89,6 +95,21 @@ def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: date
     )
 
 
+def count_routing_failure(claim: Claim, parking: Settlement, policy: RetryPolicy, at: datetime) -> Settlement:
+    """Lengthen the pause of a delivery that is deferred because its `route` sink failed, or hold it."""
+    if parking.next_attempt_at is None:  # its lifetime is over
+        return parking
+    before = _ROUTING_FAILED_BEFORE.search(claim.delivery.last_reply)
+    count = int(before[1]) + 1 if before else 1
+    if count < ROUTING_FAILURES_MAX:
+        next_at = max(parking.next_attempt_at, at + timedelta(seconds=policy.pause_s(count)))
+        reply = f"{parking.reply} (failure {count} of {ROUTING_FAILURES_MAX})"
+        return replace(parking, next_attempt_at=next_at, reply=reply)
+    reply = f"{parking.reply}, in {count} attempts"
+    notes = (*parking.notes, HistoryNote(at, "held", detail=reply))
+    return replace(parking, state=DeliveryState.HELD, next_attempt_at=None, reply=reply, notes=notes)
+
+
 def describe_error(error: Exception) -> str:
     """Return the type and text of an exception as one short line of ASCII."""
     text = " ".join(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS_MAX].split())
@@ -115,6 +136,7 @@ class HeldMailWatch:
                 if held_count != self._held_count:
                     self._held_count = held_count
                     await self._search()
+                    await asyncio.sleep(held_count * PER_HELD_S)
             except StoreError as error:
                 log.error("queue.search_failed", reason=str(error))
                 self._held_count = None

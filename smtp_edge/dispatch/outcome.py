@@ -1,16 +1,15 @@
 """Acts on the results of attempts: settles each claim, or sends the delivery to another hop.
 
-When an exit refuses a message for an unclear reason, a second opinion is sought.
 A bounce cannot be taken back, and a host that has this node on a blocklist refuses all mail with the replies that it
-has for spam. So no mail bounces before other exits and other messages show what the refusal is about:
+uses for spam. So after an unclear refusal, no mail bounces before other exits and other messages show what it is about.
 
-    refused                          another exit is there          no other, or all have refused
-    at MAIL, RCPT or DATA            it is tried at once            `for now`: deferred. For good: what does the host
-    after the final dot, while the   it is tried at once            do with the mail of others?
-    host refuses others' mail, too                                      takes it          the message bounces
-    after the final dot              not tried: the host may have       refuses it, too   it is kept and tried again
-                                     refused the content                not known         wait `VERDICT_S`, then as
-                                                                                          above, or it bounces
+Another exit is tried at once if there is one. The exception is a refusal after the final dot by a host that is not
+known to refuse other mail: it may be about the content. If no other exit is tried, a 4yz defers the message. What
+follows a 5yz depends on how the host treats the mail of others:
+
+    it accepts that mail    the message bounces
+    it refuses that, too    the message is deferred
+    not known yet           wait `VERDICT_S` and look again; if it is still not known, the message bounces
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ from smtp_edge.runtime.breadcrumbs import call_for
 from smtp_edge.sinks.api import Unreachable
 
 log = structlog.get_logger()
+
 VERDICT_S = 3.0
 """How long to wait for other mail to show what a refusal is about."""
 

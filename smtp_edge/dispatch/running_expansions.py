@@ -47,6 +47,7 @@ class RunningExpansions:
             ending = await expand(claim, sinks, self._originator, reporting.reporter, at)
         except (SinkFailure, StoreError, MailDataLost) as error:
             log.error("queue.expansion_failed", queue_id=claim.entry.queue_id, reason=str(error))
+            self._committer.warn(waiting, str(error))
             ending = postpone(claim, str(error), reporting.policy, at, context.rng)
         finally:
             sinks.release()

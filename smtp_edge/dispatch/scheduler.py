@@ -16,6 +16,8 @@ import math
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from itertools import islice
 
+import structlog
+
 from router.choice.forwarding import NO_PATH, NO_SLOT, OVER_RATE
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.attempts import Attempts
@@ -37,6 +39,8 @@ from smtp_edge.dispatch.settlement import note_of_attempt
 from smtp_edge.queue.classify import EXPANSION, REFUSED
 from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import Route, RouteRequest, Unreachable
+
+log = structlog.get_logger()
 
 HEADS_SCANNED_MAX = 8
 """A class counts as blocked when this many deliveries at its front are. They differ only in trace and back-off."""
@@ -65,7 +69,7 @@ class Scheduler:
 
     def append(self, deliveries: Iterable[WaitingDelivery]) -> None:
         """Put deliveries at the end of their queues, and start as many as possible."""
-        self.attempts.flush()  # slots that were freed in this turn can be used
+        self.attempts.ended.flush()  # slots that were freed in this turn can be used
         touched: dict[ClassQueue, None] = {}
         queue = None
         for waiting in deliveries:
@@ -248,7 +252,10 @@ class Scheduler:
         queue = self._queues.get(first.queue_key) if first.retry else None
         if queue is not None and any(is_deferral(attempt.result) for attempt in alike):
             self._turns.wait(queue)
-        self.blocked.ask_after_attempt(first.queue_key[0])
+        try:
+            self.blocked.ask_after_attempt(first.queue_key[0])
+        except Exception:  # the results must still be settled; the next sweep serves the queues
+            log.exception("dispatcher.bug")
         self._outcomes.settle(alike)
 
     def _yield_turn(self, queue: ClassQueue) -> None:

@@ -44,7 +44,7 @@ class AttemptWatcher(Protocol):
 
 
 class ModelledClient:
-    """The outbound client of one relay: `smtp_edge.dispatch.dispatcher.Attempter`, and probes."""
+    """The outbound client of one relay: `smtp_edge.dispatch.context.Attempter`, and probes."""
 
     def __init__(
         self,

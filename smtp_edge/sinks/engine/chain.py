@@ -39,7 +39,7 @@ TIMEOUT_BEFORE_250_S, TIMEOUT_AFTER_250_S = 30.0, 300.0
 START_S, STOP_S = 30.0, 5.0
 """Time limits for one sink to start and to stop."""
 FAILURE_RETRY_S = 30.0
-"""A delivery whose `route` sink failed is asked about again after this time; it is never dropped."""
+"""A delivery whose `route` sink failed waits for at least this time before the sink is asked again."""
 BREAK_AFTER, PROBE_S = 5, 10.0
 COMPLAINT_S = 10.0
 """Shortest time between two log lines about a sink that blocks the event loop."""
@@ -56,6 +56,10 @@ class SinkFailure(Exception):
 
 class SinkTimeout(SinkFailure):
     """The sink did not answer in time. It may have done its work nevertheless."""
+
+
+class RoutingFailed(Unreachable):
+    """The answer for a delivery whose `route` sink has failed."""
 
 
 @dataclass(slots=True)
@@ -142,8 +146,11 @@ class Binding:
         except Exception as error:
             log.exception("sink.failed", sink=self.name, event_name=event)
             raise SinkFailure(f"sink {self.name} failed: {type(error).__name__}") from error
-        except BaseException:  # the question was cancelled: that is not the sink's failure
-            failed = False
+        except BaseException as error:
+            if isinstance(error, SystemExit) or _is_stray_cancellation(error):
+                log.exception("sink.failed", sink=self.name, event_name=event)
+                raise SinkFailure(f"sink {self.name} failed: {type(error).__name__}") from error
+            failed = False  # the caller has cancelled the question
             raise
         finally:
             if failed or self.breaker.failures:
@@ -296,7 +303,7 @@ class SinkChain:
                 try:
                     answer = await binding.ask("route", binding.sink.route(delivery), (Route, Unreachable, Avoid))
                 except SinkFailure as failure:
-                    return Unreachable(str(failure), retry_in_s=FAILURE_RETRY_S)
+                    return RoutingFailed(str(failure), retry_in_s=FAILURE_RETRY_S)
                 if isinstance(answer, Route):
                     return order_hops(answer, self._rng) if answer.weighted else answer
                 if isinstance(answer, Unreachable):
@@ -307,6 +314,12 @@ class SinkChain:
             return Unreachable("no sink routes this", retry_in_s=FAILURE_RETRY_S)
         finally:
             self.release()
+
+
+def _is_stray_cancellation(error: BaseException) -> bool:
+    """Return True if the sink has awaited something that was cancelled, although the current task was not."""
+    task = asyncio.current_task() if isinstance(error, asyncio.CancelledError) else None
+    return task is not None and not task.cancelling()
 
 
 def _build_facts(delivery: RouteRequest) -> MessageFacts:

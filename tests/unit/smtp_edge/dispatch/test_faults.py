@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -29,10 +30,14 @@ def fail(*_: object, **__: object) -> NoReturn:
     raise ZeroDivisionError("planted")
 
 
-@pytest.fixture
-async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("faults.CHECK_S", "commit.RETRY_S", "fetch.DRY_S", "fetch.LOOKS_APART_S"):
         monkeypatch.setattr(f"smtp_edge.dispatch.{name}", 0.005)
+
+
+@pytest.fixture
+async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
     async with Bench(tmp_path, Ordered("host:a"), retry_first_s=0.005) as made:
         yield made
 
@@ -75,6 +80,21 @@ async def test_a_bug_in_the_sink_chain_holds_the_mail(bench: Bench, monkeypatch:
     monkeypatch.setattr(SinkChain, "route", fail)
     await bench.acceptor.accept(message())
     assert (await wait_held(bench)).last_reply == REASON
+
+
+@pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
+async def test_mail_is_held_when_its_route_sink_keeps_failing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
+) -> None:
+    class Failing(Sink):
+        async def route(self, delivery: object) -> None:
+            raise error
+
+    monkeypatch.setattr("smtp_edge.sinks.engine.chain.FAILURE_RETRY_S", 0.001)
+    monkeypatch.setattr(faults, "ROUTING_FAILURES_MAX", 3)
+    async with Bench(tmp_path, Failing(), retry_first_s=0.005) as bench:
+        await bench.acceptor.accept(message())
+        assert (await wait_held(bench)).last_reply == f"sink test failed: {error.__name__}, in 3 attempts"
 
 
 async def test_a_bug_in_a_delivery_to_a_sink_holds_the_mail(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,13 +170,13 @@ async def test_mail_is_delivered_after_a_passing_bug_and_health_warns(bench: Ben
     await until(lambda: bench.counters.relayed == 1)
     (problem,) = bench.problems.current()
     assert not problem.critical
-    assert problem.text == "internal error while delivering Q00000000001 (see the log): ZeroDivisionError: planted"
+    assert (
+        problem.text
+        == "the delivery of Q00000000001 was interrupted (see the log): internal error: ZeroDivisionError: planted"
+    )
 
 
-async def test_health_names_held_mail_after_a_restart_until_it_is_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(faults, "CHECK_S", 0.005)
+async def test_health_names_held_mail_after_a_restart_until_it_is_removed(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered()) as bench:
         for queue_id, reason in (("QFAILED", REASON), ("QVIRUS", "a virus")):
             (claim,) = (await bench.store.put(build_new(queue_id=queue_id, received_at=datetime.now(UTC)))).claims
