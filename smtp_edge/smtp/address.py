@@ -43,7 +43,8 @@ _DOMAIN = re.compile(rf"{LABEL}(?:\.{LABEL})*\.?")
 _LOOSE_DOTS = re.compile(f"{beyond_ascii(f'{_ATEXT}.')}+")
 """Atoms with dots anywhere."""
 _ASCII_ATOM, _ASCII_LABEL = f"[{re.escape(_ATEXT)}]++", "[A-Za-z0-9][A-Za-z0-9-]*+(?<!-)"
-ASCII_MAILBOX = rf"{_ASCII_ATOM}(?:\.{_ASCII_ATOM})*+@(?=.{{1,255}}+\Z){_ASCII_LABEL}(?:\.{_ASCII_LABEL})*+"
+# The groups are not possessive: in Python 3.11.2, `(?:\.a++)*+` also consumes a dot that no `a` follows.
+ASCII_MAILBOX = rf"{_ASCII_ATOM}(?:\.{_ASCII_ATOM})*@(?=.{{1,255}}+\Z){_ASCII_LABEL}(?:\.{_ASCII_LABEL})*"
 """A regular expression for mailboxes that `parse_mailbox` returns unchanged: ASCII, no quotes, no brackets."""
 
 

@@ -80,6 +80,9 @@ def test_a_frame_has_no_address_that_a_command_could_not_have(address):
     [
         {"sender": "a@b\r\nRCPT TO:<c@d>"},
         {"sender": f"a@{'b' * 256}"},
+        {"sender": "a.@b"},
+        {"sender": "a@b."},
+        {"sender": "a@b.-"},
         {"recipients": ()},
         {"recipients": (Recipient("a@b> NOTIFY=NEVER"),)},
         {"recipients": (Recipient("a@b", "rfc822;a b"),)},
