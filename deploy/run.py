@@ -27,6 +27,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 ROOT = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 VENV = os.path.join(ROOT, ".venv")
@@ -143,13 +144,22 @@ def test(arguments):
         arguments = arguments[1:]
     if arguments:
         return pytest(*arguments)
-    return test_slow() if slow else check() or test_quick()
+    return test_slow() if slow else test_quick()
 
 
 def test_quick():
-    """Run the tests that are not marked `slow`, and print the ten that took longest."""
+    """Run the linters and the tests that are not marked `slow`, and print the ten tests that took longest.
+
+    The linters run beside the tests, because mypy alone would leave all cores but one idle. Their output comes last.
+    """
     others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
-    return pytest(*others, "-m", "not slow", *parallel(1, "worksteal"), "--durations=10")
+    with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor() as beside:
+        checked = beside.submit(check, output)
+        tested = pytest(*others, "-m", "not slow", *parallel(1, "worksteal"), "--durations=10")
+        code = checked.result()
+        output.seek(0)
+        print(output.read(), end="")
+    return code or tested
 
 
 def test_slow():
@@ -178,15 +188,15 @@ def lint(_arguments):
     return check()
 
 
-def check():
-    """Run the linters, and stop at the first that fails."""
+def check(output=None):
+    """Run the linters, and stop at the first that fails. They write to the file `output`, if one is given."""
     for words in (
         [tool("ruff"), "check", "."],
         [tool("ruff"), "format", "--check", "."],
         [tool("mypy")],
         [tool("lint-imports")],
     ):
-        code = call(words)
+        code = call(words, output)
         if code:
             return code
     return 0
@@ -474,10 +484,10 @@ def environment():
     return dict(os.environ, PATH=path, PYTHONDONTWRITEBYTECODE="")
 
 
-def call(words):
+def call(words, output=None):
     """Run a command in the checkout and return its exit code."""
     try:
-        return subprocess.call(words, cwd=ROOT, env=environment())
+        return subprocess.call(words, cwd=ROOT, env=environment(), stdout=output, stderr=output)
     except KeyboardInterrupt:
         return 130
 
