@@ -166,7 +166,7 @@ def queue_repair(only_check: bool, force: bool, worker: int, config: Path) -> No
     All mail that can be read is kept. The old database goes to a folder beside the new one, with a report. Mail that
     may have been delivered already is held.
     """
-    from smtp_edge.cli.mail.queue_repair import repair_queue
+    from smtp_edge.cli.mail.offline import repair_queue
 
     repair_queue(config, worker, only_check=only_check, force=force)
 

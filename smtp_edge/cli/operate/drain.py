@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from smtp_edge.cli.shared.all_workers import ask_one, exit_on_failure, show_all
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, JSON, Duration, fail
+from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, JSON, Duration, fail, to_json
 from smtp_edge.cli.shared.endpoints import connect, find_endpoints, locate, show
 from smtp_edge.cli.watch.status_text import show_left, show_progress
 
@@ -110,8 +110,6 @@ def _wait(client: Any, deadline: float, timeout_s: float, as_json: bool) -> None
             break
         time.sleep(POLL_S)
     if as_json:
-        from smtp_edge.cli.shared.json_text import to_json
-
         click.echo(to_json(found))
     if not found.done:
         left = "" if as_json else f"; this is left:\n{show_left(found)}"

@@ -8,7 +8,15 @@ from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.common import CONFIG, EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, JSON, fail, load_settings
+from smtp_edge.cli.shared.common import (
+    CONFIG,
+    EXIT_BAD_CONFIGURATION,
+    EXIT_NOT_DONE,
+    JSON,
+    fail,
+    load_settings,
+    to_json_object,
+)
 
 
 @click.command("check-config")
@@ -20,8 +28,6 @@ def check_config(config: Path, as_json: bool) -> None:
     All mistakes are reported at once, each with what to write instead. Exit code 78 if there is one.
     """
     if as_json:
-        from smtp_edge.cli.shared.json_text import to_json_object
-
         found = _examine(config)
         click.echo(to_json_object(found))
         raise SystemExit(EXIT_BAD_CONFIGURATION if found["problems"] else 0)

@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, Renderer
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, Renderer, to_json, to_json_of
 from smtp_edge.cli.shared.endpoints import AdminEndpoint, find_endpoints
 
 ABORTED = "ABORTED"
@@ -78,8 +78,6 @@ def show_all(
 
 def show_answers(answers: list[WorkerAnswer], as_json: bool, render: Renderer, *, headings: bool = True) -> None:
     """Print the answers, then the failures; if there are failures, the process ends."""
-    from smtp_edge.cli.shared.json_text import to_json_of
-
     good = [answer for answer in answers if answer.value is not None]
     if as_json:
         if good or len(answers) > 1:
@@ -108,8 +106,6 @@ def show_found(
     config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], render: Renderer
 ) -> None:
     """Print the answer of the worker that has what is asked for."""
-    from smtp_edge.cli.shared.json_text import to_json
-
     answer = find_holder(config, admin, method, request)[1]
     click.echo(to_json(answer) if as_json else render(answer))
 

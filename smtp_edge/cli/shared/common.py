@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
 
 EXIT_NOT_DONE = 1
 EXIT_UNREACHABLE = 3
@@ -131,3 +135,35 @@ def warnings_only() -> Iterator[None]:
         yield
     finally:
         structlog.configure(**before)
+
+
+def to_json(answer: Message) -> str:
+    """One answer, indented."""
+    return json.dumps(_to_dict(answer), indent=2, ensure_ascii=False)
+
+
+def to_json_of(answers: Mapping[str, Message], *, alone: bool) -> str:
+    """The answers of a node's workers by their names. `alone`: only one, whose fields stand outside as well;
+    without a name nowhere else.
+    """
+    workers = {name: _to_dict(answer) for name, answer in answers.items()}
+    whole = {**next(iter(workers.values()))} if alone else {}
+    return to_json_object(whole if "" in workers else {**whole, "workers": workers})
+
+
+def to_json_object(values: Mapping[str, Any]) -> str:
+    """Any values, indented."""
+    return json.dumps(values, indent=2, ensure_ascii=False)
+
+
+def to_json_line(answer: Message) -> str:
+    """One answer without line breaks."""
+    return json.dumps(_to_dict(answer), ensure_ascii=False)
+
+
+def _to_dict(answer: Message) -> dict[str, Any]:
+    from google.protobuf import json_format
+
+    return json_format.MessageToDict(
+        answer, preserving_proto_field_name=True, always_print_fields_with_no_presence=True
+    )

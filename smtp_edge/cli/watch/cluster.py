@@ -5,15 +5,25 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, JSON, fail
+from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, JSON, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client, show
-from smtp_edge.cli.watch.cluster_tables import show_event, show_gossip_stats, show_nodes, show_nodes_wide
+from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table
+
+ROOT_SHOWN = 8
+"""Digits shown of a database's digest: enough to see that two differ."""
+ID_SHOWN = 8
+NAMES_SHOWN = 3
+KIND_WIDTH = 18
+"""Of an event's kind; the longest is as long."""
+NAME_WIDTH = 12
+"""Of an event's node. Events are printed one by one, so a longer name shifts its own line."""
 
 
 @click.command()
@@ -54,7 +64,6 @@ def monitor(config: Path, admin: str | None, as_json: bool, kinds: tuple[str, ..
     Nodes that join, fail, return or are refused; overload; and what operators order.
     """
     from smtp_edge.admin.client import CallError, UnreachableError
-    from smtp_edge.cli.shared.json_text import to_json_line
 
     render = to_json_line if as_json else show_event
     try:
@@ -87,3 +96,138 @@ def _ended_by_ctrl_c() -> Iterator[None]:
 
 def _report_start(name: str) -> None:
     click.echo(f"watching {name}; Ctrl-C ends", err=True)
+
+
+def show_nodes(answer: Any) -> str:
+    """Fits into 120 columns while names are short."""
+    return _show_nodes(answer, (), [() for _ in answer.nodes])
+
+
+def show_nodes_wide(answer: Any) -> str:
+    """The same with ids, zones, tags and addresses."""
+    more = [
+        (node.node_id, node.zone, ",".join(node.tags) or "-", node.gossip_address, node.mesh_address)
+        for node in answer.nodes
+    ]
+    return _show_nodes(answer, ("id", "zone", "tags", "gossip", "mesh"), more)
+
+
+def _show_nodes(answer: Any, more_head: Sequence[str], more: Sequence[Sequence[str]]) -> str:
+    rows = [
+        (
+            node.name,
+            node.state,
+            duration(node.since_s),
+            *extra,
+            node.software.removeprefix("smtpmesh/") or "-",
+            (answer.database_root if node.self else node.root)[:ROOT_SHOWN] or "-",
+            {True: "yes", False: "no"}[node.in_sync] if node.HasField("in_sync") else "-",
+            latency(node.lag_s if node.HasField("lag_s") else None),
+            _round_trip(node.round_trip_s if node.HasField("round_trip_s") else None),
+            "-" if node.self else duration(node.age_s),
+            sum(item.count for item in node.waiting or node.backlogs),
+            _names(node.sources),
+        )
+        for node, extra in zip(answer.nodes, more, strict=True)
+    ]
+    head = (
+        "name", "state", "since", *more_head, "version", "database",
+        "in sync", "lag", "rtt", "heard", "waiting", "seen by",
+    )  # fmt: skip
+    notes = [f"{node.name}: {note}" for node in answer.nodes if (note := _note(node))]
+    return "\n".join([table(head, rows), "", *notes, *([""] if notes else []), f"database {answer.database_root}"])
+
+
+def show_gossip_stats(answer: Any) -> str:
+    """The state now, then counters since the start, the most frequent first."""
+    sent, received = sum(answer.frames_sent.values()), sum(answer.frames_received.values())
+    kinds = sorted(
+        {*answer.frames_sent, *answer.frames_received}, key=lambda kind: (-answer.frames_sent.get(kind, 0), kind)
+    )
+    health = [
+        ("delay", f"{latency(answer.own_lag_s)} of this node's own timer; timeouts for others x {answer.patience:.1f}"),
+        ("damped", f"{count_of(answer.damped, 'link')} advertised as down because they keep changing"),
+        ("quarantined", f"{count_of(answer.quarantined, 'node')} ignored after invalid messages"),
+    ]
+    state = [
+        ("members", f"{answer.members}, {answer.unreachable} of them unreachable"),
+        (
+            "sessions",
+            f"{answer.sessions} of {answer.sessions_wanted} wanted; {answer.eager_sessions} carry whole records",
+        ),
+        (
+            "database",
+            f"{count_of(answer.database_records, 'record')}, {count_of(answer.stones, 'tombstone')}",
+        ),
+        ("outbox", f"{count_of(answer.outbox_records, 'record')} waiting to be sent"),
+        ("epoch", str(answer.epoch)),
+    ]
+    frames = [(kind, answer.frames_sent.get(kind, 0), answer.frames_received.get(kind, 0)) for kind in kinds]
+    frames += [("all", sent, received), ("bytes", answer.bytes_sent, answer.bytes_received)]
+    return "\n\n".join(
+        [
+            pairs(state),
+            pairs(health),
+            table(("frames", "sent", "received"), frames),
+            _list_counts("records received", answer.records),
+            _list_counts("own records published", answer.originated),
+            _list_counts("events", answer.events),
+        ]
+    )
+
+
+def show_event(answer: Any) -> str:
+    """One line, after a notice if events were lost."""
+    lost = f"({count_of(answer.lost, 'event')} missed: they were read too slowly)\n" if answer.lost else ""
+    through = f"through {_name(answer.peer)}" if answer.HasField("peer") else ""
+    words = "  ".join(word for word in (answer.text, through) if word)
+    return f"{lost}{answer.at}  {answer.kind:<{KIND_WIDTH}}  {_name(answer.node):<{NAME_WIDTH}}  {words}".rstrip()
+
+
+def _list_counts(head: str, counts: Mapping[str, int]) -> str:
+    """Counts by name, the largest first."""
+    if not counts:
+        return f"{head}: none"
+    width = max(len(name) for name in counts)
+    rows = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+    return "\n".join([head, *(f"  {name:<{width}}  {count}" for name, count in rows)])
+
+
+def _round_trip(round_trip_s: float | None) -> str:
+    """With a decimal, as within a machine or a rack it is less than a millisecond."""
+    return (
+        f"{round_trip_s * 1000:.1f} ms" if round_trip_s is not None and round_trip_s < 0.01 else latency(round_trip_s)
+    )
+
+
+def _note(node: Any) -> str:
+    """What is unusual about a node; most have nothing, so it gets no column."""
+    words = [word.replace("_", " ") for word in ("draining", "overloaded", "no_transit") if getattr(node, word)]
+    if node.duplicate_reporters:
+        words.insert(0, "two machines use its key")
+    if node.routes_differ:
+        words.append("routes differ")
+    if node.sinks_differ:
+        words.append("sinks differ")
+    if node.heirs:
+        words.append(
+            f"its mail was taken over by {', '.join(f'{item.node_name} ({item.messages})' for item in node.heirs)}"
+        )
+    if node.keeps_copies:
+        words.append("has copies of the mail here")
+    if node.copied_here:
+        words.append("copies of its mail are here")
+    if node.reason:
+        words.append(f"its session ended: {node.reason}")
+    return ", ".join(words)
+
+
+def _name(node: Any) -> str:
+    return str(node.name or node.node_id[:ID_SHOWN])
+
+
+def _names(nodes: Sequence[Any]) -> str:
+    """Up to `NAMES_SHOWN` of them."""
+    shown = [_name(node) for node in nodes[:NAMES_SHOWN]]
+    more = f" and {len(nodes) - NAMES_SHOWN} more" if len(nodes) > NAMES_SHOWN else ""
+    return f"{', '.join(shown)}{more}" if shown else "-"

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
 from smtp_edge.cli import cli
-from smtp_edge.cli.shared.json_text import to_json_of
+from smtp_edge.cli.shared.common import to_json_of
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import FakeView, Served, make_identity
 from tests.unit.smtp_edge.queue.builders import build_new

@@ -15,7 +15,6 @@ from gossip.linkstate import WaitingMail
 from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState, MemberStatus
 from router.decision import AttemptOutcome, Hop, MailFacts, OutcomeKind
-from smtp_edge.cli.watch import wait_ready
 from smtp_edge.queue.entry import RestoredMail
 from smtp_edge.queue.sql.store import DatabaseStore
 from tests.unit.smtp_edge.admin import views
@@ -262,7 +261,7 @@ def test_waiting_ends_at_once_when_the_node_is_ready(well: Served, monkeypatch: 
 
 
 def test_waiting_names_what_is_missing_when_it_is_not_in_time(well: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wait_ready, "POLL_S", 0.01)
+    monkeypatch.setattr("smtp_edge.cli.watch.status.POLL_S", 0.01)
     monkeypatch.setattr(well.view, "uptime_s", lambda: 5.0)
     result = ask(well, "status", "--wait", "--timeout", "0.05s")
     assert result.exit_code == 75

@@ -15,7 +15,7 @@ from gossip.status import EventKind, GossipEvent
 from smtp_edge.admin import client, server
 from smtp_edge.admin.events import BACKLOG_MAX, SUBSCRIBERS_MAX
 from smtp_edge.cli import cli
-from smtp_edge.cli.watch.cluster_tables import show_event
+from smtp_edge.cli.watch.cluster import show_event
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.unit.smtp_edge.admin.views import OTHER, PEER, FakeView, Served, make_identity
