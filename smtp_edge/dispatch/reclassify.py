@@ -31,7 +31,6 @@ from smtp_edge.queue.store import StoreError
 
 log = structlog.get_logger()
 
-FILE = "routes.digest"
 PAGE_COUNT = 500
 ROUND_S = 1.0
 """Pause between two rounds, in which attempts can end and a failing disk can recover."""

@@ -38,7 +38,6 @@ from smtp_edge.dispatch.acceptor import QueueAcceptor
 from smtp_edge.dispatch.context import Configuration, Context
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.drain import DrainHandover, may_leave
-from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
 from smtp_edge.dispatch.reclassify import Reclassifier
 from smtp_edge.dispatch.routing_shell import DeliveryTargets, RoutingShell
 from smtp_edge.dispatch.settlement import Reporting
@@ -46,6 +45,7 @@ from smtp_edge.dsn import Reporter
 from smtp_edge.node.errors import blame
 from smtp_edge.node.services import Services
 from smtp_edge.queue.backends import create_store
+from smtp_edge.queue.classify import ROUTES_FILE
 from smtp_edge.queue.errors import StoreFaultKind
 from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.retry_schedule import RetryPolicy

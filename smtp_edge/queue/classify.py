@@ -21,6 +21,8 @@ REFUSED = "refused:"
 """The class of recipients that were refused after the message had been accepted. They are bounced."""
 OWN_CLASSES = frozenset({EXPANSION, REFUSED})
 """The classes that this node handles itself, without a next hop."""
+ROUTES_FILE = "routes.digest"
+"""The file in a worker's data folder that records the routes by which the stored mail was classified."""
 Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
 """For each class id, the class and its recipients. The class is None if there is no route."""
 

@@ -34,11 +34,11 @@ from smtp_edge.dispatch.acceptor import QueueAcceptor
 from smtp_edge.dispatch.context import Configuration, Context
 from smtp_edge.dispatch.dispatcher import Dispatcher
 from smtp_edge.dispatch.drain import DrainHandover, may_leave
-from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
 from smtp_edge.dispatch.reclassify import Reclassifier
 from smtp_edge.dispatch.routing_shell import RoutingShell
 from smtp_edge.dispatch.settlement import Reporting
 from smtp_edge.dsn import Reporter
+from smtp_edge.queue.classify import ROUTES_FILE
 from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.queue_ids import QueueIds

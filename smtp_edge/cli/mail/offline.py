@@ -18,10 +18,9 @@ from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.workers import Worker
 from smtp_edge.copies.record import load_record
-from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
 from smtp_edge.lifecycle.file_owner import for_owner_of
 from smtp_edge.queue.backends import create_store
-from smtp_edge.queue.classify import Classifier
+from smtp_edge.queue.classify import ROUTES_FILE, Classifier
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.sql.export import export_mail, import_mail
 from smtp_edge.queue.sql.store import DatabaseStore

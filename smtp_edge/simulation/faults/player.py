@@ -19,7 +19,7 @@ from router.policy import RouteTable
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.copies.record import load_record
-from smtp_edge.dispatch.reclassify import FILE as ROUTES_FILE
+from smtp_edge.queue.classify import ROUTES_FILE
 from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.selection import Selection
 from smtp_edge.queue.sql.export import export_mail, import_mail

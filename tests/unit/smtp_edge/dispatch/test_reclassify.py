@@ -17,9 +17,9 @@ from router.choice.forwarding import NO_PATH
 from router.decision import OutcomeKind
 from router.policy import RouteRule, RouteTable
 from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.dispatch.reclassify import FILE, Reclassifier
+from smtp_edge.dispatch.reclassify import Reclassifier
 from smtp_edge.envelope import Recipient
-from smtp_edge.queue.classify import Classifier, split_token
+from smtp_edge.queue.classify import ROUTES_FILE, Classifier, split_token
 from smtp_edge.queue.entry import Claim, DeliveryState, NewEntry, Settlement, Stored
 from smtp_edge.queue.store import StoreError
 from smtp_edge.reply import Reply
@@ -47,7 +47,7 @@ class Routes:
     def __init__(self, bench: Bench, path: Path, *, doubt_s: float = 0.0) -> None:
         self.bench = bench
         bench.settings = structs.replace(bench.settings, in_doubt_hold_s=doubt_s)
-        self.rerouter = Reclassifier(bench.context, bench.dispatcher, path / FILE)
+        self.rerouter = Reclassifier(bench.context, bench.dispatcher, path / ROUTES_FILE)
         bench.on_late = self.rerouter.begin
         self.set(BEFORE)
 
@@ -223,7 +223,7 @@ async def test_a_start_with_other_routes_looks_through_the_queue(tmp_path: Path)
     async with opened(tmp_path, Ordered()) as (bench, routes):
         await routes.rerouter.begin_if_changed()
         await routes.done()
-        assert (tmp_path / FILE).read_text() == BEFORE.digest()
+        assert (tmp_path / ROUTES_FILE).read_text() == BEFORE.digest()
         await bench.acceptor.accept(message("ann@example.org"))
     async with opened(tmp_path, ByClass("org")) as (bench, routes):
         await routes.rerouter.begin_if_changed()
@@ -233,7 +233,7 @@ async def test_a_start_with_other_routes_looks_through_the_queue(tmp_path: Path)
         assert routes.rerouter.busy
         await until(lambda: bench.counters.relayed == 1)
         await routes.done()
-        assert (tmp_path / FILE).read_text() == AFTER.digest()
+        assert (tmp_path / ROUTES_FILE).read_text() == AFTER.digest()
 
 
 async def test_mail_that_is_being_claimed_during_a_round_gets_its_new_class(tmp_path: Path) -> None:
