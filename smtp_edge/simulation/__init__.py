@@ -12,8 +12,9 @@
         assert mesh.lost == 0
         assert mesh.reroute_s < 1
 
-`GossipWorld` is the gossip alone, for thousands of nodes; `loop` runs asyncio code in virtual time, and `adapters` lets
-it gossip over such a world. Same arguments, same run, to the byte. No clock, no socket, no thread.
+`GossipWorld` simulates the gossip alone, for thousands of nodes. `run` runs asyncio code in virtual time, and
+`SimulatedGossip` lets such code gossip in a world. The same arguments give the same run.
+There is no real clock, socket or thread.
 """
 
 from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock

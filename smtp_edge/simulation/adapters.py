@@ -22,7 +22,7 @@ from smtp_edge.simulation.gossip import GossipWorld
 
 
 class WorldClock:
-    """Ties a world to the running loop. The loop's time and the world's are the same from then on."""
+    """Makes the events of a `GossipWorld` happen in the time of the running loop."""
 
     def __init__(self, world: GossipWorld) -> None:
         self.world = world
@@ -33,15 +33,15 @@ class WorldClock:
         self.arm()
 
     def now(self) -> float:
-        """The world's time."""
+        """Return the time of the world."""
         return self.loop.time() + self._ahead_s
 
     def catch_up(self) -> None:
-        """Let everything happen that is due, before something new does."""
+        """Run all events that are due. Call this before changing the world."""
         self.world.advance(self.now())
 
     def arm(self) -> None:
-        """Wake up for the world's next event. To be called after anything was done to the world."""
+        """Set the timer for the world's next event. Call this after changing the world."""
         due = self.world.next_event()
         if self._handle is not None:
             if due == self._due:
@@ -51,7 +51,7 @@ class WorldClock:
         self._handle = self.loop.call_at(due - self._ahead_s, self._step) if due < float("inf") else None
 
     def close(self) -> None:
-        """The world stands still."""
+        """Stop running the world's events."""
         if self._handle is not None:
             self._handle.cancel()
 
@@ -62,7 +62,7 @@ class WorldClock:
 
 
 class SimulatedGossip:
-    """One node's gossip. The methods and callbacks of `GossipService` that a node uses."""
+    """The gossip of one node, with the methods and callbacks of `GossipService` that a node uses."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class SimulatedGossip:
         on_event: Callable[[GossipEvent], None] = lambda _: None,
         distort: Callable[[LinkState], LinkState] = lambda link: link,
     ) -> None:
-        """`distort`: changes a link before it is advertised."""
+        """Attach to a node of the world. `distort` changes each link before it is advertised."""
         self._clock, self._node = clock, clock.world.by_id[node_id]
         self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
         self._distort = distort
@@ -93,11 +93,11 @@ class SimulatedGossip:
         self._publish(Kind.LINKS, shard_links(self._node.links)[0])
 
     def publish_load(self, load: Load) -> None:
-        """Advertise what waits here."""
+        """Advertise how much mail waits at this node."""
         self._publish(Kind.LOAD, [load])
 
     def snapshot(self) -> Snapshot:
-        """The database."""
+        """Return the node's link-state database."""
         return self._node.machine.snapshot(self._clock.now())
 
     def standing(self) -> Standing:
@@ -118,11 +118,11 @@ class SimulatedGossip:
         ]
 
     def stats(self) -> GossipStats:
-        """Counters and gauges of the machine."""
+        """Return the counters and gauges of the gossip machine."""
         return self._node.machine.stats(self._clock.now())
 
     def close(self) -> None:
-        """The process has ended: send nothing more."""
+        """Stop sending and receiving, because the process has ended."""
         self._node.on_effects, self._closed = None, True
 
     def _find_view(self) -> MemberView:

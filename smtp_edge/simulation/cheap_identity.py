@@ -18,17 +18,17 @@ PREFIX = b"simulated "
 
 
 def node_id_of(index: int) -> NodeId:
-    """A node id that looks like one."""
+    """Return a realistic node id for a number."""
     return NodeId(hashlib.blake2b(b"node %d" % index, digest_size=16).hexdigest())
 
 
 def certificate_of(node: NodeId) -> bytes:
-    """Its certificate."""
+    """Return the certificate of a node."""
     return (PREFIX + node.encode()).ljust(CERTIFICATE_BYTES, b".")
 
 
 def sign_as(node: NodeId, message: bytes) -> bytes:
-    """Its signature."""
+    """Return a node's signature of a message."""
     return hashlib.blake2b(message, digest_size=16, key=node.encode()).digest().ljust(SIGNATURE_BYTES, b".")
 
 
@@ -40,12 +40,12 @@ class StubMember:
     certificate_der: bytes
 
     def verify(self, signature: bytes, message: bytes) -> bool:
-        """True if `sign_as` made it."""
+        """Return True if `sign_as` made the signature for this member."""
         return signature == sign_as(self.node_id, message)
 
 
 def member_of(certificate: bytes) -> StubMember:
-    """The member of a certificate. IdentityError if it is none of ours."""
+    """Return the member that a certificate names. Raises IdentityError unless `certificate_of` made it."""
     if not certificate.startswith(PREFIX):
         raise IdentityError("the certificate was not issued by this cluster's authority")
     return StubMember(NodeId(certificate[len(PREFIX) : len(PREFIX) + 32].decode("ascii", "replace")), certificate)

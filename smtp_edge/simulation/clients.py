@@ -16,7 +16,7 @@ from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.topology import MeshError, check_number
 
 DOMAIN = "example.org"
-"""Of recipients, unless a load names another one."""
+"""The domain of recipients, unless a load names another one."""
 RATE_STEP_S = 0.1
 """How often a rate that changes is read."""
 RATE_MAX_MPS = 1_000_000.0
@@ -27,13 +27,13 @@ Rate = float | Callable[[float], float]
 
 @dataclass(frozen=True, slots=True)
 class ClientLoad:
-    """Mail that clients submit to one relay. MeshError for one that cannot be."""
+    """Mail that clients submit to one relay. Raises MeshError for impossible values."""
 
     relays: tuple[str, ...]
-    """Clients try the next one while they are refused."""
+    """Clients try these relays in order, until one accepts the message."""
     rate_mps: Rate
     sender: str
-    """Reverse-path; empty: another one for each message."""
+    """The reverse-path of all messages. If it is empty, each message has its own."""
     recipient: str
     since: float
     until: float
@@ -87,7 +87,7 @@ class LoadGenerator:
 
     async def _wait_for_next(self) -> None:
         due = 1.0 if self._load.even else self._rng.expovariate(1.0)
-        """Messages that the rate must bring until the next one comes."""
+        """How many messages the rate has to add up to before the next one is submitted."""
         if not callable(self._load.rate_mps):
             await asyncio.sleep(due / self._load.rate_mps)
             return

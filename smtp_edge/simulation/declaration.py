@@ -31,11 +31,11 @@ class MeshDeclaration(Measurements):
         self._router, self._queue = router or RouterSettings(), queue
         self._built = False
         self._configuration = RelayConfiguration(RouteTable([]), {})
-        """Of relays that have none of their own; complete when the mesh runs."""
+        """The configuration of relays that have none of their own. It is complete when the mesh runs."""
         self._rules: list[RouteRule] = []
         self._loads: list[ClientLoad] = []
         self._checks: list[Callable[[], object]] = []
-        """Of calls that name what may be declared later."""
+        """Checks that have to wait for the first run, because they concern names that may be declared later."""
 
     def host(
         self,
@@ -53,13 +53,13 @@ class MeshDeclaration(Measurements):
         connections_max: int = CONNECTIONS_MAX,
         backup: bool = False,
     ) -> None:
-        """A smart host that takes so many messages a second from all relays together.
+        """Declare a smart host that accepts `capacity_mps` messages a second from all relays together.
 
-        `greylist_s`: it defers mail of a sender to a recipient until so long after the first attempt.
-        `messages_per_minute`: all relays together keep to this limit, and it answers 450 to further ones; 0 = none. A
-        limit that relays do not know is a reply with `beyond_per_minute`.
-        `replies`: what it refuses (`answer` changes that). `reply_delay_s`: from the final dot to its reply.
-        `cost`, `backup`, `connections_max`, `tags`, `size_bytes_max`: as in `[[smart_host]]` of a node's configuration.
+        With `greylist_s`, the host defers each pair of sender and recipient for so long after its first attempt. All
+        relays together keep to `messages_per_minute`, and the host answers 450 beyond it; 0 means no limit. For a limit
+        that the relays do not know, use a reply with `beyond_per_minute`. `replies` says what the host refuses, until
+        `answer` changes that. `reply_delay_s` is the time from the final dot to its reply. `cost`, `backup`,
+        `connections_max`, `tags` and `size_bytes_max` are those of `[[smart_host]]` in a node's configuration.
         """
         self._check_not_built()
         check_number(capacity_mps, f"capacity_mps of {name}", above=True)
@@ -88,14 +88,14 @@ class MeshDeclaration(Measurements):
         self._topology.add_host(server, hop)
 
     def relay(self, name: str, exits: Sequence[str] = (), *, tags: Sequence[str] = ()) -> None:
-        """A relay of the cluster and the smart hosts that it can reach."""
+        """Declare a relay, and the smart hosts that it can reach."""
         self._check_not_built()
         self._topology.add_relay(name, _names(exits), tuple(tags))
 
     def node(self, path: str | Path) -> str:
-        """A relay with the routes, smart hosts, tags, queue and router settings of its `node.toml`; its name.
+        """Declare a relay with the routes, smart hosts, tags and settings of a `node.toml`, and return its name.
 
-        A smart host that `host` has not described takes everything at once.
+        A smart host that `host` has not described accepts all mail at once.
         """
         self._check_not_built()
         try:
@@ -119,10 +119,10 @@ class MeshDeclaration(Measurements):
         forbid_tags: Sequence[str] = (),
         transit: bool = True,
     ) -> None:
-        """A class of destinations and its exits: all hosts, unless `via` names some. The first route that fits counts.
+        """Declare a class of destinations, whose exits are the hosts in `via` or else all hosts.
 
-        Without any route there is one class that leaves by every host. The policy (`require_tags`, `forbid_tags`,
-        `transit`) is that of `[[route]]` in a node's configuration.
+        The first route that matches is used. Without any route, there is one class that leaves by every host.
+        `require_tags`, `forbid_tags` and `transit` are those of `[[route]]` in a node's configuration.
         """
         self._check_not_built()
         if name in [rule.name for rule in self._rules]:
@@ -143,8 +143,8 @@ class MeshDeclaration(Measurements):
     ) -> None:
         """Describe the link from a relay to a next hop.
 
-        `latency_s`: one direction. `loss`, `lost_replies`: share of connections that break before and after the final
-        dot.
+        `latency_s` is for one direction. `loss` and `lost_replies` are the shares of connections that break before and
+        after the final dot.
         """
         ends = f"of the link from {here} to {there}"
         check_number(capacity_mps, f"capacity_mps {ends}", above=True)
@@ -157,7 +157,7 @@ class MeshDeclaration(Measurements):
         self._bound = None
 
     def apart(self, here: str, there: str) -> None:
-        """A relay has no link to another one, and `heal` brings none: they hear of each other by gossip only."""
+        """Declare that a relay can never send mail to another one. The two still hear of each other by gossip."""
         self._check_not_built()
         self._check_when_built(lambda: self._topology.check_link(here, there))
         self._topology.link(here, there).missing = True
@@ -176,11 +176,11 @@ class MeshDeclaration(Measurements):
         recipient: str = "",
         fallback: Sequence[str] = (),
     ) -> None:
-        """Clients submit mail to a relay: a Poisson stream, or evenly spaced.
+        """Let clients submit mail to a relay, as a Poisson stream or evenly spaced.
 
-        `rate_mps`: may be a function of the mesh's time. `size_bytes`: of each message, 0 = a short one. `sender`: of
-        all messages, instead of another address at client.test for each. `recipient`: instead of an address at
-        `domain`. `fallback`: relays that the clients try next, in this order, when one is dead or answers 4yz.
+        `rate_mps` may be a function of the mesh's time. `size_bytes` is the size of each message; 0 means a short one.
+        Without `sender`, each message has its own address at client.test. Without `recipient`, mail goes to an address
+        at `domain`. When the relay is dead or answers 4yz, clients try the relays in `fallback`, in order.
         """
         to = recipient or f"r@{domain}"
         load = ClientLoad((relay, *_names(fallback)), rate_mps, sender, to, since, until, size_bytes, even)
@@ -241,5 +241,5 @@ class MeshDeclaration(Measurements):
 
 
 def _names(names: Sequence[str]) -> tuple[str, ...]:
-    """A single name may stand alone."""
+    """Accept a single name in place of a list."""
     return (names,) if isinstance(names, str) else tuple(names)

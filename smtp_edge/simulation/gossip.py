@@ -33,7 +33,7 @@ from smtp_edge.simulation.network import Network
 WALL = 1_780_000_000
 BEGIN_S = 1000.0
 SEGMENT_BYTES = 140
-"""Around a frame on the wire: gRPC 5, HTTP/2 9, TLS 22, TCP and IP 52, and the other side's acknowledgement 52."""
+"""The overhead of a frame on the wire: gRPC 5, HTTP/2 9, TLS 22, TCP and IP 52, and 52 for the acknowledgement."""
 ADVERTISEMENT_BYTES = 16
 LINE_BYTES = 60
 BASE_LIFETIME_S = 86_400
@@ -43,22 +43,22 @@ OUTBOX_BLOCKED, OUTBOX_OPEN, OUTBOX_MAX = 32, 4, 1000
 
 @dataclass(slots=True)
 class Stream:
-    """One direction-free session of two nodes."""
+    """The session between two nodes, in both directions."""
 
     one: NodeId
     other: NodeId
     dialled_by: NodeId
     open: set[NodeId] = field(default_factory=set)
-    """Ends that use it."""
+    """The ends that still use the session."""
     arrives: dict[NodeId, float] = field(default_factory=dict)
-    """When the last frame to an end arrives: a stream keeps its order."""
+    """For each end, when its last frame arrives. A stream keeps its order."""
     stuck: list[tuple[NodeId, Frame | None]] = field(default_factory=list)
-    """What waits for the end of a cut: receiver, frame (None: the closing)."""
+    """The frames that wait for the end of a cut, each with its receiver. None stands for the closing of the stream."""
     unread: dict[NodeId, deque[Frame | None]] = field(default_factory=dict)
     """What waits for an end that reads slowly."""
 
     def peer(self, node: NodeId) -> NodeId:
-        """The other end."""
+        """Return the other end of the session."""
         return self.other if node == self.one else self.one
 
 
@@ -75,7 +75,7 @@ class SimulatedNode:
     vanished: bool = False
     frozen_until: float = 0.0
     reads_every_s: float = 0.0
-    """A slow reader: the time between two frames of a stream."""
+    """For a slow reader, the time between two frames of a stream."""
     timer_at: float = float("inf")
     streams: dict[NodeId, Stream] = field(default_factory=dict)
     links: tuple[LinkState, ...] = ()
@@ -83,7 +83,7 @@ class SimulatedNode:
     frames_sent: int = 0
     incarnation: int = 0
     on_effects: Callable[[Effects], None] | None = None
-    """What a node around this machine is to be told (`simulation.adapters`)."""
+    """Receives the effects of the machine, for the relay around it (`simulation.adapters`)."""
 
 
 class GossipWorld:
@@ -98,7 +98,7 @@ class GossipWorld:
         self.nodes: list[NodeId] = []
         self.events: list[tuple[float, NodeId, GossipEvent]] = []
         self.losses: list[tuple[float, NodeId, NodeId, str]] = []
-        """(when, who, whom, why): sessions that a machine gave up, and peers that it told as lost."""
+        """The sessions that a machine gave up and the peers that it reported as lost, as (when, who, whom, why)."""
         self.on_stored: Callable[[NodeId, Record], None] | None = None
         self.keeps_events = True
         self._heap: list[tuple[float, int, Callable[..., None], tuple[object, ...]]] = []
@@ -119,7 +119,7 @@ class GossipWorld:
         network: Network | None = None,
         zones: int = 1,
     ) -> GossipWorld:
-        """A cluster that has run for a while: equal databases, all sessions up."""
+        """Create a cluster that has run for a while, with equal databases and all sessions up."""
         world = cls(seed=seed, settings=settings, network=network)
         ids = [node_id_of(index) for index in range(count)]
         zone_of = {node: f"zone-{index % zones}" for index, node in enumerate(ids)}
@@ -158,14 +158,14 @@ class GossipWorld:
     def fresh(
         cls, count: int, *, seed: int = 1, settings: GossipSettings | None = None, network: Network | None = None
     ) -> GossipWorld:
-        """Nodes that have never met; each dials the first one."""
+        """Create nodes that have never met. Each one dials the first."""
         world = cls(seed=seed, settings=settings, network=network)
         for index in range(count):
             world.join(index)
         return world
 
     def join(self, index: int, *, seed_node: NodeId | None = None, zone: str = "zone-0") -> NodeId:
-        """A new node, which dials a seed (the first node) until it knows a peer."""
+        """Add a node, which dials `seed_node` or the first node until it knows a peer."""
         node = node_id_of(index)
         machine = self._machine(node, WALL, None, None)
         made = SimulatedNode(node, f"n{index}", machine, zone, links=_links(index))
@@ -214,20 +214,20 @@ class GossipWorld:
     # -- what happens to nodes -----------------------------------------------------------------------------------------
 
     def publish_links(self, node: NodeId, links: Iterable[LinkState]) -> None:
-        """A node measured something."""
+        """Let a node advertise new measurements of its links."""
         found = self.by_id[node]
         found.links = tuple(links)
         self.publish(node, Kind.LINKS, shard_links(found.links)[0])
 
     def publish(self, node: NodeId, kind: Kind, payloads: Sequence[Payload]) -> None:
-        """A node says something new about itself. A dead one says nothing."""
+        """Let a node advertise something about itself. Does nothing if the node is dead."""
         found = self.by_id[node]
         if found.alive:
             self._act(found, found.machine.publish(kind, payloads, self.now, self._wall(found)))
             self._arm(found)
 
     def kill(self, node: NodeId) -> None:
-        """kill -9: the system resets its connections."""
+        """Kill a node, as `kill -9` does. Its connections are reset."""
         found = self.by_id[node]
         found.alive = False
         found.timer_at = float("inf")
@@ -237,19 +237,19 @@ class GossipWorld:
         found.streams.clear()
 
     def stop(self, node: NodeId) -> None:
-        """SIGTERM: the node says that it leaves, and closes its connections."""
+        """Stop a node, as SIGTERM does. It announces that it leaves, and closes its connections."""
         found = self.by_id[node]
         self._act(found, found.machine.leave((), self.now, self._wall(found)))
         self.kill(node)
 
     def reset(self, one: NodeId, other: NodeId) -> None:
-        """The connection of two nodes breaks, and both see it at once."""
+        """Break the connection between two nodes so that both notice at once."""
         stream = self.by_id[one].streams[other]
         self._push(self.now, self._deliver, stream, one, other, None)
         self._push(self.now, self._deliver, stream, other, one, None)
 
     def vanish(self, node: NodeId) -> None:
-        """Loss of power or network: the peers get no notice."""
+        """Cut the power or the network of a node. Its peers get no notice."""
         found = self.by_id[node]
         found.alive = False
         found.vanished = True
@@ -257,12 +257,15 @@ class GossipWorld:
         found.streams.clear()
 
     def freeze(self, node: NodeId, duration_s: float) -> None:
-        """The process stands still; its system goes on accepting bytes for it."""
+        """Let the process of a node stand still, while its system goes on accepting bytes."""
         found = self.by_id[node]
         found.frozen_until = max(found.frozen_until, self.now + duration_s)
 
     def read_slowly(self, node: NodeId, every_s: float) -> None:
-        """A node takes one frame of each stream in this time (infinity: none), or reads as others do again (0)."""
+        """Let a node read one frame of each stream in `every_s`.
+
+        Infinity means that it reads nothing, and 0 ends this.
+        """
         found = self.by_id[node]
         found.reads_every_s = every_s
         for peer, stream in list(found.streams.items()):
@@ -293,7 +296,7 @@ class GossipWorld:
         self.network.partition(one, other)
 
     def heal(self) -> None:
-        """End all cuts: what waited for that arrives."""
+        """End all cuts, and deliver the frames that have waited."""
         self.network.heal()
         self.retransmit()
 
@@ -308,23 +311,23 @@ class GossipWorld:
     # -- looking -------------------------------------------------------------------------------------------------------
 
     def alive(self) -> list[NodeId]:
-        """Nodes that run."""
+        """Return the nodes that are running."""
         return [node for node in self.nodes if self.by_id[node].alive]
 
     def database(self, node: NodeId) -> LinkStateDatabase:
-        """What a node holds."""
+        """Return the link-state database of a node."""
         return self.by_id[node].machine.database
 
     def knows_dead(self, node: NodeId, dead: NodeId) -> bool:
-        """True if no other node lists `dead` as a peer in a node's database."""
+        """Return True if no other node lists `dead` as a peer in the database of `node`."""
         return self.database(node).isolated(dead)
 
     def roots(self) -> set[int]:
-        """The database roots of the running nodes: one if all databases are equal."""
+        """Return the roots of the running nodes' databases. There is only one if all databases are equal."""
         return {self.by_id[node].machine.database.root() for node in self.nodes if self.by_id[node].alive}
 
     def trace(self) -> str:
-        """Digest of everything that was delivered so far: equal for equal runs."""
+        """Return a digest of all frames delivered so far. Equal runs have equal digests."""
         return self._trace.hexdigest()
 
     # -- running -------------------------------------------------------------------------------------------------------
@@ -334,7 +337,10 @@ class GossipWorld:
         self.run_until(lambda: False, duration_s)
 
     def run_until(self, done: Callable[[], bool], limit_s: float, *, every_s: float = 0.0) -> bool:
-        """Let time pass until a condition holds (looked at after events, at most each `every_s`); True if it did."""
+        """Let time pass until a condition holds, and return whether it does.
+
+        The condition is checked after events, at most once in `every_s`.
+        """
         return self._run_to(self.now + limit_s, done, every_s)
 
     def _run_to(self, end: float, done: Callable[[], bool], every_s: float) -> bool:
@@ -352,15 +358,15 @@ class GossipWorld:
         return done()
 
     def next_event(self) -> float:
-        """The time of the next event; infinity if there is none."""
+        """Return the time of the next event, or infinity if there is none."""
         return self._heap[0][0] if self._heap else float("inf")
 
     def advance(self, now: float) -> None:
-        """Let everything happen that is due at a moment."""
+        """Run all events that are due at `now`."""
         self._run_to(max(now, self.now), lambda: False, float("inf"))
 
     def at(self, delay_s: float, what: Callable[..., None], *arguments: object) -> None:
-        """Do something later."""
+        """Call a function after a delay."""
         heapq.heappush(self._heap, (self.now + delay_s, next(self._serial), what, arguments))
 
     def _push(self, at: float, what: Callable[..., None], *arguments: object) -> None:
@@ -508,7 +514,7 @@ class GossipWorld:
         self._arm(node)
 
     def _accept(self, node: SimulatedNode, incarnation: int, peer: NodeId, began: float) -> None:
-        """The handshakes are done: the accepting end has the session first."""
+        """Open a session after its handshakes. The accepting end has the session first."""
         if not node.alive or node.incarnation != incarnation:
             return
         other, here = self.by_id[peer], node.node_id
@@ -542,7 +548,7 @@ class GossipWorld:
 
 
 def frame_bytes(frame: Frame) -> int:
-    """About what a frame takes on the wire, with everything around it."""
+    """Return the approximate size of a frame on the wire, including its overhead."""
     match frame:
         case Hello():
             return SEGMENT_BYTES + 32

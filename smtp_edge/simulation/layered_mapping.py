@@ -1,4 +1,4 @@
-"""What the nodes of a large simulation have in common, kept once: a mapping that lays changes over a frozen base."""
+"""A mapping that lays changes over a frozen base, so that the nodes of a large simulation can share their data."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Layered(MutableMapping[K, V]):
         self._count = len(base)
 
     def get(self, key: K, default: V | None = None) -> V | None:  # type: ignore[override]
-        """Like `dict.get`; called for every record."""
+        """Return a value, as `dict.get` does. This is called for every record, so it avoids exceptions."""
         found = self._own.get(key)
         if found is not None:
             return found

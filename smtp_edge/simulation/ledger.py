@@ -11,43 +11,43 @@ from itertools import pairwise
 
 @dataclass
 class Ledger:
-    """Times are the mesh's virtual seconds."""
+    """The fate of each message, by its name. Times are the mesh's virtual seconds."""
 
     offered: int = 0
     refused: int = 0
-    """Offered to a dead relay, or answered 4yz or 5yz: the client still owns them."""
+    """Messages that were offered to a dead relay or got 4yz or 5yz. Their clients are still responsible."""
     attempts: int = 0
     accepted: dict[str, float] = field(default_factory=dict)
-    """Message -> when its submission began."""
+    """When the submission of each accepted message began."""
     deliveries: dict[str, int] = field(default_factory=dict)
-    """Message -> copies at smart hosts."""
+    """How many times each message has reached a smart host."""
     arrived: dict[str, float] = field(default_factory=dict)
-    """Message -> when its first copy came."""
+    """When each message first reached a smart host."""
     bounced: dict[str, float] = field(default_factory=dict)
-    """Message -> when its sender got a report that it failed for good."""
+    """When the sender of each failed message got its bounce."""
     destroyed: set[str] = field(default_factory=set)
-    """Messages in queues whose disks are gone."""
+    """Messages that were on a disk when it was destroyed."""
     removed: set[str] = field(default_factory=set)
     """Messages that the operator of a random fault has ordered to be removed."""
     unanswered: Counter[str] = field(default_factory=Counter)
-    """Message -> copies at smart hosts of whose acceptance no relay learnt: each is sent again, as SMTP has it."""
+    """How many replies of smart hosts to each message were lost. Each loss makes a relay send the message again."""
     delays_s: list[float] = field(default_factory=list)
-    """From submission to the first arrival, in the order of arrivals."""
+    """The times from submission to first arrival, in the order of the arrivals."""
     transfers: int = 0
-    """Between relays."""
+    """The number of transfers between relays."""
     revisits: int = 0
-    """Times that a message was at a relay again, other than by a step back."""
+    """How often a message came to a relay again, other than by a step back."""
     steps_back: int = 0
-    """Out of a dead end, to the relay that first sent the message there."""
+    """How often a message went back from a dead end to the relay that had sent it there."""
     repeats: int = 0
-    """Times that a message went from one relay to another for the second time: a cycle begun again."""
+    """How often a message went from one relay to another for the second time, which means that it went in a circle."""
     longest: int = 0
-    """Most transfers that one message made."""
+    """The most transfers that one message made."""
     by_host: dict[str, list[float]] = field(default_factory=dict)
-    """Host -> times of arrivals."""
+    """The times of the arrivals at each smart host."""
 
     def transferred(self, trace: Sequence[str], to: str) -> None:
-        """A relay took a message of another one, the last of the trace."""
+        """Record that a relay has accepted a message from the last relay in `trace`."""
         self.transfers += 1
         self.longest = max(self.longest, len(trace))
         if to not in trace:
@@ -60,7 +60,7 @@ class Ledger:
         self.repeats += (sender, to) in pairwise(trace)
 
     def delivered(self, name: str, host: str, now: float) -> None:
-        """A smart host took a message."""
+        """Record that a smart host has accepted a message."""
         self.deliveries[name] = self.deliveries.get(name, 0) + 1
         self.by_host.setdefault(host, []).append(now)
         if self.deliveries[name] == 1:
@@ -70,13 +70,13 @@ class Ledger:
 
     @property
     def doubled_inside(self) -> int:
-        """Further copies at smart hosts that no lost answer explains: the mesh itself had the message twice."""
+        """The number of repeated arrivals that no lost reply of a smart host explains."""
         return sum(max(0, copies - 1 - self.unanswered[name]) for name, copies in self.deliveries.items() if copies > 1)
 
     def delays(self, since: float, until: float, now: float) -> list[float]:
-        """Delays of messages submitted in [since, until), by submission, without bounced ones.
+        """Return the delays of the messages submitted in [since, until), in that order, without bounced ones.
 
-        What has not arrived yet is as late as it is old.
+        A message that has not arrived counts with its age.
         """
         return [
             self.arrived.get(name, now) - at
@@ -85,10 +85,10 @@ class Ledger:
         ]
 
     def count(self, since: float, until: float) -> int:
-        """Arrivals in [since, until)."""
+        """Return the number of arrivals in [since, until)."""
         return sum(bisect_left(times, until) - bisect_left(times, since) for times in self.by_host.values())
 
     def count_of(self, host: str, since: float) -> int:
-        """Arrivals at one host since then."""
+        """Return the number of arrivals at one host since a time."""
         times = self.by_host.get(host, [])
         return len(times) - bisect_left(times, since)

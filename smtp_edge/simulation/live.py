@@ -1,4 +1,4 @@
-"""A running cluster as a mesh to simulate: what one of its nodes says of members, links and arriving mail. Pure.
+"""Turns what a node reports about its running cluster into a mesh to simulate. Pure.
 
     relays     members that are not lost; hosts: every smart host that one of them has a link to
     capacity   of a host: the sum of what all relays measured there, as for `smtpmesh what-if`; one that was never seen
@@ -36,9 +36,9 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 LOST = "unreachable"
 CLOSED = frozenset({"down", "half-open", "draining"})
 LATENCY_DEFAULT_S, LATENCY_MIN_S, LATENCY_MAX_S = 0.002, 0.0002, 0.02
-"""One way. What was measured holds the queue at a busy host, too, which the simulation makes itself: hence a bound."""
+"""Latencies of one direction. A measured one includes the wait at a busy host, which is simulated, so it is bounded."""
 LOSS_MIN, SAMPLES_MIN = 0.02, 20
-"""What is lost less often, or was hardly used, is taken as sound: a young link's reliability is mostly its prior."""
+"""A link with fewer losses or samples counts as reliable: the reliability of a young link is mostly its prior."""
 CAPACITY_MIN_MPS = 0.1
 RATE_MIN_MPS = 0.01
 DURATION_S = 60.0
@@ -46,7 +46,7 @@ _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
 
 
 class LiveError(ValueError):
-    """The cluster cannot be simulated as it is; `str()` says why, and the way out."""
+    """The cluster cannot be simulated as it is; `str()` says why, and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class LiveMesh:
     events: tuple[EventSection, ...]
 
     def summary(self) -> str:
-        """One line for people."""
+        """Return one line that describes the mesh to people."""
         mesh = self.mesh
         total = sum(load.rate_mps for load in mesh.load)
         parts = [_count(mesh.relay, "relay"), _count(mesh.host, "host"), _count(mesh.route, "class", "classes")]
@@ -65,7 +65,7 @@ class LiveMesh:
         return f"{', '.join(parts)}, {total:.1f} messages/s"
 
     def assumptions(self) -> str:
-        """What the simulation takes for granted, for people."""
+        """Return the assumptions of the simulation, for people."""
         hosts = ", ".join(f"{host.name} {host.capacity_mps:g}/s" for host in self.mesh.host)
         return (
             f"assumed capacities, as far as relays have seen them (a host that was never full may take more): {hosts}"
@@ -73,7 +73,7 @@ class LiveMesh:
 
 
 def read_live(nodes: pb.ListNodesResponse, links: pb.ListLinksResponse, load_mps: float | None = None) -> LiveMesh:
-    """The mesh that a node's answers describe. LiveError without relays, hosts or mail."""
+    """Return the mesh that a node's answers describe. Raises LiveError if it has no relays, hosts or mail."""
     names = _name_relays(node for node in nodes.nodes if node.state != LOST)
     known = [link for link in links.links if link.origin in names]
     exits = [link for link in known if link.hop.startswith(f"{HopKind.SMART_HOST.value}:")]
@@ -104,7 +104,7 @@ def read_live(nodes: pb.ListNodesResponse, links: pb.ListLinksResponse, load_mps
 
 
 def _name_relays(nodes: Iterable[pb.Node]) -> dict[str, str]:
-    """Node id -> a name that only it has."""
+    """Return a unique name for each node id."""
     found: dict[str, str] = {}
     for node in sorted(nodes, key=lambda node: node.node_id):
         name = node.name or node.node_id[:8]
@@ -121,7 +121,7 @@ def _hosts(exits: Iterable[pb.Link]) -> dict[str, float]:
 
 
 def _classes(exits: Iterable[pb.Link]) -> dict[str, tuple[str, ...]]:
-    """Class -> hosts that serve it."""
+    """Return the hosts that serve each class."""
     found: dict[str, set[str]] = {}
     for link in exits:
         for class_id in link.classes:
@@ -168,7 +168,7 @@ def _loads(
 
 
 def write_toml(live: LiveMesh) -> str:
-    """The mesh as a file that `smtpmesh simulate` reads, to be changed by hand."""
+    """Return the mesh as the text of a file that `smtpmesh simulate` reads."""
     lines = [f"# Taken from a running cluster: {live.summary()}."]
     if live.events:
         down = ", ".join(f"{event.what} -> {event.to}" for event in live.events).replace("\n", " ")
@@ -181,7 +181,7 @@ def write_toml(live: LiveMesh) -> str:
 
 
 def _write_keys(section: Section) -> Iterable[str]:
-    """A line for each key that does not have its default."""
+    """Yield a line for each key that does not have its default value."""
     for key, field in list_keys(type(section)).items():
         if (value := getattr(section, field.name)) != field.default:
             yield f"{key} = {_toml(value)}"

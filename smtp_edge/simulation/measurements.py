@@ -24,7 +24,7 @@ class MeshSample:
 
     at: float
     bound_mps: float
-    """What it could carry at most from the relays that clients use (max-flow over what works)."""
+    """The most messages a second that the mesh could carry; see `Mesh.bound_mps`."""
     queued: int
     queues: dict[str, int] = field(default_factory=dict)
     """Deliveries in the queue of each relay."""
@@ -38,16 +38,16 @@ class Measurements:
         self._sources: dict[DestinationClass, set[str]] = {}
         """The relays to which clients submit mail of each class."""
         self._leaving: dict[tuple[str, str], float] = {}
-        """(relay, hop) -> when the hop failed, while the relay still uses it."""
+        """For each relay that still uses a failed next hop, the time of the failure."""
         self._bound: tuple[frozenset[str], float] | None = None
-        """Running relays and what they could carry; None after an event."""
+        """The running relays and the bound computed for them. None after an event."""
         self.relays: dict[str, SimulatedRelay] = {}
         self.ledger = Ledger()
         self.rerouted: list[RerouteTime] = []
         self.events: list[tuple[float, str]] = []
-        """(when, what) for timelines."""
+        """The time and the text of each event, for timelines."""
         self.samples: list[MeshSample] = []
-        """Every `sample_s`."""
+        """The state of the mesh every `sample_s`."""
 
     @property
     def now(self) -> float:
@@ -56,45 +56,48 @@ class Measurements:
 
     @property
     def accepted(self) -> int:
-        """Messages answered 250 by a relay."""
+        """The number of messages that a relay has answered with 250."""
         return len(self.ledger.accepted)
 
     @property
     def delivered(self) -> int:
-        """Different messages that reached a smart host."""
+        """The number of different messages that have reached a smart host."""
         return len(self.ledger.deliveries)
 
     @property
     def bounced(self) -> int:
-        """Messages that failed for good, and whose senders got a report of that."""
+        """The number of messages whose sender has received a bounce."""
         return len(self.ledger.bounced)
 
     @property
     def doubled(self) -> int:
-        """Second and further copies at smart hosts."""
+        """The number of times that a message has reached a smart host again."""
         return sum(self.ledger.deliveries.values()) - len(self.ledger.deliveries)
 
     @property
     def doubled_inside(self) -> int:
-        """Those that the mesh caused: there must never be any."""
+        """The part of `doubled` that no lost reply of a smart host explains.
+
+        This is 0 unless a relay died or was cut off just as it handed the message on.
+        """
         return self.ledger.doubled_inside
 
     @property
     def queued(self) -> int:
-        """Deliveries in the queues of all relays, dead ones included."""
+        """The number of deliveries in the queues of all relays, including dead ones."""
         return sum(relay.backlog() for relay in self.relays.values())
 
     @property
     def lost(self) -> int:
-        """Accepted messages that are neither delivered, nor bounced, nor in a queue.
+        """The number of accepted messages that are neither delivered, bounced, in a queue nor in a second copy.
 
-        There may be none but those `destroyed`.
+        Anything beyond `destroyed` is a bug in smtpmesh.
         """
         return len(self._find_lost())
 
     @property
     def destroyed(self) -> int:
-        """Lost messages that were in the queue of a relay whose disk was destroyed."""
+        """The part of `lost` that was on a disk which was destroyed."""
         return len(self._find_lost() & self.ledger.destroyed)
 
     def _find_lost(self) -> set[str]:
@@ -104,16 +107,16 @@ class Measurements:
         return ledger.accepted.keys() - ledger.deliveries.keys() - ledger.bounced.keys() - ledger.removed - waiting
 
     def queue(self, relay: str = "") -> list[tuple[float, int]]:
-        """(time, deliveries in the queue) of one relay or of all, every `sample_s`."""
+        """Return the time and the number of queued deliveries for every `sample_s`, of one relay or of all."""
         if not relay:
             return [(sample.at, sample.queued) for sample in self.samples]
         self._topology.check_relay(relay)
         return [(sample.at, sample.queues[relay]) for sample in self.samples]
 
     def delay_s(self, percent: float = 50, since: float = 0.0, until: float | None = None) -> float:
-        """Within how many seconds this share of the mail submitted in [since, until) was at a smart host.
+        """Return the time within which `percent` of the mail submitted in [since, until) reached a smart host.
 
-        A message that has not arrived is as late as it is old; one that bounced does not count.
+        A message that has not arrived counts with its age. Bounced messages are left out.
         """
         check_number(percent, "percent", high=100)
         since, end = self._check_span(since, until)
@@ -138,20 +141,21 @@ class Measurements:
         return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
 
     def taken(self, here: str, there: str) -> int:
-        """Messages that a next hop accepted from a relay so far."""
+        """Return the number of messages that a next hop has accepted from a relay so far."""
         self._topology.check_link(here, there)
         return self._topology.link(here, there).taken
 
     def inflight(self, here: str, there: str) -> int:
-        """Transactions of a relay in flight on a next hop."""
+        """Return the number of transactions that a relay has under way with a next hop."""
         self._topology.check_link(here, there)
         return self.relays[here].inflight(self._topology.hop_id(there)) if self.relays else 0
 
     @property
     def reroute_s(self) -> float:
-        """The longest time that any relay went on using something that had failed. Raises MeshError if none did.
+        """The longest time for which any relay went on using a next hop that had failed.
 
-        Of what still is in use: the time until now. A slow next hop is not left, but used for less (`shares`).
+        A next hop that is still in use counts until now. Raises MeshError if no relay has had to leave a next hop. A
+        slow one is not left, but gets less mail; see `shares`.
         """
         found = [item.after_s for item in self.rerouted] + [self.now - at for at in self._leaving.values()]
         if not found:
@@ -161,12 +165,12 @@ class Measurements:
         return max(found)
 
     def throughput_mps(self, since: float = 0.0, until: float | None = None) -> float:
-        """Messages a second at the smart hosts."""
+        """Return the messages a second that reached the smart hosts in [since, until)."""
         since, end = self._check_span(since, until)
         return self.ledger.count(since, end) / (end - since)
 
     def rates(self, since: float, until: float) -> dict[str, float]:
-        """Messages a second at each smart host."""
+        """Return the messages a second that reached each smart host in [since, until)."""
         since, until = self._check_span(since, until)
         return {
             host: (self.ledger.count_of(host, since) - self.ledger.count_of(host, until)) / (until - since)
@@ -180,15 +184,16 @@ class Measurements:
         return since, end
 
     def shares(self, since: float = 0.0) -> dict[str, float]:
-        """Each host's share of the deliveries since then."""
+        """Return each smart host's share of the deliveries since a time."""
         counts = Counter({host: self.ledger.count_of(host, since) for host in self._topology.hosts})
         total = counts.total()
         return {host: count / total if total else 0.0 for host, count in sorted(counts.items())}
 
     def bound_mps(self) -> float:
-        """What could be carried now at most: the max-flow over all that works.
+        """Return the most messages a second that the mesh could carry now.
 
-        From the relays that clients use to the hosts that their mail may leave by.
+        This is the maximum flow over all working links, from the relays that clients use to the exits of their mail,
+        within the policies of the routes.
         """
         running = frozenset(name for name, relay in self.relays.items() if relay.alive)
         if self._bound is None or self._bound[0] != running:

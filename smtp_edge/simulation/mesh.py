@@ -55,14 +55,14 @@ from smtp_edge.simulation.runner import Runner
 from smtp_edge.simulation.topology import MeshError, check_number
 
 WARM_UP_S = 3.0
-"""Before the first mail: sessions are measured, probes are back."""
+"""The time before the first mail, in which the relays measure their sessions and probe their next hops."""
 SAMPLE_S = 0.5
 WATCH_S = 0.01
-"""Between two looks of `run_until` at its condition."""
+"""The time between two checks of the condition of `run_until`."""
 
 
 class Mesh(MeshDeclaration):
-    """Declare hosts, relays, links, routes and loads; plan failures; `run`; read what happened (`Measurements`)."""
+    """A cluster in virtual time. Declare its parts and its clients, plan failures, call `run`, and read the results."""
 
     def __init__(
         self,
@@ -79,11 +79,12 @@ class Mesh(MeshDeclaration):
         copies: int | None = None,
         copies_takeover: Literal["majority", "alone"] | None = None,
     ) -> None:
-        """`capacity_noise`: error of the capacities that relays advertise (standard deviation of its logarithm).
+        """Create an empty mesh.
 
-        `records`: each relay keeps the calls and answers of its engine (`SimulatedRelay.recordings`).
-        `sample_s`: time between two `samples`; 0 = take none. `logs`: relays log as structlog is configured.
-        `copies`, `copies_takeover`: as in `[queue]` of a node's configuration; they override those of `queue`.
+        `copies` and `copies_takeover` are those of `[queue]` in a node's configuration, and override the values in
+        `queue`. `capacity_noise` is the error of the capacities that relays advertise, as the standard deviation of its
+        logarithm. With `records`, each relay keeps the calls and answers of its engine (`SimulatedRelay.recordings`).
+        `sample_s` is the time between two `samples`; 0 takes none. With `logs`, relays log as structlog is configured.
         """
         if copies not in (None, 1, 2) or copies_takeover not in (None, "majority", "alone"):
             raise MeshError('copies must be 1 or 2, and copies_takeover "majority" or "alone"')
@@ -123,17 +124,17 @@ class Mesh(MeshDeclaration):
     # -- failures ------------------------------------------------------------------------------------------------------
 
     def kill(self, name: str, *, at: float | None = None) -> None:
-        """kill -9 of a relay or a host: its connections are reset, new ones refused."""
+        """Kill the process of a relay or host, as `kill -9` does. Its connections are reset, and new ones refused."""
         known = self._topology.check_name(name)
         self._at(at, lambda: self._faults.kill(known), f"kill {name}", fails=True)
 
     def restart(self, name: str, *, at: float | None = None) -> None:
-        """Start it again; a relay finds its queue as it was."""
+        """Start a relay or host again. A relay finds its queue as it was."""
         known = self._topology.check_name(name)
         self._at(at, lambda: self._faults.restart(known), f"restart {name}")
 
     def destroy(self, relay: str, *, at: float | None = None) -> None:
-        """The machine of a relay is gone with its disk, and so is the mail in its queue (`destroyed`).
+        """Destroy the machine of a relay with its disk. Mail that has no second copy is lost (see `destroyed`).
 
         `restart` starts a new machine of that name with an empty queue.
         """
@@ -152,17 +153,17 @@ class Mesh(MeshDeclaration):
         self._at(at, lambda: self._faults.freeze(known, for_s), f"freeze {relay} for {for_s:g} s", fails=True)
 
     def silence(self, name: str, *, at: float | None = None) -> None:
-        """The machine or its network is gone: packets to it are dropped, and nothing answers."""
+        """Switch off a relay or host, so that packets to it are dropped and nothing answers."""
         known = self._topology.check_name(name)
         self._at(at, lambda: self._faults.silence(known), f"silence {name}", fails=True)
 
     def degrade(
         self, name: str, *, to: str = "", speed: float = 0.2, error_rate: float = 0.5, at: float | None = None
     ) -> None:
-        """A gray failure: a share of the speed, and errors. `speed=1, error_rate=0` ends it.
+        """Make a host or a link slow and unreliable. `speed=1, error_rate=0` ends that.
 
-        Of a host, whose errors are 451 replies; with `to` of the link from a relay to a next hop, whose errors are
-        connections that break before the final dot.
+        `speed` is a factor on the capacity. A host fails with 451 replies. With `to`, the link from the relay `name` to
+        that next hop is degraded, and it fails by breaking connections before the final dot.
         """
         if (self._topology.check_name(name) in self._topology.relays) != bool(to):
             raise MeshError(f"{name}: degrade a host, or the link from a relay to a next hop")
@@ -176,14 +177,14 @@ class Mesh(MeshDeclaration):
         self._at(at, lambda: self._faults.degrade(name, to, speed, error_rate), text, fails=speed < 1 or error_rate > 0)
 
     def answer(self, host: str, *replies: HostReply, at: float | None = None) -> None:
-        """From now on a host refuses what these replies say, and nothing else: without any it accepts all mail."""
+        """Replace the negative replies of a host. Without any, the host accepts all mail."""
         if host not in self._topology.hosts:
             raise MeshError(f"{host!r} is no host: only hosts have replies")
         text = f"{host} answers {', '.join(f'{item.reply} at {item.at}' for item in replies) or 'all mail with 250'}"
         self._at(at, lambda: self._faults.answer(host, replies), text, fails=bool(replies))
 
     def partition(self, one: Iterable[str], other: Iterable[str], *, at: float | None = None) -> None:
-        """Cut two groups of relays and hosts from each other, gossip and mail."""
+        """Cut two groups of relays and hosts off from each other, for gossip and for mail."""
         west, east = self._topology.check_group(one), self._topology.check_group(other)
         if both := sorted(set(west) & set(east)):
             raise MeshError(f"{', '.join(both)} cannot be on both sides of a partition")
@@ -207,7 +208,7 @@ class Mesh(MeshDeclaration):
     # -- what an operator orders ---------------------------------------------------------------------------------------
 
     def drain(self, name: str, *, at: float | None = None) -> None:
-        """Drain a relay (it takes no mail and hands its queue to others), or a host on all relays.
+        """Drain a relay, which then takes no mail and hands its queue to others, or drain a host on all relays.
 
         The order holds until `undrain`, over kills and restarts.
         """
@@ -261,7 +262,7 @@ class Mesh(MeshDeclaration):
         return self
 
     def run_until(self, condition: Callable[[], bool], limit_s: float = 60.0) -> bool:
-        """Let virtual time pass until a condition holds; False if it does not within the limit."""
+        """Let virtual time pass until a condition holds. Returns False if it does not hold within `limit_s`."""
         if condition():
             return True
         self.run(0)
@@ -312,7 +313,7 @@ class Mesh(MeshDeclaration):
         return self
 
     def close(self) -> None:
-        """End all tasks. What a closed mesh measured can still be read."""
+        """End all tasks and remove the disks. The results can still be read."""
         if self._runner.closed:
             return
         for relay in self.relays.values():

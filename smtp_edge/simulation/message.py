@@ -28,7 +28,7 @@ class Parcel(NamedTuple):
 
 
 def build_message(name: str, sender: str, recipients: Sequence[str], data: bytes) -> ReceivedMessage:
-    """A message as a client submits it."""
+    """Return a message as a client submits it."""
     return ReceivedMessage(
         Client("192.0.2.9", helo="client.test", protocol="ESMTP"),
         Envelope(sender, tuple(map(Recipient, recipients)), envid=name),
@@ -37,12 +37,12 @@ def build_message(name: str, sender: str, recipients: Sequence[str], data: bytes
 
 
 def build_data(size_bytes: int) -> bytes:
-    """Mail data of about this size; a short text for 0."""
+    """Return mail data of about this size, or a short text for 0."""
     return HEADER + b"x" * (max(len(HEADER) + 6, size_bytes) - len(HEADER) - 2) + b"\r\n"
 
 
 def read_name(envelope: Envelope, data: MailData) -> str:
-    """The name of a message; of a report: the name of the message that it is about."""
+    """Return the name of a message. For a bounce, return the name of the message that has failed."""
     if envelope.envid:
         return envelope.envid
     found = _ORIGINAL_ID.search(data.inline or b"")
@@ -65,10 +65,10 @@ def read_bounced(content: bytes) -> list[Parcel]:
 
 
 def is_report(envelope: Envelope) -> bool:
-    """True for what a relay wrote to the sender of a message."""
+    """Return True for a bounce or a notice of a delay."""
     return not envelope.sender
 
 
 def reports_failure(data: MailData) -> bool:
-    """True if a report says that the message failed for good, not that it is late."""
+    """Return True if a report is a bounce, and not a notice of a delay."""
     return _FAILED in (data.inline or b"")

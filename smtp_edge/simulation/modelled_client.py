@@ -1,5 +1,7 @@
-"""The SMTP client of a simulated relay. It meets what a real one meets: refused connections, silence, negative replies,
-slow servers, connections that break before or after the final dot.
+"""The SMTP client of a simulated relay.
+
+It meets what a real client meets: refused connections, silence, negative replies, slow servers, and connections that
+break before or after the final dot.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer, f
 from smtp_edge.smtp.peer_extension import parse_backlogs
 
 ROUND_TRIPS = 2
-"""Of a pipelined transaction on an open connection; the last half of one is the reply to the final dot."""
+"""The round trips of a pipelined transaction on an open connection. The last half is the reply to the final dot."""
 HANDSHAKES = 4
 """Round trips before the first MAIL: TCP, TLS, greeting and EHLO."""
 GREETINGS = 2
@@ -44,7 +46,7 @@ class AttemptWatcher(Protocol):
 
 
 class ModelledClient:
-    """The outbound client of one relay: `smtp_edge.dispatch.context.Attempter`, and probes."""
+    """The outbound client of one relay. It makes attempts and probes, as `DeliveryClient` does."""
 
     def __init__(
         self,
@@ -61,18 +63,18 @@ class ModelledClient:
         self._connect_timeout_s, self._attempt_timeout_s = connect_timeout_s, attempt_timeout_s
         self._watcher = watcher
         self._late: set[asyncio.Task[None]] = set()
-        """Messages on their way when this relay died."""
+        """Deliveries of messages that were on the wire when this relay died."""
         self._idle: dict[str, tuple[int, int]] = {}
-        """Hop id -> (generation of the server, open idle connections)."""
+        """For each hop id, the generation of the server and the number of idle connections to it."""
         self._stalled: dict[str, dict[asyncio.Future[bool], None]] = {}
-        """Hop id -> transactions that get no answer: before their final dot, or to a peer."""
+        """For each hop id, the transactions that get no answer and that `forget` may end."""
 
     def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
         """Start one attempt, as `DeliveryClient.send` does."""
         return AttemptTask(self.attempt(target, job), on_result)
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        """One delivery."""
+        """Make one attempt, and return its result."""
         hop = target.hop.id
         self._watcher.count_attempt()
         server, link = self._find_server(hop), self._find_link(hop)
@@ -91,7 +93,7 @@ class ModelledClient:
         return result
 
     async def probe(self, target: DeliveryTarget) -> AttemptResult:
-        """Connect, EHLO, NOOP."""
+        """Test a next hop with a connection, EHLO and NOOP."""
         began, hop = asyncio.get_running_loop().time(), target.hop.id
         server, link = self._find_server(hop), self._find_link(hop)
         if server is None:
@@ -103,7 +105,7 @@ class ModelledClient:
         return AttemptResult(OutcomeKind.ACCEPTED, (), ready, latency_s=asyncio.get_running_loop().time() - began)
 
     def forget(self, hop: Hop) -> None:
-        """Close idle connections, end transactions that get no answer."""
+        """Close the idle connections to a next hop, and end the transactions that get no answer."""
         self._idle.pop(hop.id, None)
         for waiting in self._stalled.pop(hop.id, ()):
             finish(waiting, False)
@@ -117,7 +119,7 @@ class ModelledClient:
         return True
 
     async def _connect(self, server: ModelledServer, link: ModelledLink) -> AttemptResult | None:
-        """Why there is no session; None if there is one."""
+        """Open a session. Returns None on success, and otherwise the result of the attempt."""
         if link.closed or server.silent:
             await asyncio.sleep(self._connect_timeout_s)
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: timed out")
@@ -180,7 +182,7 @@ class ModelledClient:
     async def _send_data(
         self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, began: float
     ) -> AttemptResult | None:
-        """Send everything up to the final dot; the result if that fails."""
+        """Send everything up to the final dot. Returns None on success, and otherwise the result of the attempt."""
         loop = asyncio.get_running_loop()
         sent: asyncio.Future[bool] = loop.create_future()
         duration_s = _reserve_capacity(server, link, began) + link.latency_s * (2 * ROUND_TRIPS - 1)
@@ -212,7 +214,7 @@ class ModelledClient:
         return None
 
     def _arrive_late(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, generation: int) -> None:
-        """The relay died when its final dot was on the way: the server accepts the message, nobody reads the reply."""
+        """Deliver a message whose final dot was on the wire when the relay died. Nobody reads the reply."""
         if server.generation != generation or link.closed or server.silent or server.refusing:
             return
 
@@ -228,7 +230,7 @@ class ModelledClient:
     async def _await_reply(
         self, server: ModelledServer, link: ModelledLink, generation: int, until: float
     ) -> str | None:
-        """Why the reply to the final dot does not arrive; None if it does."""
+        """Wait for the reply to the final dot. Returns None if it arrives, and otherwise the reason."""
         if server.reply_delay_s:
             loop = asyncio.get_running_loop()
             at = loop.time() + server.reply_delay_s
@@ -246,7 +248,7 @@ class ModelledClient:
     async def _stall(
         self, server: ModelledServer, link: ModelledLink, until: float, group: dict[asyncio.Future[bool], None]
     ) -> bool:
-        """Wait while nothing passes. False if that takes too long, the server resets, or `forget` ends the group.
+        """Wait while nothing passes. Returns False after a timeout, a reset, or when `forget` ends the group.
 
         TCP retransmits at doubling intervals, so what was stalled for a while passes within as long again.
         """
@@ -259,7 +261,7 @@ class ModelledClient:
 
 
 async def _wait(until: float, at_end: bool, registers: Iterable[dict[asyncio.Future[bool], None]]) -> bool:
-    """The result that is set through one of the registers, or `at_end` after the time limit."""
+    """Return the result that is set through one of the registers, or `at_end` at the time limit."""
     loop = asyncio.get_running_loop()
     waiting: asyncio.Future[bool] = loop.create_future()
     for register in registers:
@@ -274,7 +276,7 @@ async def _wait(until: float, at_end: bool, registers: Iterable[dict[asyncio.Fut
 
 
 def _reserve_capacity(server: ModelledServer, link: ModelledLink, now: float) -> float:
-    """Seconds until the last byte is received: link and server take one message after another."""
+    """Return the seconds until the last byte is received. Link and server take one message after the other."""
     at = now
     if link.capacity_mps < float("inf"):
         at = link.free_at = max(at, link.free_at) + 1 / (link.capacity_mps * link.speed)
@@ -293,7 +295,7 @@ def _without_refused(job: DeliveryJob, rcpt: tuple[Reply | None, ...]) -> Delive
 def _read_reply(
     hop: Hop, reply: Reply, command: str, replies: tuple[Reply | None, ...] = (), latency_s: float = 0.0
 ) -> AttemptResult:
-    """What a reply to a command means for the attempt. `replies`: the one that counts for each recipient."""
+    """Return the result of an attempt that a reply has ended. `replies` has the reply for each recipient."""
     if reply.positive:
         backlogs = parse_backlogs(reply.text)
         return AttemptResult(OutcomeKind.ACCEPTED, replies, reply, "", latency_s, peer_backlogs=backlogs)

@@ -30,20 +30,20 @@ TOO_LARGE = Reply(552, "Message too large", "5.3.4")
 
 @dataclass(frozen=True, slots=True)
 class HostReply:
-    """A negative reply of a host, and to what it gives it. ValueError for one that no host could give."""
+    """A negative reply of a host, and when the host gives it. Raises ValueError for an impossible reply."""
 
     code: int
     """4yz or 5yz; after 421 the host closes the connection."""
     at: Stage = "rcpt"
     _: KW_ONLY
     sender: str = "*"
-    """Only for this reverse-path; `*` stands for any characters."""
+    """The reply is given only for this reverse-path. `*` stands for any characters."""
     recipient: str = "*"
-    """Only for this forward-path; at `rcpt` and `dot`."""
+    """The reply is given only for this forward-path. This needs the stage `rcpt` or `dot`."""
     beyond_per_minute: int = 0
-    """Only beyond so many of them in the last minute: connections, messages or, at `rcpt`, recipients."""
+    """The reply is given only beyond so many connections, messages or (at `rcpt`) recipients in the last minute."""
     status: str = ""
-    """Enhanced status code; without one 5.1.1 for 550 to RCPT, else x.7.1."""
+    """The enhanced status code. The default is 5.1.1 for a 550 to RCPT, and otherwise x.7.1."""
     text: str = "Refused"
 
     def __post_init__(self) -> None:
@@ -61,12 +61,12 @@ class HostReply:
 
     @property
     def reply(self) -> Reply:
-        """What the client reads."""
+        """The reply as the client reads it."""
         status = self.status or (NO_MAILBOX if (self.code, self.at) == (550, "rcpt") else f"{self.code // 100}.7.1")
         return Reply(self.code, self.text, status)
 
     def concerns(self, sender: str, recipient: str) -> bool:
-        """True if it is the answer to this pair."""
+        """Return True if the reply applies to this sender and recipient."""
         return fnmatchcase(sender.lower(), self.sender.lower()) and fnmatchcase(
             recipient.lower(), self.recipient.lower()
         )
@@ -79,25 +79,25 @@ class ModelledHost(ModelledServer):
     deliver: Callable[[DeliveryJob], None]
     now: Callable[[], float]
     replies: Sequence[HostReply] = ()
-    """The first that fits is given."""
+    """The host gives the first of these replies that applies."""
     size_bytes_max: int = 0
     greylist_s: float = 0.0
     """A pair of sender and recipient is deferred until so long after its first attempt."""
     _first_seen: dict[tuple[str, str], float] = field(default_factory=dict)
     _recent: dict[HostReply, deque[float]] = field(default_factory=lambda: defaultdict(deque))
-    """When a reply with a limit let something pass."""
+    """For each reply with a limit, the times at which it has let something pass."""
 
     @classmethod
     def named(cls, name: str, deliver: Callable[[DeliveryJob], None], now: Callable[[], float]) -> ModelledHost:
-        """A host that accepts everything."""
+        """Create a host that accepts all mail."""
         return cls(Hop(HopKind.SMART_HOST, name), deliver=deliver, now=now)
 
     def greet(self) -> Reply | None:
-        """The refusal of a new connection, if any."""
+        """Return the refusal of a new connection, or None."""
         return self._refuse("greeting", "", "")
 
     def answer_envelope(self, job: DeliveryJob) -> EnvelopeReplies | None:
-        """The refusals of sender and recipients, if any."""
+        """Return the refusals of the sender and the recipients, or None."""
         if not (self.replies or self.greylist_s or self.size_bytes_max):
             return None
         sender = job.envelope.sender
@@ -108,7 +108,7 @@ class ModelledHost(ModelledServer):
         return EnvelopeReplies(rcpt=tuple(self._answer_rcpt(sender, to.address) for to in job.envelope.recipients))
 
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:
-        """Refuse the message after its final dot, or take it."""
+        """Refuse or accept a message after its final dot."""
         for recipient in job.envelope.recipients:
             if (refusal := self._refuse("dot", job.envelope.sender, recipient.address)) is not None:
                 return refusal

@@ -19,11 +19,11 @@ class EnvelopeReplies:
 
     mail: Reply | None = None
     rcpt: tuple[Reply | None, ...] = ()
-    """One for each recipient; None = accepted."""
+    """The refusal of each recipient, or None for one that is accepted."""
 
     @property
     def ending(self) -> tuple[str, Reply] | None:
-        """Command and reply that end the transaction here; None if the mail data can follow."""
+        """The command and the reply that end the transaction, or None if the mail data can follow."""
         if self.mail is not None:
             return "MAIL", self.mail
         refused = [reply for reply in self.rcpt if reply is not None]
@@ -31,7 +31,7 @@ class EnvelopeReplies:
         return None if last is None else ("RCPT", last)
 
     def with_final(self, reply: Reply) -> tuple[Reply, ...]:
-        """The reply that counts for each recipient, with that to the final dot."""
+        """Return the reply that counts for each recipient, given the reply to the final dot."""
         return tuple(refusal or reply for refusal in self.rcpt)
 
 
@@ -41,36 +41,39 @@ class ModelledServer:
 
     hop: Hop
     capacity_mps: float = float("inf")
-    """Messages per second that it takes from all clients together."""
+    """The messages a second that the server accepts from all clients together."""
     connections_max: int = CONNECTIONS_MAX
-    """That one relay opens to it."""
+    """The most connections that one relay opens to the server."""
     error_rate: float = 0.0
-    """Share of transactions that it answers 451 to MAIL."""
+    """The share of transactions in which MAIL gets 451."""
     speed: float = 1.0
-    """Current factor on its capacity."""
+    """The current factor on the capacity."""
     reply_delay_s: float = 0.0
-    """From the final dot to its reply, as with a slow content filter. The message is taken at the dot."""
+    """The time from the final dot to its reply, as with a slow content filter. The message is accepted at the dot."""
     refusing: bool = False
     """The process is dead and its machine is not: connections are refused."""
     silent: bool = False
-    """Packets to it are dropped."""
+    """Packets to the server are dropped."""
     generation: int = 0
     """Counts restarts, each of which ends all connections."""
     free_at: float = 0.0
-    """When it has worked off the messages that it is receiving."""
+    """The time at which the server will have received the messages that are on their way."""
     transactions: dict[asyncio.Future[bool], None] = field(default_factory=dict)
-    """What waits for it now: False breaks the connection."""
+    """The transactions that wait for the server. The result False breaks a connection."""
 
     def greet(self) -> Reply | None:
-        """The negative greeting of a new connection; None = 220."""
+        """Return the negative greeting for a new connection, or None for 220."""
         return None
 
     def answer_envelope(self, job: DeliveryJob) -> EnvelopeReplies | None:
-        """The negative replies to MAIL and RCPT; None = all are accepted."""
+        """Return the negative replies to MAIL and RCPT, or None if there are none."""
         return None
 
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:
-        """Take a message from a client (its node id) at the final dot; None if the server died before its reply."""
+        """Accept a message from the relay with the node id `client`.
+
+        Returns None if the server dies before it replies.
+        """
         raise NotImplementedError
 
     def break_connections(self) -> None:
@@ -83,34 +86,34 @@ class ModelledServer:
 
 @dataclass
 class ModelledLink:
-    """From one relay to one next hop."""
+    """The link from one relay to one next hop."""
 
     latency_s: float = 0.002
-    """One direction."""
+    """The latency of one direction."""
     capacity_mps: float = float("inf")
     speed: float = 1.0
-    """Current factor on its capacity."""
+    """The current factor on the capacity."""
     loss: float = 0.0
     """Share of transactions whose connection breaks before the final dot."""
     lost_replies: float = 0.0
-    """Share of transactions whose connection breaks after it, when the message was accepted."""
+    """The share of transactions whose connection breaks after the message was accepted, and before the reply."""
     blocked: bool = False
     missing: bool = False
-    """There is no such link, and `heal` makes none."""
+    """The link does not exist, and `heal` does not create it."""
     free_at: float = 0.0
-    """When it has carried the messages that it is carrying."""
+    """The time at which the link will have carried the messages that are on it."""
     taken: int = 0
-    """Messages that were accepted at its end."""
+    """The number of messages that the next hop has accepted."""
     stalled: dict[asyncio.Future[bool], None] = field(default_factory=dict)
-    """Transactions that wait for the end of a block, or for a silent server: True goes on, False ends them."""
+    """The transactions that wait for a block or a silence to end. The result True resumes one, and False ends it."""
 
     @property
     def closed(self) -> bool:
-        """Nothing passes now."""
+        """True while nothing passes."""
         return self.blocked or self.missing
 
     def unblock(self) -> None:
-        """Packets pass again, when the senders' retransmission timers send them again."""
+        """End a block. Packets pass again when their senders retransmit them."""
         self.blocked = False
         self.retransmit()
 
@@ -121,6 +124,6 @@ class ModelledLink:
 
 
 def finish(waiting: asyncio.Future[bool], goes_on: bool) -> None:
-    """Wake a transaction up, unless something else did."""
+    """Wake a transaction, unless something else has done so."""
     if not waiting.done():
         waiting.set_result(goes_on)

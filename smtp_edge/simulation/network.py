@@ -1,4 +1,4 @@
-"""The modelled network: delays, loss, cuts in one direction or both. Pure: the world asks, this answers.
+"""The modelled network between relays, with delays, loss, and cuts in one direction or both. Pure.
 
 Sessions are TCP streams, so loss is delay: a lost segment comes again after a retransmission timeout that doubles
 (RFC 6298 with Linux' 200 ms minimum), and what follows waits behind it. What is sent into a cut waits for its end.
@@ -16,7 +16,7 @@ RTO_MAX_S = 8.0
 
 
 class Network:
-    """`delay_s`: one way, lower and upper bound; each pair of nodes keeps its own value within them."""
+    """Each pair of nodes has its own one-way delay, within the bounds `delay_s`."""
 
     def __init__(self, rng: random.Random, *, delay_s: tuple[float, float] = (0.001, 0.001), loss: float = 0.0) -> None:
         self._rng, self._bounds, self.loss = rng, delay_s, loss
@@ -24,7 +24,7 @@ class Network:
         self._cut: dict[tuple[NodeId, NodeId], int] = {}
 
     def delay_s(self, here: NodeId, there: NodeId) -> float:
-        """The one-way time of a pair, both ways the same."""
+        """Return the one-way delay between two nodes, which is the same in both directions."""
         low, high = self._bounds
         if low == high:
             return low
@@ -33,7 +33,7 @@ class Network:
         return low + (high - low) * share
 
     def flight_s(self, here: NodeId, there: NodeId) -> float:
-        """The time of one segment, with its retransmissions."""
+        """Return the time that one segment takes, including its retransmissions."""
         flight_s, timeout_s = self.delay_s(here, there), RTO_S
         while self.loss and self._rng.random() < self.loss:
             flight_s += timeout_s
@@ -41,7 +41,7 @@ class Network:
         return flight_s
 
     def block(self, here: NodeId, there: NodeId) -> None:
-        """Nothing passes from `here` to `there` any more."""
+        """Drop all packets from `here` to `there`."""
         self._cut[here, there] = self._cut.get((here, there), 0) + 1
 
     def unblock(self, here: NodeId, there: NodeId) -> None:
@@ -53,11 +53,11 @@ class Network:
             self._cut.pop((here, there), None)
 
     def blocked(self, here: NodeId, there: NodeId) -> bool:
-        """True while nothing passes."""
+        """Return True while nothing passes from `here` to `there`."""
         return bool(self._cut) and (here, there) in self._cut
 
     def partition(self, one: Iterable[NodeId], other: Iterable[NodeId]) -> None:
-        """Cut two groups from each other; lay it over other cuts."""
+        """Cut two groups off from each other, in addition to any other cuts."""
         others = list(other)
         for here in one:
             for there in others:
@@ -65,7 +65,7 @@ class Network:
                 self.block(there, here)
 
     def heal(self) -> list[tuple[NodeId, NodeId]]:
-        """End all cuts; which there were."""
+        """End all cuts, and return the directions that were cut."""
         cut = list(self._cut)
         self._cut.clear()
         return cut

@@ -20,16 +20,16 @@ MISSING = "plots need matplotlib: pip install 'smtpmesh[plot]'"
 LABEL_ROOM = 0.025
 """Share of the width that a marked failure's name needs."""
 STEPS: Any = {"drawstyle": "steps-mid"}
-"""Each window stands for itself: no line leads from before a failure to after it."""
+"""Draw each window as a step, so that no line leads from before a failure to after it."""
 STYLE = "body{font:16px sans-serif;margin:2em auto;max-width:60em}pre{font-size:13px;overflow-x:auto}"
 
 
 class PlotError(ValueError):
-    """There can be no picture; `str()` says why."""
+    """The picture cannot be made; `str()` says why."""
 
 
 def check_plots(paths: Iterable[Path]) -> None:
-    """PlotError if matplotlib is missing or cannot write files of these names: to be asked before a long run."""
+    """Raise PlotError if matplotlib is missing or cannot write such files. Call this before a long run."""
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
@@ -41,7 +41,7 @@ def check_plots(paths: Iterable[Path]) -> None:
 
 
 def draw(report: Report, title: str) -> Figure:
-    """The figure. PlotError without matplotlib."""
+    """Draw the figure of a report. Raises PlotError if matplotlib is missing."""
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
@@ -89,7 +89,7 @@ def _mark(axes: Any, report: Report) -> None:
 
 
 def save(report: Report, path: Path, title: str, timeline: str) -> None:
-    """Write it: a picture by its suffix (.png, .svg, .pdf), or a page that needs nothing else (.html)."""
+    """Write a picture (.png, .svg, .pdf) or a self-contained page (.html), as the suffix of `path` says."""
     figure = draw(report, title)
     if path.suffix == ".html":
         path.write_text(_page(timeline, figure, title), "utf-8")

@@ -62,7 +62,7 @@ class Origin:
     tags: tuple[str, ...] = ()
 
     def build(self) -> RoutingEngine:
-        """A fresh engine."""
+        """Create a new engine."""
         return RoutingEngine(
             node_id=self.node_id,
             node_name=self.node_name,
@@ -93,7 +93,7 @@ class ReplayDifference:
     """An answer that differs from the recorded one."""
 
     line: int
-    """Of the recording, from 1; the first line is the origin."""
+    """The number of the line in the recording, from 1. The first line is the origin."""
     method: str
     recorded: str
     replayed: str
@@ -132,14 +132,14 @@ class Recorder:
             self.calls.append(Call(DRAINING, (self._draining,), {}, ""))
 
     def lines(self) -> Iterator[str]:
-        """The recording: the origin, then one line for each call."""
+        """Yield the recording: the origin, and then one line for each call."""
         yield json.dumps(_encode(self.origin))
         for call in self.calls:
             yield json.dumps([call.method, _encode(call.arguments), _encode(call.named), call.answer])
 
 
 def replay(lines: Iterable[str]) -> tuple[int, list[ReplayDifference]]:
-    """The number of calls, and the answers that differ. RecordingError for invalid lines."""
+    """Replay a recording. Returns the number of calls and the answers that differ. Raises RecordingError."""
     found: list[ReplayDifference] = []
     engine: RoutingEngine | None = None
     count = 0
@@ -164,7 +164,7 @@ def replay(lines: Iterable[str]) -> tuple[int, list[ReplayDifference]]:
 
 
 def describe(answer: object) -> str:
-    """The part of an answer that is compared."""
+    """Return the part of an answer that is compared."""
     if isinstance(answer, Decision):
         return f"{answer.chosen.id if answer.chosen is not None else '-'} {answer.rule}"
     if isinstance(answer, tuple) and len(answer) == 2 and isinstance(answer[1], str):  # of `pick`

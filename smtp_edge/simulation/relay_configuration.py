@@ -20,7 +20,7 @@ QUEUE = QueueSettings(free_bytes_min=0, connect_timeout_s=1.0, attempt_timeout_s
 
 @dataclass(frozen=True, slots=True)
 class RelayConfiguration:
-    """The configuration of one relay, or of all without their own."""
+    """The configuration of one relay, or of all relays that have none of their own."""
 
     table: RouteTable
     exit_hops: Mapping[str, ExitHop]
@@ -39,7 +39,7 @@ class NodeFile:
 
 
 def read_node_file(path: Path) -> NodeFile:
-    """ConfigurationError for a file that a node would refuse. What it names (certificates) may be absent."""
+    """Read a `node.toml`, whose certificates need not exist. Raises ConfigurationError as a node would."""
     settings, _ = load_configuration(path, files=False)
     router = build_router_settings(settings)
     return NodeFile(
@@ -49,6 +49,6 @@ def read_node_file(path: Path) -> NodeFile:
             build_table(settings),
             {hop.label: hop for hop in build_exits(settings)},
             router,
-            replace(settings.queue, free_bytes_min=0),
+            replace(settings.queue, free_bytes_min=0, store=""),
         ),
     )

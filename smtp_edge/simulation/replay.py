@@ -36,12 +36,12 @@ from router.decision import Candidate, Decision, Hop, HopKind, HopState, Pin
 
 
 def recompute(decision: Decision) -> tuple[Hop | None, str]:
-    """The hop and the rule that the recorded terms lead to."""
+    """Return the next hop and the rule to which the recorded terms lead."""
     return _Case(decision).choose()
 
 
 def recompute_gain(candidate: Candidate, beta: float) -> float:
-    """Messages: reliability x (backlog here - there + beta x (rank here - there) - sideways)."""
+    """Return the gain in messages: reliability x (backlog here - there + beta x (rank here - there) - sideways)."""
     there = candidate.rank_there
     if there is None:
         return 0.0
@@ -180,12 +180,12 @@ class _Case:
         return (item for item in candidates if item.hop not in self.query.avoid)
 
     def _gains(self, candidate: Candidate) -> bool:
-        """True if a transfer is worthwhile; always for a draining relay."""
+        """Return True if a transfer is worthwhile, which it always is for a draining relay."""
         return self.decision.draining or self._gain(candidate) > 0
 
     def _gain(self, candidate: Candidate) -> float:
         return recompute_gain(candidate, self.decision.beta)
 
     def _pull(self, candidate: Candidate) -> float:
-        """The gain without the sideways term."""
+        """Return the gain without the sideways term."""
         return recompute_gain(dataclasses.replace(candidate, sideways=0.0), self.decision.beta)

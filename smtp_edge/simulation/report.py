@@ -10,9 +10,9 @@ from typing import Any
 from smtp_edge.simulation.mesh import Mesh
 
 WINDOW_S = 4.0
-"""Of the timeline: throughput of shorter ones is noise at the rates of a mail relay."""
+"""The length of a line of the timeline. In shorter windows the throughput of a mail relay is mostly noise."""
 PLOT_WINDOW_S = 1.0
-"""Of pictures, in which a failure must not look as if it had begun earlier."""
+"""The length of a window in pictures, where a failure must not seem to begin earlier than it did."""
 BAR_CHARACTERS = 30
 
 
@@ -28,7 +28,7 @@ class TimeWindow:
     queued: int
     events: tuple[str, ...]
     hosts_mps: dict[str, float]
-    """Delivered to each host."""
+    """The messages a second that reached each host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,20 +38,20 @@ class Report:
     duration_s: float
     windows: tuple[TimeWindow, ...]
     bounds: tuple[tuple[float, float], ...]
-    """(since, messages a second): each change of the max-flow bound."""
+    """Each change of the max-flow bound, as the time and the messages a second."""
     accepted: int
     refused: int
     delivered: int
     queued: int
     lost: int
     destroyed: int
-    """Lost with the disks of relays that the scenario destroyed."""
+    """The part of `lost` that was on disks which the scenario destroyed."""
     bounced: int
-    """Refused for good, and reported to their senders."""
+    """The messages whose senders have received a bounce."""
     doubled: int
-    """Second copies at hosts, also those that the mesh did not cause."""
+    """The repeated arrivals at hosts, whatever their cause."""
     doubled_inside: int
-    """Those that the mesh caused."""
+    """The repeated arrivals that no lost reply of a host explains."""
     revisits: int
     steps_back: int
     transfers: int
@@ -59,15 +59,15 @@ class Report:
     p95_s: float
     shares: dict[str, float]
     rerouted: tuple[tuple[float, str, str, float], ...]
-    """(failed at, what, relay, seconds until it was left)."""
+    """For each failed next hop that a relay left: the time of the failure, the hop, the relay, and the delay."""
 
     def values(self) -> dict[str, Any]:
-        """The figures as JSON values."""
+        """Return the figures as JSON values."""
         return asdict(self)
 
 
 def build_report(mesh: Mesh, window_s: float = WINDOW_S) -> Report:
-    """Look at a mesh that has run."""
+    """Collect the figures of a mesh that has run."""
     delays = sorted(mesh.ledger.delays_s)
     return Report(
         duration_s=mesh.now,
@@ -124,7 +124,7 @@ def _windows(mesh: Mesh, window_s: float) -> list[TimeWindow]:
 
 
 def render(report: Report) -> str:
-    """Lines of at most 120 characters."""
+    """Return a report as text, in lines of at most 120 characters."""
     most = max((max(w.delivered_mps, w.bound_mps) for w in report.windows), default=1.0) or 1.0
     lines = ["   time      accepted  delivered      bound   queued  (messages a second; # delivered, | bound)"]
     for window in report.windows:

@@ -28,7 +28,7 @@ class Runner:
     """Owns the loop. The first exception of a task, a callback or a logged bug ends the run and is raised."""
 
     def __init__(self, *, logs: bool) -> None:
-        """`logs`: relays log as the process has configured it; otherwise they say nothing."""
+        """Create the loop. With `logs`, relays log as structlog is configured; otherwise they are silent."""
         self.loop = VirtualTimeLoop(BEGIN_S)  # the time of the gossip
         self.loop.set_exception_handler(lambda _, context: self._fail(context.get("exception")))
         self._logs = logs
@@ -37,7 +37,7 @@ class Runner:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Until the work is done."""
+        """Let virtual time pass until `work` is done."""
         if self.loop.is_closed() or self._main is not None:
             work.close()
             raise MeshError("the mesh is closed" if self.loop.is_closed() else "the mesh runs already: use at=")
@@ -57,7 +57,7 @@ class Runner:
 
     @property
     def closed(self) -> bool:
-        """No time can pass any more."""
+        """True when no time can pass any more."""
         return self.loop.is_closed()
 
     def close(self) -> None:
@@ -97,7 +97,7 @@ class Runner:
 
     @contextlib.contextmanager
     def _silent_logs(self) -> Iterator[None]:
-        """Relays log exceptions that are bugs, of a sink or of their own: those end the run."""
+        """Suppress the logs of relays, but end the run when one of them logs an exception, which is a bug."""
         configured, previous = structlog.is_configured(), structlog.get_config()
         structlog.configure(
             processors=[self._read_event],

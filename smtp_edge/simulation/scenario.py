@@ -56,22 +56,22 @@ class HostSection(Section):
 
     name: Name
     capacity_mps: Rate | None = None
-    """Without it, it takes everything at once."""
+    """Without this key, the host accepts all mail at once."""
     error_rate: Share = 0.0
     tags: Tags = ()
     size_bytes_max: Annotated[int, Meta(ge=0)] = 0
-    """Larger messages never go there; 0 = any."""
+    """Relays send no larger messages to the host; 0 means no limit."""
     greylist_s: Seconds = 0.0
-    """It defers mail of a sender to a recipient until so long after the first attempt."""
+    """The host defers each pair of sender and recipient for so long after its first attempt."""
     messages_per_minute: Annotated[int, Meta(ge=0)] = 0
-    """All relays together keep to this limit, and it answers 450 to further ones; 0 = none."""
+    """All relays together keep to this limit, and the host answers 450 beyond it; 0 means no limit."""
     replies: tuple[ReplySection, ...] = ()
-    """What it refuses."""
+    """What the host refuses."""
     reply_delay_s: Seconds = 0.0
-    """From the final dot to its reply."""
+    """The time from the final dot to its reply."""
     cost: Annotated[int, Meta(ge=0, le=1000)] = 0
     backup: bool = False
-    """It carries mail only while no other host of the route takes any."""
+    """The host carries mail only while no other host of the route takes any."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = CONNECTIONS_MAX
 
 
@@ -89,14 +89,14 @@ class RouteSection(Section):
     name: Name
     domains: tuple[str, ...] = ("*",)
     via: tuple[Name, ...] = ()
-    """Empty: all hosts."""
+    """The exits of the route; all hosts if it is empty."""
     require_tags: Tags = ()
     forbid_tags: Tags = ()
     transit: bool = True
 
 
 class WaySection(Section):
-    """[[way]]: from a relay to a relay or host. What is not named is fast and sound."""
+    """[[way]]: the link from a relay to a relay or host. Other links are fast and reliable."""
 
     from_: Name = field(name="from")
     to: Name
@@ -113,13 +113,13 @@ class LoadSection(Section):
     rate_mps: Rate
     domain: str = DOMAIN
     sender: str = ""
-    """Of all messages; without it each has another one."""
+    """The sender of all messages. Without this key, each message has its own."""
     recipient: str = ""
-    """Instead of an address at `domain`."""
+    """The recipient of all messages, instead of an address at `domain`."""
     since: Seconds = 0.0
     until: Seconds | None = None
     size_bytes: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
-    """Of each message; 0 = a short one."""
+    """The size of each message; 0 means a short one."""
     fallback: tuple[Name, ...] = ()
     """Relays that the clients try next when one is dead or answers 4yz."""
 
@@ -167,11 +167,11 @@ class EventSection(Section):
     class_id: str = "default"
     """For pin: name of the route whose mail it is."""
     for_s: Annotated[float, Meta(gt=0)] = 3600.0
-    """For pin and freeze."""
+    """How long a pin or a freeze lasts."""
     speed: Share = 0.2
     error_rate: Share = 0.5
     every_s: Annotated[float, Meta(gt=0)] | None = None
-    """With `times`: the same again after so many seconds."""
+    """The time between repetitions of the event, if `times` is more than 1."""
     times: Annotated[int, Meta(ge=1, le=100_000)] = 1
     replies: tuple[ReplySection, ...] = ()
     """For answer: what the host refuses from now on, and nothing else."""
@@ -187,12 +187,12 @@ class ScenarioFile(Section):
 
 
 def load_mesh(path: Path) -> MeshFile:
-    """The topology. ConfigurationError with all mistakes."""
+    """Read a file of hosts, relays and loads. Raises ConfigurationError, which lists all mistakes."""
     return _load(path, MeshFile)
 
 
 def load_scenario(path: Path) -> ScenarioFile:
-    """The failures. ConfigurationError with all mistakes."""
+    """Read a file of failures. Raises ConfigurationError, which lists all mistakes."""
     return _load(path, ScenarioFile)
 
 
@@ -212,9 +212,9 @@ def _load(path: Path, model: type[Model]) -> Model:
 
 
 def read_mesh(topology: str | Path, scenario: str | Path | None = None, **arguments: Any) -> Mesh:
-    """The mesh of a file that `smtpmesh simulate` takes, with the failures of another one, ready to run.
+    """Return a mesh from the files that `smtpmesh simulate` takes, ready to run.
 
-    `arguments` are those of `Mesh`. ConfigurationError lists the mistakes of a file.
+    `arguments` are passed to `Mesh`. Raises ConfigurationError, which lists the mistakes of a file.
     """
     found = load_mesh(Path(topology))
     stored = {"copies": found.copies, "copies_takeover": found.copies_takeover} if found.copies > 1 else {}
@@ -232,7 +232,7 @@ def build(
     seed: int | None = None,
     strategy: Strategy | None = None,
 ) -> Mesh:
-    """The mesh, ready to run. MeshError for names that do not fit together."""
+    """Return a mesh that is ready to run. Raises MeshError if its names do not fit together."""
     mesh = Mesh(
         seed=topology.seed if seed is None else seed,
         strategy=strategy,
@@ -246,7 +246,7 @@ def build(
 
 
 def declare(mesh: Mesh, topology: MeshFile) -> None:
-    """Give a mesh all that the file has. MeshError for names that do not fit together."""
+    """Declare the contents of a file in a mesh. Raises MeshError if its names do not fit together."""
     for host in topology.host:
         mesh.host(
             host.name,
@@ -297,7 +297,7 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
 
 
 def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
-    """Let the events of the file happen in a mesh. MeshError for names that it does not have."""
+    """Plan the events of a file in a mesh. Raises MeshError for a name that the mesh does not have."""
     for event in scenario.event:
         if event.do not in ("heal", "partition") and not event.what:
             raise MeshError(f"the event at {event.at:g} s ({event.do}) does not say what")

@@ -1,4 +1,4 @@
-"""What others do with the same mesh, for comparison: each takes the place of the mesh's own routing sink.
+"""Routing rules of other mail systems, for comparison. Each one replaces the mesh's own routing sink.
 
     least cost          the path with the fewest expected attempts, whatever its load (Exchange 2003's link state)
     ordered fallback    the first hop of a fixed list that is not down (Postfix's smtp_fallback_relay)
@@ -25,7 +25,7 @@ from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.mesh_router import build_query
 
 LATENCY_UNKNOWN_S = 0.001
-"""A hop that nobody has tried looks fast, so that somebody tries it."""
+"""The latency of a next hop that nobody has tried. It is low, so that somebody tries the hop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,29 +34,29 @@ class Option:
 
     edge: MeasuredLink
     rank: float
-    """There: 0 at an exit."""
+    """The rank of the next hop; 0 for an exit."""
 
 
 Choose = Callable[[Sequence[Option], random.Random], Option]
 
 
 class Other(Sink):
-    """A rule on the same engine. `choose` says which."""
+    """The base of all rules, which read the product's engine and implement `choose`."""
 
     def __init__(self, engine: RoutingEngine, now: Callable[[], float], rng: random.Random) -> None:
         self._engine, self._now, self._rng = engine, now, rng
 
     async def route(self, delivery: RouteRequest) -> Route | Unreachable:
-        """One hop, or hold until something changed."""
+        """Choose one next hop, or hold the message until something changes."""
         hop = self.choose(build_query(delivery), self._now())
         return Unreachable("no path") if hop is None else Route((NextHop(hop.id),))
 
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
-        """The next hop of a message."""
+        """Return the next hop for a message."""
         raise NotImplementedError
 
     def open_options(self, query: RouteQuery, now: float) -> Iterator[Option]:
-        """Every hop that is not down and not avoided, in the order of their ids, exits first."""
+        """Return the next hops that are neither down nor avoided: exits first, and then in the order of their ids."""
         view = self._engine.view(query.class_id, now)
         for edge in view.exits:
             if edge.open and edge.hop not in query.avoid:
@@ -67,14 +67,14 @@ class Other(Sink):
 
 
 class Nearer(Other):
-    """A choice among the hops that lead nearer to an exit and that the message has not seen."""
+    """A choice among the next hops that are nearer to an exit, and that the message has not visited."""
 
     def __init__(self, pick: Choose, engine: RoutingEngine, now: Callable[[], float], rng: random.Random) -> None:
         super().__init__(engine, now, rng)
         self._pick = pick
 
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
-        """The one of them that `pick` prefers."""
+        """Return the nearer next hop that `pick` prefers."""
         here = self._engine.view(query.class_id, now).here
         usable = [
             option
@@ -85,10 +85,10 @@ class Nearer(Other):
 
 
 class Backpressure(Other):
-    """Mail flows down the gradient of backlogs. Nothing else: neither distances nor traces."""
+    """Sends mail down the gradient of backlogs, and ignores distances and traces."""
 
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
-        """The hop with the largest difference of backlogs, times its reliability."""
+        """Return the next hop with the largest product of reliability and difference in backlog."""
         backlogs, best, best_gain = self._engine.backlogs, None, 0.0
         here = backlogs.here(query.class_id)
         for option in self.open_options(query, now):
@@ -101,7 +101,7 @@ class Backpressure(Other):
 
 
 def _distance(option: Option, now: float) -> tuple[float, str]:
-    """Expected attempts to an exit by this hop."""
+    """Return the expected number of attempts from here to an exit by this next hop."""
     edge = option.edge
     return 1 / max(0.01, edge.availability.at(now) * edge.reliability.value) + edge.cost + option.rank, edge.hop.id
 

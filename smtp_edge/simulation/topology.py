@@ -23,7 +23,7 @@ class MeshError(ValueError):
 
 
 def check_number(value: float, what: str, low: float = 0.0, high: float = float("inf"), *, above: bool = False) -> None:
-    """MeshError unless it is from `low` (or above it) to `high`."""
+    """Raise MeshError unless a value is between `low` and `high`. With `above`, `low` itself is excluded."""
     if not (low < value if above else low <= value) or not value <= high:
         wanted = f"{'above' if above else 'at least'} {low:g}" + (
             f" and at most {high:g}" if high < float("inf") else ""
@@ -38,14 +38,14 @@ class RelayPlan:
     name: str
     node_id: NodeId
     exits: tuple[str, ...]
-    """Names of the smart hosts that it can reach."""
+    """The names of the smart hosts that the relay can reach."""
     tags: tuple[str, ...]
     configuration: RelayConfiguration | None = None
-    """Its own; None: that of the mesh."""
+    """The relay's own configuration, or None for that of the mesh."""
 
 
 class Topology:
-    """Grows until the mesh runs; afterwards only the state of servers and links changes."""
+    """The parts of a mesh. They are added before it runs; afterwards only the state of servers and links changes."""
 
     def __init__(self) -> None:
         self.relays: dict[str, RelayPlan] = {}
@@ -53,13 +53,13 @@ class Topology:
         self.exit_hops: dict[str, ExitHop] = {}
         """The hosts as relays have them in their configuration."""
         self.servers: dict[str, ModelledServer] = {}
-        """Hop id -> the host, or the listener of the relay, that answers there."""
+        """The host or the relay's listener that answers for each hop id."""
         self._links: dict[tuple[str, str], ModelledLink] = {}
         self._names: dict[str, str] = {}
-        """Hop id -> name."""
+        """The name for each hop id."""
 
     def add_host(self, server: ModelledHost, exit_hop: ExitHop) -> None:
-        """`exit_hop`: the host in the configuration of relays. MeshError if its name is taken."""
+        """Add a host, which relays have in their configuration as `exit_hop`. Raises MeshError if its name is taken."""
         name = exit_hop.label
         self._check_new(name)
         self.hosts[name] = server
@@ -70,7 +70,7 @@ class Topology:
     def add_relay(
         self, name: str, exits: tuple[str, ...], tags: tuple[str, ...], configuration: RelayConfiguration | None = None
     ) -> None:
-        """MeshError if the name is taken."""
+        """Add a relay. Raises MeshError if its name is taken."""
         self._check_new(name)
         self.relays[name] = RelayPlan(name, node_id_of(len(self.relays)), exits, tags, configuration)
         self._names[self.hop_id(name)] = name
@@ -82,20 +82,20 @@ class Topology:
             raise MeshError(f"there is a {name!r} already")
 
     def check_name(self, name: str) -> str:
-        """The name of a relay or host; MeshError if there is none."""
+        """Return the name if it is that of a relay or host. Raises MeshError otherwise."""
         if name not in self.relays and name not in self.hosts:
             known = ", ".join([*self.relays, *self.hosts])
             raise MeshError(f"there is no relay or host {name!r}; there are: {known}")
         return name
 
     def check_relay(self, name: str) -> str:
-        """The name of a relay; MeshError for anything else."""
+        """Return the name if it is that of a relay. Raises MeshError otherwise."""
         if self.check_name(name) not in self.relays:
             raise MeshError(f"{name!r} is a host; a relay is needed here: {', '.join(self.relays)}")
         return name
 
     def check_group(self, names: str | Iterable[str]) -> list[str]:
-        """The names of a group, of which each is known."""
+        """Return the names of a group as a list. Raises MeshError if there are none, or if one is unknown."""
         alone = isinstance(names, str) and (names in self.relays or names in self.hosts)
         group = [str(names)] if alone else list(names)
         if not group:
@@ -103,7 +103,7 @@ class Topology:
         return [self.check_name(name) for name in group]
 
     def check_link(self, here: str, there: str) -> None:
-        """MeshError unless the relay `here` can have the next hop `there`."""
+        """Raise MeshError unless the relay `here` can have the next hop `there`."""
         relay = self.relays[self.check_relay(here)]
         if self.check_name(there) == here:
             raise MeshError(f"{here} has no link to itself")
@@ -111,7 +111,7 @@ class Topology:
             raise MeshError(f"{there} is no exit of {here}, which has {', '.join(relay.exits) or 'none'}")
 
     def check(self) -> None:
-        """MeshError if what was declared does not fit together."""
+        """Raise MeshError if the declarations do not fit together."""
         if not self.relays:
             raise MeshError("there is no relay")
         for relay in self.relays.values():
@@ -119,19 +119,19 @@ class Topology:
                 raise MeshError(f"{relay.name} has the exits {', '.join(unknown)}, which are no hosts")
 
     def hop_id(self, name: str) -> str:
-        """The hop id of a relay or host, as the routing engines know it."""
+        """Return the hop id of a relay or host, as the routing engines know it."""
         return Hop(HopKind.PEER, self.relays[name].node_id).id if name in self.relays else self.hosts[name].hop.id
 
     def link(self, here: str, there: str) -> ModelledLink:
-        """The link from a relay to a relay or host."""
+        """Return the link from a relay to a relay or host, both given by name."""
         return self._links.setdefault((here, there), ModelledLink())
 
     def link_to(self, here: str, hop_id: str) -> ModelledLink:
-        """The link from a relay to a next hop."""
+        """Return the link from a relay to the next hop with this id."""
         return self.link(here, self._names[hop_id])
 
     def blocked_links(self) -> list[tuple[str, str]]:
-        """Ends of the links that pass nothing now."""
+        """Return the ends of all links that are blocked."""
         return [ends for ends, link in self._links.items() if link.blocked]
 
     def find_way(self, start: str, wanted: DestinationClass, avoided: str) -> bool:

@@ -1,4 +1,4 @@
-"""The failures of a simulated mesh: what breaks, and how it works again."""
+"""Breaks the relays, hosts and links of a simulated mesh, and repairs them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class FaultInjector:
         self._audit = audit
 
     def kill(self, name: str) -> None:
-        """The process ends: its connections are reset, new ones refused."""
+        """Kill the process of a relay or host. Its connections are reset, and new ones refused."""
         if name in self._topology.hosts:
             host = self._topology.hosts[name]
             host.refusing = True
@@ -37,7 +37,7 @@ class FaultInjector:
         self._reroutes.start(name, self._topology.hop_id(name))
 
     def destroy(self, name: str) -> None:
-        """The machine of a relay is gone with its disk."""
+        """Switch off a relay and empty its disk."""
         self.silence(name)
         self._audit.record_lost_disk(self._relays[name])
         self._relays[name].replace_disk()
@@ -71,7 +71,7 @@ class FaultInjector:
             self.unblock(there, here)
 
     def silence(self, name: str) -> None:
-        """The machine is gone: packets to it are dropped."""
+        """Switch off a relay or host, so that packets to it are dropped."""
         if name in self._topology.hosts:
             self._topology.hosts[name].silent = True
         else:
@@ -79,7 +79,7 @@ class FaultInjector:
         self._reroutes.start(name, self._topology.hop_id(name))
 
     def restart(self, name: str) -> None:
-        """A new process, after `kill` or `silence`."""
+        """Start a new process of a relay or host. A running one is killed first."""
         self._reroutes.stop(name)
         if name in self._topology.hosts:
             host = self._topology.hosts[name]
@@ -99,11 +99,11 @@ class FaultInjector:
             host.speed, host.error_rate = speed, error_rate
 
     def answer(self, host: str, replies: Sequence[HostReply]) -> None:
-        """What a host refuses from now on."""
+        """Replace the negative replies of a host."""
         self._topology.hosts[host].replies = replies
 
     def partition(self, west: Sequence[str], east: Sequence[str]) -> None:
-        """Nothing passes between two groups of relays and hosts."""
+        """Cut two groups of relays and hosts off from each other."""
         for one in west:
             for other in east:
                 for here, there in ((one, other), (other, one)):
@@ -114,12 +114,12 @@ class FaultInjector:
         self._clock.arm()
 
     def block(self, here: str, there: str) -> None:
-        """No mail passes from a relay to a next hop."""
+        """Let no mail pass from a relay to a next hop."""
         self._topology.link(here, there).blocked = True
         self._reroutes.start(there, self._topology.hop_id(there), [here])
 
     def unblock(self, here: str, there: str) -> None:
-        """Mail passes again."""
+        """End a `block`."""
         self._topology.link(here, there).unblock()
         self._reroutes.stop(there, [here])
 

@@ -16,14 +16,14 @@ IN_USE = (HopState.UP, HopState.SUSPECT)
 
 @dataclass(frozen=True, slots=True)
 class RerouteTime:
-    """How a relay took a failure."""
+    """How long one relay went on using a next hop that had failed."""
 
     relay: str
     hop: str
     """Name of the relay or host that failed, or can no longer be reached."""
     failed_at: float
     after_s: float
-    """Until the relay no longer used it for new mail; at most `WAIT_MAX_S`."""
+    """The time until the relay no longer used the next hop for new mail; at most `WAIT_MAX_S`."""
 
 
 class RerouteTimer:
@@ -38,13 +38,13 @@ class RerouteTimer:
         now: Callable[[], float],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
-        """`pending`: (relay, hop) -> when the hop failed, while the relay still uses it."""
+        """Create a timer. `pending` gets the time of the failure for each relay that still uses a failed next hop."""
         self._relays, self._found, self._pending, self._now, self._spawn = relays, found, pending, now, spawn
         self.enabled = True
         """Random faults turn this off: under overlapping faults the times mean little, and they cost time."""
 
     def start(self, hop: str, hop_id: str, relays: Iterable[str] | None = None) -> None:
-        """A next hop has failed, for all relays or for some."""
+        """Begin to measure, because a next hop has failed for some `relays` or for all."""
         if not self.enabled:
             return
         for name in self._relays if relays is None else relays:
@@ -54,7 +54,7 @@ class RerouteTimer:
                 self._spawn(self._measure(relay, hop, hop_id, self._now()))
 
     def stop(self, hop: str, relays: Iterable[str] | None = None) -> None:
-        """It is back: the relays that use it still have no reason to leave it."""
+        """Stop measuring, because a next hop is back and the relays have no reason to leave it."""
         for name in self._relays if relays is None else relays:
             self._pending.pop((name, hop), None)
 

@@ -37,7 +37,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._numbers = count()
 
     def time(self) -> float:
-        """Virtual seconds."""
+        """Return the virtual time in seconds."""
         return self._now_s
 
     def jump(self, duration_s: float) -> None:
@@ -47,7 +47,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def call_soon(  # type: ignore[override]  # asyncio's is generic over a tuple of types
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """See `asyncio`."""
+        """Run a callback in the next turn of the loop."""
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
         return handle
@@ -55,7 +55,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """See `asyncio`."""
+        """Run a callback at a virtual time."""
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         self.add_timer(timer)
         return timer
@@ -63,7 +63,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """See `asyncio`."""
+        """Run a callback after a virtual delay."""
         return self.call_at(self._now_s + delay, callback, *args, context=context)
 
     def add_ready(self, handles: Sequence[asyncio.Handle], *, first: bool = False) -> None:
@@ -78,7 +78,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         heappush(self._timers, (timer.when(), next(self._numbers), timer))
 
     def _run_once(self) -> None:
-        """One turn of `run_forever`: everything that is ready now, or else what is due next."""
+        """Run everything that is ready now, or else advance the clock to the next timer."""
         ready, timers = self._ready, self._timers
         while timers and (not ready or timers[0][0] <= self._now_s):
             when, _, timer = heappop(timers)
@@ -97,12 +97,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                 handle._loop.run_handle(handle)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """A cancelled timer is dropped when it would be due."""
+        """Do nothing: a cancelled timer is dropped when it would be due."""
 
     def run_in_executor(  # type: ignore[override]  # asyncio's is generic over a tuple of types; a job is a job
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """Do a job at once."""
+        """Run a job at once, in the thread of the loop."""
         done: asyncio.Future[T] = self.create_future()
         try:
             done.set_result(func(*args))
@@ -112,6 +112,6 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 
 def run(main: Coroutine[Any, Any, T], *, start_s: float = 0.0) -> T:
-    """`asyncio.run` in virtual time."""
+    """Run a coroutine in virtual time, as `asyncio.run` does in real time."""
     with asyncio.Runner(loop_factory=lambda: VirtualTimeLoop(start_s)) as runner:
         return runner.run(main)

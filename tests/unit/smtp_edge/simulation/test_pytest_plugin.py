@@ -17,8 +17,8 @@ PLUGIN = "smtp_edge.pytest_plugin"
 OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 
-def test_there_are_five_examples() -> None:
-    assert len(EXAMPLES) == 5
+def test_there_are_seven_examples() -> None:
+    assert len(EXAMPLES) == 7
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda text: re.findall(r"def (\w+)", text)[0])
