@@ -43,7 +43,7 @@ from smtp_edge.simulation.faults.player import FaultPlayer
 from smtp_edge.simulation.faults.rerouting import RerouteTimer
 from smtp_edge.simulation.faults.schedule import Fault, describe_schedule, draw_faults, parse_kinds
 from smtp_edge.simulation.gossip import GossipWorld
-from smtp_edge.simulation.machine.disk import create_root
+from smtp_edge.simulation.machine.disk import COMMIT_S, create_root
 from smtp_edge.simulation.measurements import ROUNDING_S, MeshSample
 from smtp_edge.simulation.message import build_data, build_message
 from smtp_edge.simulation.modelled_host import HostReply
@@ -76,6 +76,7 @@ class Mesh(MeshDeclaration):
         records: bool = False,
         sample_s: float = SAMPLE_S,
         logs: bool = False,
+        commit_s: float = COMMIT_S,
         copies: int | None = None,
         copies_takeover: Literal["majority", "alone"] | None = None,
     ) -> None:
@@ -85,7 +86,9 @@ class Mesh(MeshDeclaration):
         `queue`. `capacity_noise` is the error of the capacities that relays advertise, as the standard deviation of its
         logarithm. With `records`, each relay keeps the calls and answers of its engine (`SimulatedRelay.recordings`).
         `sample_s` is the time between two `samples`; 0 takes none. With `logs`, relays log as structlog is configured.
+        `commit_s` is the time that a relay's disk needs for a commit.
         """
+        check_number(commit_s, "commit_s", high=0.1, above=True)
         if copies not in (None, 1, 2) or copies_takeover not in (None, "majority", "alone"):
             raise MeshError('copies must be 1 or 2, and copies_takeover "majority" or "alone"')
         queue = replace(queue, copies=copies or queue.copies, copies_takeover=copies_takeover or queue.copies_takeover)
@@ -95,7 +98,7 @@ class Mesh(MeshDeclaration):
         self._seed, self._strategy, self._gossip_delay_s = seed, strategy, gossip_delay_s
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
-        self._began = 0.0
+        self._began, self._commit_s = 0.0, commit_s
         self._audit = Audit(self.relays, self.ledger, lambda: self.now)
         self._clients: list[asyncio.Task[None]] = []
         self.failures_to_come: list[str] = []
@@ -356,6 +359,7 @@ class Mesh(MeshDeclaration):
         for plan in self._topology.relays.values():
             configuration, rng = plan.configuration or self._configuration, random.Random(self._rng.getrandbits(64))
             relay = SimulatedRelay(plan, configuration, environment, Path(self._root.name), rng)
+            relay.disk.commit_s = self._commit_s
             self.relays[plan.name] = machines[plan.node_id] = relay
             self._topology.servers[relay.server.hop.id] = relay.server
         spawn = self._runner.spawn

@@ -22,7 +22,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.runtime.counters import Counters
 from smtp_edge.server.listeners.listener_socket import DRAINED
 from smtp_edge.simulation.machine.contents import StoredParcel, read_claims, read_copies, read_queue
-from smtp_edge.simulation.machine.disk import COMMIT_S, Backup, Disk
+from smtp_edge.simulation.machine.disk import Backup, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedStore
@@ -35,6 +35,8 @@ from smtp_edge.simulation.topology import RelayPlan
 
 T = TypeVar("T")
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
+SLOW_COMMIT_S = 0.05
+"""A disk whose commits take this long counts as faulty."""
 RESTART_S = 1.0
 """The time after which a service manager repeats a start that has failed."""
 SESSIONS_GRACE_S = 5.0
@@ -341,7 +343,7 @@ class SimulatedRelay:
         )
 
     def _is_well(self) -> bool:
-        return self.disk.fault is None and self.disk.commit_s <= COMMIT_S and not self.node.process.frozen
+        return self.disk.fault is None and self.disk.commit_s < SLOW_COMMIT_S and not self.node.process.frozen
 
     def edge_state(self, hop: str) -> HopState | None:
         """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""

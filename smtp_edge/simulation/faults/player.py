@@ -139,8 +139,11 @@ class FaultPlayer:
                 relay.wall_offset_s += fault.amount_s
                 await asyncio.sleep(fault.for_s)
                 relay.wall_offset_s -= fault.amount_s
-            case FaultKind.DRAIN | FaultKind.UPGRADE:
-                await self._drain(relay, fault.for_s, restart=fault.kind is FaultKind.UPGRADE)
+            case FaultKind.DRAIN:
+                await self._drain(relay, fault.for_s, restart=False)
+            case FaultKind.UPGRADE:
+                for each in sorted(self._relays.values(), key=lambda other: other.name < relay.name):
+                    await self._drain(each, fault.for_s / len(self._relays), restart=True)
             case FaultKind.RELOAD:
                 await self._rename_routes(relay, fault.for_s)
             case FaultKind.HOLD:
@@ -228,9 +231,10 @@ class FaultPlayer:
         was = relay.draining
         with self._hold(("drain", relay.name), lambda: relay.drain(was)):
             relay.drain(True)
-            await asyncio.sleep(for_s / 2)
-            async with self._down(relay, FaultKind.STOP) if restart else contextlib.nullcontext():
-                await asyncio.sleep(for_s / 2)
+            await asyncio.sleep(for_s)
+            if restart:
+                async with self._down(relay, FaultKind.STOP):
+                    await asyncio.sleep(POLL_S)
 
     async def _rename_routes(self, relay: SimulatedRelay, for_s: float) -> None:
         """Give all routes other names for a while, so that waiting mail has to change its class twice."""

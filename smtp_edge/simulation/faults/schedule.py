@@ -13,14 +13,14 @@ from dataclasses import dataclass, replace
 
 from smtp_edge.simulation.topology import MeshError
 
-KINDS_MIN, KINDS_MAX = 1, 4
+KINDS_MIN, KINDS_MAX = 1, 3
 """Kinds of faults in one schedule."""
 DURATIONS_S = ((0.02, 1.0), (1.0, 4.0), (4.0, 6.0), (4.0, 6.0), (6.0, 12.0))
 """Ranges for the duration of a fault: too short to be noticed, about as long as that takes, and past a takeover."""
 LONG_SHARE, LONG_S = 0.01, (30.0, 40.0)
 """A few faults outlast the half minute for which relays wait for one that was stopped, or for a lost reply."""
-RECOVERY_SHARE, RECOVERY_EXPONENTS = 0.5, (-2.0, 0.3)
-"""This share of the faults begins 10 ms to 2 s after the end of another one, evenly on a logarithmic scale."""
+RECOVERY_SHARE, RECOVERY_EXPONENTS = 0.5, (-1.7, 0.2)
+"""This share of the faults begins 20 ms to 1.6 s after the end of another one, evenly on a logarithmic scale."""
 
 
 class FaultKind(enum.StrEnum):
@@ -55,10 +55,11 @@ BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.MOVE
 OFTEN = (
     (FaultKind.KILL, 0.6),
     (FaultKind.POWER_CUT, 0.25),
-    (FaultKind.EMPTY_DISK, 0.15),
-    (FaultKind.CLOCK_STEP, 0.15),
-    (FaultKind.EXPORT, 0.15),
-    (FaultKind.DRAIN, 0.15),
+    (FaultKind.EMPTY_DISK, 0.2),
+    (FaultKind.RESTORE, 0.2),
+    (FaultKind.CLOCK_STEP, 0.3),
+    (FaultKind.EXPORT, 0.2),
+    (FaultKind.UPGRADE, 0.2),
 )
 """Kinds that hand mail over or disturb the order of handovers, each with the share of schedules that get it anyway."""
 

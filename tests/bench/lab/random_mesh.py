@@ -42,7 +42,8 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         attempt_timeout_s=rng.choice((3.0, 30.0)),
         free_bytes_min=0,
     )
-    mesh = Mesh(seed=seed, queue=queue, sample_s=0, logs=logs, gossip_delay_s=(0.001, rng.choice((0.001, 0.03))))
+    delay_s, commit_s = (0.001, rng.choice((0.001, 0.03))), rng.choice((0.002, 0.01, 0.04))
+    mesh = Mesh(seed=seed, queue=queue, sample_s=0, logs=logs, gossip_delay_s=delay_s, commit_s=commit_s)
     for host in ("common", "rare"):
         mesh.host(host, replies=[GONE, LATE], reply_delay_s=rng.choice((0.0, 0.0, 0.3)))
         mesh.answer(host, GONE, at=DURATION_S)
@@ -51,7 +52,7 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         mesh.relay(name, exits=["rare"] * (name == rare) + ["common"] * (name in common))
     mesh.route("rare", ["rare.test"], via=["rare"])
     mesh.route("default", via=["common"])
-    for here, there in itertools.permutations(names, 2) if rng.random() < 0.3 else ():
+    for here, there in itertools.permutations(names, 2) if rng.random() < 0.5 else ():
         mesh.way(here, there, lost_replies=0.3)
     entries = rng.sample(names, rng.randint(1, len(names)))
     for _ in range(MESSAGES):
