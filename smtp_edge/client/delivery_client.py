@@ -53,7 +53,6 @@ log = structlog.get_logger()
 ROUNDS_MAX = 1000
 """Most transactions for one message in one attempt. Each of them takes at least one recipient."""
 REASON_MAX = 1000
-Unfinished = OutboundTransaction
 TICK_S = 0.1
 """Interval of the one timer that checks all timeouts. A timer for each message would cost more than its dialogue."""
 Fault = tuple[ServerAddress | Unresolved, AttemptResult]
@@ -183,18 +182,6 @@ class DeliveryClient:
         attempt.running = transaction = self._register(connection, job, attempt.proceed)
         transaction.start(eager)
         return attempt
-
-    async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        """Call `send` and wait for the result."""
-        ended: asyncio.Queue[AttemptResult | Exception] = asyncio.Queue()
-        handle = self.send(target, job, ended.put_nowait)
-        try:
-            outcome = await ended.get()
-        finally:
-            handle.cancel()
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
 
     async def _complete(
         self, target: DeliveryTarget, job: DeliveryJob, first: AttemptResult | Exception | None

@@ -14,6 +14,7 @@ from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.demo.cluster import find_port
 from tests.conftest import find_command
+from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.test_delivery_client import ANN, BOB, codes, job
 
 pytestmark = pytest.mark.peer("smtp-sink")
@@ -82,6 +83,6 @@ async def test_smtp_sink(switches: tuple[str, ...], kind: OutcomeKind, replies: 
     async with smtp_sink(*switches) as port:
         protocol = "lmtp" if "-L" in switches else "smtp"
         target = DeliveryTarget(Hop.parse("host:sink"), "127.0.0.1", port, protocol=protocol)  # type: ignore[arg-type]
-        result = await client.attempt(target, job(ANN, BOB))
+        result = await send_and_wait(client, target, job(ANN, BOB))
         assert (result.kind, codes(result)) == (kind, replies)
     await client.close()
