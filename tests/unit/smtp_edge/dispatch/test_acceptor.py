@@ -104,6 +104,7 @@ class Failing:
 
 async def test_what_the_next_hop_takes_at_once_is_answered_without_the_disk(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered("host:a"), cut_through=True) as bench:
+        await until(lambda: bench.store.commits_count > 0)  # the dispatcher's first claim
         commits = bench.store.commits_count
         reply = await bench.acceptor.accept(message())
         assert str(reply) == "250 2.0.0 Ok: queued as Q00000000001"
