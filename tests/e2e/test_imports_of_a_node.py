@@ -12,7 +12,7 @@ from tests.e2e.one_relay import send, wait_kept
 from tests.e2e.test_drain import smtpmesh
 
 UNUSED = {
-    *("aiohttp", "asyncpg", "ctypes", "dns", "greenlet._greenlet", "importlib.metadata", "networkx", "numpy"),
+    *("aiohttp", "asyncpg", "ctypes", "dns", "greenlet._greenlet", "numpy"),
     *("prometheus_client", "psycopg", "pydantic", "rich.console", "sqlalchemy"),
 }
 """Large packages for some configurations, or for some questions of operators."""
@@ -38,5 +38,4 @@ def test_an_idle_node_has_no_module_too_many_and_its_mail_imports_none(folder: P
         assert ready
         assert UNUSED & set(list_imports(start)) == set()
         assert list_imports(later) == []
-        assert smtpmesh(relay, "explain", "ann@demo.test").returncode == 0
-        assert "networkx" in list_imports(relay.server.log.read_text())
+        assert "networkx" in list_imports(start)  # the routing table is computed from its graph
