@@ -18,18 +18,18 @@ FAILURE_SHOWN_S = 25.0
 
 
 class Takeovers(OwnershipObserver):
-    """Connects the store of a node with its other parts."""
+    """Informs the other parts of a node when mail changes its owner."""
 
     def __init__(self, parts: NodeParts) -> None:
         self._parts = parts
         self.doubts = DoubtfulTransfers(parts.store, parts.dispatcher)
 
     def wants_mail(self) -> bool:
-        """See OwnershipObserver. A relay that drains would hand it on."""
+        """Return False while this relay drains, because it would only pass the mail on."""
         return not self._parts.overrides.draining
 
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
-        """Mail of a dead relay has become this one's."""
+        """Count the mail that this relay has taken over from a dead relay, and begin to deliver it."""
         parts = self._parts
         if done:
             parts.counters.takeovers += 1
@@ -42,13 +42,13 @@ class Takeovers(OwnershipObserver):
         parts.dispatcher.note_unclaimed()
 
     def shared(self, relay: str) -> None:
-        """A dead relay's mail has new owners: see whether the transfers to it that are in doubt are among it."""
+        """Find out whether unanswered transfers to a dead relay have arrived, now that its mail has new owners."""
         for node in self._parts.gossip.snapshot().nodes:
             if node.info.name == relay:
                 self.doubts.look(node.node_id, self._parts.store.find_received)
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
-        """This relay was declared dead and is back: it forgets the mail that others have taken."""
+        """Drop the claims on mail that other relays took over while this relay was considered dead."""
         self._parts.counters.ownership_lost += 1
         self._parts.dispatcher.forget(lost)
         self._publish(f"was declared dead and is back; {left} messages are still its own")
@@ -66,7 +66,10 @@ class Takeovers(OwnershipObserver):
         self.doubts.look(relay, find_received)
 
     def on_gossip_event(self, event: GossipEvent) -> None:
-        """A relay that gossip has lost may have died. Worker 1 of several calls its queue like the machine."""
+        """Tell the store of a relay that gossip has lost.
+
+        The queue of a machine's first worker has the machine's name.
+        """
         if event.kind in LOST:
             name = self._parts.gossip.name_of(event.node_id)
             for queue in {name, name.removesuffix("-1")}:

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 T = TypeVar("T")
 BATCH_COUNT_MAX = 256
-"""Changes in one commit; more would save few syncs and delay the first one."""
+"""Most changes in one commit. More would save few syncs, and would delay the first change."""
 
 
 @dataclass(slots=True, eq=False)
@@ -51,9 +51,9 @@ class Job(Generic[T]):
 
 @value
 class JobResult:
-    """The result of a committed change, or the error of one that was not made.
+    """The result of a committed change, or the error of a change that was not made.
 
-    With both `totals` and `error` it was committed, but perhaps not on all disks that were to have it.
+    If both `totals` and `error` are set, the change was committed, but perhaps not on all disks that should have it.
     """
 
     job: Job[Any]
@@ -81,18 +81,18 @@ class GroupCommitWriter(ABC):
         self._pending: set[Job[Any]] = set()
         self._thread = threading.Thread(target=self._run, name="queue-writer", daemon=True)
         self.fault: StoreFault | None = None
-        """Why the queue accepts nothing now. Written by the thread, read by all."""
+        """The reason why the queue accepts no changes now, or None. Only the writing thread sets it."""
         self.commits = 0
-        """Committed transactions, for measurements."""
+        """The number of transactions that have been committed."""
 
     def start(self) -> None:
         """Start the thread."""
         self._thread.start()
 
     async def submit(self, change: Change[T]) -> T:
-        """Commit a change; returns its result once that is on stable storage.
+        """Commit a change, and return its result once the change is on stable storage.
 
-        StoreError: nothing was changed. StoreDoubt: it counts as not made, but may be on disk.
+        If StoreError is raised, nothing was changed. With StoreDoubt the change counts as not made, but may be on disk.
         """
         if self.fault is not None and self.fault.kind is StoreFaultKind.STOPPED:
             raise self.fault.error
@@ -109,7 +109,7 @@ class GroupCommitWriter(ABC):
         self._waiting.put(job)
 
     def stop(self) -> None:
-        """Commit what waits and end the thread; blocks."""
+        """Commit the pending changes, and block until the thread has ended."""
         self._waiting.put(None)
         self._thread.join()
 
@@ -117,20 +117,20 @@ class GroupCommitWriter(ABC):
 
     @abstractmethod
     def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
-        """Commit a batch; one result for each of its jobs."""
+        """Commit a batch, and return one result for each of its jobs."""
 
     def recover(self) -> None:  # noqa: B027
-        """Called before each batch, and every `wait_s` without one."""
+        """Try to recover from a fault. Called before each batch, and every `wait_s` while there is none."""
 
     def clean_up(self, results: Sequence[JobResult]) -> None:
-        """Called when the callers of a batch have been answered."""
+        """Remove the spool files that a batch has freed. Called after the callers have been answered."""
         for item in results:
             for name in item.totals.unlinked if item.totals is not None else ():
                 self._remove_file(name)
 
     @property
     def wait_s(self) -> float | None:
-        """How long to wait for changes before `recover` is called; None: until there is one."""
+        """How long the thread waits for changes before it calls `recover`. None means without limit."""
         return None
 
     @abstractmethod
@@ -152,7 +152,7 @@ class GroupCommitWriter(ABC):
         self._call(self._fail_all)
 
     def _step(self) -> bool:
-        """Commit one batch; False at the end."""
+        """Commit one batch. Return False if the writer has been stopped."""
         batch, go_on = self._collect()
         self.recover()
         if batch:
@@ -162,7 +162,7 @@ class GroupCommitWriter(ABC):
         return go_on
 
     def _collect(self) -> tuple[list[Job[Any]], bool]:
-        """The waiting jobs, and False if these are the last."""
+        """Return the waiting jobs, and False as the second value if the writer has been stopped."""
         batch: list[Job[Any]] = []
         try:
             job = self._waiting.get(timeout=self.wait_s)

@@ -13,11 +13,11 @@ from smtp_edge.queue.sqlite.checkpoint_lock import CheckpointLock
 from smtp_edge.queue.store import StoreError
 
 CHECKPOINT_PAGES = 4000
-"""Log pages (32 MiB) between checkpoints; each checkpoint costs two syncs."""
+"""The number of log pages (32 MiB) between checkpoints. Each checkpoint costs two syncs."""
 LATEST = 4
-"""When the log is this many times as long, the checkpoint waits for readers instead of being postponed."""
+"""When the log has this many times `CHECKPOINT_PAGES`, a checkpoint waits for readers instead of being postponed."""
 PAGES_PER_CHANGE = 8.0
-"""First estimate."""
+"""The estimate of log pages per change that is used until the first checkpoint."""
 PAGES_PER_CHANGE_MIN = 0.5
 
 
@@ -30,7 +30,7 @@ class WriteAheadLog:
         self._pages_per_change = PAGES_PER_CHANGE
 
     def note(self, changes: int) -> None:
-        """Count committed changes, and make a checkpoint if it is time. sqlite3.Error."""
+        """Count committed changes, and make a checkpoint if one is due. Raises sqlite3.Error."""
         self._changes += changes
         pages = self._changes * self._pages_per_change
         if pages >= CHECKPOINT_PAGES:
@@ -48,7 +48,7 @@ class WriteAheadLog:
         self._changes = 0
 
     def empty(self) -> None:
-        """Copy the whole log, sync the database and truncate the log. sqlite3.Error, StoreError."""
+        """Copy the whole log into the database, sync it and truncate the log. Raises sqlite3.Error or StoreError."""
         with self._lock.alone(wait=True):
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         if busy:
@@ -56,5 +56,5 @@ class WriteAheadLog:
         self._changes = 0
 
     def try_commit(self) -> None:
-        """Make a small test commit that changes nothing. sqlite3.Error."""
+        """Make a small test commit that changes nothing. Raises sqlite3.Error."""
         self._connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")

@@ -11,19 +11,24 @@ from pathlib import Path
 
 RESERVE = "reserve"
 RESERVE_BYTES_MAX = 8 * 1024 * 1024
-"""Enough for some hundred settlements; then a checkpoint frees the log, and the reserve is created again."""
+"""Enough space for some hundred settlements. A checkpoint then frees the log, and the reserve is created again."""
 SHARE = 32
-"""Divisor: the reserve is at most this part of a small disk."""
+"""The reserve takes at most one part in this many of a small disk."""
 
 
 class DiskReserve:
-    """The reserve of one queue directory. Used on the writer's thread."""
+    """A file that reserves disk space for settlements. Used on the writer's thread.
+
+    A relay with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
+    sends that mail again. The file is deleted when a commit finds no space, and new mail is refused until the file can
+    be created again.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESERVE
 
     def hold(self) -> None:
-        """Reserve the space if it is not reserved. After an OSError nothing is."""
+        """Reserve the space unless it is reserved already. If OSError is raised, no space is reserved."""
         if self._path.exists():
             return
         disk = os.statvfs(self._path.parent)
@@ -37,7 +42,7 @@ class DiskReserve:
             os.close(number)
 
     def release(self) -> bool:
-        """Free the space; False if there was no reserve."""
+        """Free the reserved space. Return False if there was no reserve."""
         try:
             self._path.unlink()
         except OSError:

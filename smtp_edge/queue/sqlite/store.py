@@ -1,13 +1,8 @@
-"""The embedded queue: a `MessageStore` on SQLite in a directory of its own.
+"""The default queue: a `MessageStore` on SQLite, in a directory of its own (see `folder.layout`).
 
-    queue.db    WAL, synchronous=FULL: when a commit has returned, its bytes are on stable storage
-    reserve     disk space for settlements on a full disk (disk_reserve.py)
-    spool/      mail data above the inline limit (spool.py), durable before the entry that names it
-    lock        held by the process that has the store open (directory_lock.py)
-
-disk_faults.py says what follows from a failing disk. Not guaranteed: that a `put` which failed with a disk error is
-absent after a crash in the same second. The client heard 4yz and sends the message again, so it may exist twice, but is
-not lost.
+The database uses a write-ahead log with synchronous=FULL, so a commit is on stable storage when it returns.
+`disk_faults` explains what happens when the disk fails. A `put` that has failed with a disk error may still be found
+after a crash in the same second. Its client got 4yz and sends the message again, so the message may arrive twice.
 """
 
 from __future__ import annotations
@@ -83,7 +78,7 @@ class SQLiteStore(DatabaseStore):
     # -- opening and closing -------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """See MessageStore. Also creates the directory (mode 0700) and removes orphaned spool files."""
+        """Create or open the queue directory (mode 0700), release old claims and remove orphaned spool files."""
         if self._writer is not None:
             raise StoreError(f"{self._directory} is open already")
         connection, snapshot = await self._read(self._open)
@@ -111,7 +106,7 @@ class SQLiteStore(DatabaseStore):
         )
 
     async def close(self) -> None:
-        """See MessageStore; harmless when repeated."""
+        """Commit pending changes and close the queue. A second call does nothing."""
         await self._stop()
         if self._reader is not None:
             await self._read(self._close_reader)
@@ -120,7 +115,7 @@ class SQLiteStore(DatabaseStore):
         self._reading.shutdown(wait=False)
 
     def _open(self) -> tuple[sqlite3.Connection, sqlite3.Connection]:
-        """The connection for the writer, and one that sees the queue as it is now."""
+        """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting."""
         try:
             create_directories(self._directory)
             self._lock.acquire(self._incarnation)
@@ -210,7 +205,7 @@ class SQLiteStore(DatabaseStore):
 
 
 def _demand_no_remote_mail(directory: Path) -> None:
-    """StoreError if mail of this directory still waits in a PostgreSQL database."""
+    """Raise StoreError if mail of this directory still waits in a PostgreSQL database."""
     remote = find_remote(directory)
     if remote is None:
         return

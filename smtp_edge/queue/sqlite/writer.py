@@ -28,7 +28,7 @@ from smtp_edge.queue.sqlite.sqlite_sets import apply_sets
 log = structlog.get_logger()
 
 TRIAL_S = 1.0
-"""Shortest time between two tests of a failing disk."""
+"""The shortest time between two tests of a failing disk."""
 
 
 class SQLiteWriter(GroupCommitWriter):
@@ -98,7 +98,7 @@ class SQLiteWriter(GroupCommitWriter):
         return results
 
     def clean_up(self, results: Sequence[JobResult]) -> None:
-        """Remove spool files, and make a checkpoint: it delays the next batch, but no answer."""
+        """Remove spool files and make a checkpoint if one is due. This delays the next batch, but no caller."""
         super().clean_up(results)
         try:
             self._wal.note(len(results))
@@ -115,7 +115,10 @@ class SQLiteWriter(GroupCommitWriter):
         return time.monotonic()
 
     def note_error(self, error: Exception) -> None:
-        """Remember the fault that an error shows, also one of a reader; damage stays until the next start."""
+        """Record the disk fault that an error of the writer or a reader indicates.
+
+        Damage lasts until the next start.
+        """
         found, known = find_fault(error), self.fault
         if found is None:
             if not isinstance(error, (StoreError, sqlite3.Error)):
@@ -151,7 +154,7 @@ class SQLiteWriter(GroupCommitWriter):
             self.fault = None
 
     def _empty_log(self) -> bool:
-        """Discard for good what has failed, with its files. False if the disk still fails."""
+        """Discard the failed changes and their spool files for good. Return False if the disk still fails."""
         try:
             self._wal.empty()
         except Exception as error:
