@@ -29,7 +29,7 @@ from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.next_hop import WAITS_FOR_EXIT
 from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX, keep_schedule, note_of_attempt, plan_settlement
 from smtp_edge.queue.entry import DeliveryState, Settlement
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.runtime.breadcrumbs import call_for
 from smtp_edge.sinks.api import Unreachable
 

@@ -11,7 +11,7 @@ from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.expansion import expand, postpone
 from smtp_edge.dispatch.originator import Originator
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.queue.store import StoreError
 from smtp_edge.sinks.engine.chain import SinkFailure
 

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Protocol
 from smtp_edge.config.networks import Networks
 from smtp_edge.envelope import BodyType, Client, Envelope, Forwarded, Notify, Recipient, verp_tag
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.loop_watchdog import offload
 from smtp_edge.sinks.message.delivery import Delivery

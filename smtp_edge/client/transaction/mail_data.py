@@ -11,7 +11,7 @@ from contextlib import aclosing
 
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.envelope import MailData
-from smtp_edge.queue.spool_read import read_spooled
+from smtp_edge.queue.spool import read_spooled
 from smtp_edge.smtp.dot_stuffing import Unstuff
 
 CHUNK_BYTES = 256 * 1024

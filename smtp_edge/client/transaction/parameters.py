@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.client.connection.connector import SmtpConnection
 from smtp_edge.envelope import NOTIFY_DEFAULT, SEVEN_BIT, BodyType, MailData, Notify, Recipient
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.reply import Reply
 from smtp_edge.smtp.dot_stuffing import DotCount
 from smtp_edge.smtp.peer_extension import build_parameters

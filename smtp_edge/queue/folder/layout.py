@@ -4,7 +4,7 @@
     spool/                  mail data above the inline limit (spool.py)
     lock                    held by the process that has the queue open (this module)
     offers                  peers that may have mail whose transfer was interrupted (peer_offers.py)
-    reserve                 disk space for settlements on a full disk (disk_reserve.py)
+    reserve                 disk space for settlements on a full disk (sqlite/writer.py)
     database                names the PostgreSQL database that has the mail instead (remote.py)
     damaged-TIME/           old files after a repair; never read again (repair.py)
     damaged-TIME.ready      the database built by a repair, until it replaces the old one

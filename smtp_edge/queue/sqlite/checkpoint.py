@@ -7,9 +7,11 @@ when it is copied, so it is estimated from the pages per change at the last chec
 from __future__ import annotations
 
 import sqlite3
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from smtp_edge.queue.sql.rows import SCHEMA_VERSION
-from smtp_edge.queue.sqlite.checkpoint_lock import CheckpointLock
 from smtp_edge.queue.store import StoreError
 
 CHECKPOINT_PAGES = 4000
@@ -58,3 +60,50 @@ class WriteAheadLog:
     def try_commit(self) -> None:
         """Make a small test commit that changes nothing. Raises sqlite3.Error."""
         self._connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+
+
+# -- the lock ----------------------------------------------------------------------------------------------------------
+
+
+class CheckpointLock:
+    """A lock that admits many readers of one store, or one checkpoint.
+
+    A checkpoint must not meet a reader's snapshot (see `disk_faults`). Reads are short, except for counting the totals
+    at a start, so a routine checkpoint that finds readers is postponed, and only an urgent one waits for them.
+    """
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._readers = 0
+        self._closed = False
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Hold the lock as one of several readers; waits while a checkpoint runs."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._closed)
+            self._readers += 1
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._readers -= 1
+                self._changed.notify_all()
+
+    @contextmanager
+    def alone(self, *, wait: bool) -> Iterator[bool]:
+        """Hold the lock alone. Yields False at once if there are readers and `wait` is not set."""
+        with self._changed:
+            entered = wait or not self._readers
+            if entered:
+                self._closed = True
+                self._changed.wait_for(lambda: not self._readers)
+        if not entered:
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            with self._changed:
+                self._closed = False
+                self._changed.notify_all()

@@ -41,11 +41,9 @@ from smtp_edge.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION, CorruptRow
 from smtp_edge.queue.sql.runs import QueueRuns
 from smtp_edge.queue.sql.store import DatabaseStore
 from smtp_edge.queue.sql.totals import TotalsChanges
-from smtp_edge.queue.sqlite.checkpoint import WriteAheadLog
-from smtp_edge.queue.sqlite.checkpoint_lock import CheckpointLock
-from smtp_edge.queue.sqlite.disk_reserve import DiskReserve
+from smtp_edge.queue.sqlite.checkpoint import CheckpointLock, WriteAheadLog
 from smtp_edge.queue.sqlite.migrations import migrate
-from smtp_edge.queue.sqlite.writer import SQLiteWriter
+from smtp_edge.queue.sqlite.writer import DiskReserve, SQLiteWriter
 
 log = structlog.get_logger()
 T = TypeVar("T")

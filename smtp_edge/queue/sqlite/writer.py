@@ -10,9 +10,11 @@ A checkpoint follows a commit if the log has grown.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -23,7 +25,7 @@ from smtp_edge.queue.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
 from smtp_edge.queue.sql.totals import TotalsChanges
 from smtp_edge.queue.sqlite.checkpoint import WriteAheadLog
-from smtp_edge.queue.sqlite.sqlite_sets import apply_sets
+from smtp_edge.queue.sqlite.sets import apply_sets
 
 log = structlog.get_logger()
 
@@ -163,4 +165,47 @@ class SQLiteWriter(GroupCommitWriter):
         for name in self._doubtful_files:
             self._remove_file(name)
         self._doubtful_files.clear()
+        return True
+
+
+# -- the reserve -------------------------------------------------------------------------------------------------------
+
+RESERVE = "reserve"
+RESERVE_BYTES_MAX = 8 * 1024 * 1024
+"""Enough space for some hundred settlements. A checkpoint then frees the log, and the reserve is created again."""
+SHARE = 32
+"""The reserve takes at most one part in this many of a small disk."""
+
+
+class DiskReserve:
+    """A file that reserves disk space for settlements. Used on the writer's thread.
+
+    A relay with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
+    sends that mail again. The file is deleted when a commit finds no space, and new mail is refused until the file can
+    be created again.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / RESERVE
+
+    def hold(self) -> None:
+        """Reserve the space unless it is reserved already. If OSError is raised, no space is reserved."""
+        if self._path.exists():
+            return
+        disk = os.statvfs(self._path.parent)
+        number = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(number, 0, min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // SHARE))
+        except OSError:
+            self.release()
+            raise
+        finally:
+            os.close(number)
+
+    def release(self) -> bool:
+        """Free the reserved space. Return False if there was no reserve."""
+        try:
+            self._path.unlink()
+        except OSError:
+            return False
         return True

@@ -20,7 +20,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Notify, Recipient
-from smtp_edge.queue.spool_read import read_spooled
+from smtp_edge.queue.spool import read_spooled
 from smtp_edge.sinks.message.fields import Field, Header, join_header, make_field, split_header
 from smtp_edge.sinks.message.mime import content_of, media_type_of, with_content
 from smtp_edge.sinks.message.new_body import BodyWriter as Writer

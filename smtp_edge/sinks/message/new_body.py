@@ -14,7 +14,7 @@ from typing import Protocol
 
 from smtp_edge.envelope import BodyType, MailData
 from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.spool_read import read_spooled
+from smtp_edge.queue.spool import read_spooled
 from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
 
 CHUNK_BYTES = 64 * 1024

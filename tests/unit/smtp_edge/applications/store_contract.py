@@ -12,7 +12,7 @@ from typing import Protocol
 import pytest
 
 from smtp_edge.envelope import BodyType, Client, Envelope, MailData, Recipient
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Reject, Sink
 from smtp_edge.sinks.message.message import Content

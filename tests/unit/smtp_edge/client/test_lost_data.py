@@ -10,7 +10,7 @@ import pytest
 
 from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, MailData
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from tests.unit.smtp_edge.client.sending import send_and_wait
 from tests.unit.smtp_edge.client.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.client.test_delivery_client import job, target

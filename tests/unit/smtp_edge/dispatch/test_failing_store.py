@@ -11,7 +11,7 @@ from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.dispatch import commit, fetch
 from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.spool_read import MailDataLost
+from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.queue.store import StoreError
 from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, message, until
 from tests.unit.smtp_edge.queue.builders import build_new

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from smtp_edge.queue.sqlite.checkpoint_lock import CheckpointLock
+from smtp_edge.queue.sqlite.checkpoint import CheckpointLock
 
 
 def test_readers_do_not_wait_for_each_other_and_nobody_is_alone_beside_them() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.envelope import MailData
-from smtp_edge.queue.spool_read import MailDataLost, read_spooled
+from smtp_edge.queue.spool import MailDataLost, read_spooled
 
 CONTENT = os.urandom(100_000)
 

@@ -16,7 +16,7 @@ from smtp_edge.queue.entry import DeliveryState, Settlement, claim_fresh
 from smtp_edge.queue.sql.changes import Put, Settle
 from smtp_edge.queue.sql.group_commit import Job
 from smtp_edge.queue.sql.rows import SCHEMA
-from smtp_edge.queue.sqlite.sqlite_sets import VERSION_MIN, apply_sets
+from smtp_edge.queue.sqlite.sets import VERSION_MIN, apply_sets
 from tests.unit.smtp_edge.queue.builders import AT, build_end, build_new, build_note
 
 pytestmark = pytest.mark.skipif(sqlite3.sqlite_version_info < VERSION_MIN, reason="this SQLite makes no sets")
@@ -70,7 +70,7 @@ def find_effect(batches, sets):
 def test_a_set_has_the_effect_of_its_changes(puts, ends, size):
     settles = [Settle(ends[start : start + size], "me", AT) for start in range(0, len(ends), size)]
     batches = [puts[:size], puts[size:], settles + settles[:1]]
-    with patch("smtp_edge.queue.sqlite.sqlite_sets.COUNT_MIN", 1):
+    with patch("smtp_edge.queue.sqlite.sets.COUNT_MIN", 1):
         assert find_effect(batches, apply_sets) == find_effect(batches, lambda *_: {})
 
 
