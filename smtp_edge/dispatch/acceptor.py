@@ -126,7 +126,7 @@ class QueueAcceptor:
         new = self._build(message, groups, claimed=at_once)
         cut_through = None
         if at_once and self._may_pass(new, message):
-            cut_through = self._store.begin(new, self._token(message.transfer))
+            cut_through = self._store.begin(new, _token(message.transfer))
         if cut_through is None:
             self._answer_later(self._keep(message, new, classifier, claim=at_once), on_reply)
             return
@@ -225,13 +225,10 @@ class QueueAcceptor:
 
     async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
         """Return True if the peer has sent the message before. Confirming that prevents a duplicate elsewhere."""
-        return transfer is not None and bool(await self._store.find_accepted(new, self._token(transfer)))
-
-    def _token(self, transfer: Transfer | None) -> str:
-        return accept_token(transfer, self._context.node_id) if transfer else ""
+        return transfer is not None and bool(await self._store.find_accepted(new, _token(transfer)))
 
     async def _put(self, new: NewEntry, transfer: Transfer | None, *, claim: bool) -> Stored:
-        return await self._store.put(new, accept_token=self._token(transfer), claim=claim)
+        return await self._store.put(new, accept_token=_token(transfer), claim=claim)
 
     def _take_over(self, new: NewEntry, claims: Sequence[Claim], *, submitted: bool) -> None:
         for delivery in new.deliveries:
@@ -359,14 +356,8 @@ def _explain(error: BaseException) -> Reply:
     return LOCAL_ERROR
 
 
-def accept_token(transfer: Transfer, node_id: str) -> str:
-    """Return the token under which a transfer is stored.
-
-    A message may return to a relay that it has visited, as a step back out of a dead end. That is not a repeat of the
-    first transfer. The length of the trace tells the two apart, and is the same in a repeat of either.
-    """
-    visits = transfer.trace.count(node_id)
-    return f"{transfer.token}@{len(transfer.trace)}" if visits else transfer.token
+def _token(transfer: Transfer | None) -> str:
+    return transfer.token if transfer is not None else ""
 
 
 def build_entry(

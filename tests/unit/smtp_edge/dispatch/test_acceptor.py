@@ -14,7 +14,6 @@ from router.decision import OutcomeKind
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
-from smtp_edge.dispatch.acceptor import accept_token
 from smtp_edge.envelope import Client, Recipient, Transfer
 from smtp_edge.queue.classify import split_token
 from smtp_edge.queue.entry import DeliveryState
@@ -307,12 +306,6 @@ def test_the_split_token_depends_on_the_recipients_alone() -> None:
     ann, bob = Recipient("ann@example.org"), Recipient("bob@example.org")
     assert split_token("t", [ann, bob]) == split_token("t", [bob, ann])
     assert split_token("t", [ann]) != split_token("t", [bob])
-
-
-def test_a_repeat_of_a_step_back_is_recognised() -> None:
-    back = Transfer(TOKEN, (PEER, NODE, "c" * 32))
-    assert accept_token(back, NODE) == accept_token(replace(back), NODE) == f"{TOKEN}@3"
-    assert accept_token(Transfer(TOKEN, (PEER,)), NODE) == TOKEN
 
 
 async def test_a_relay_without_room_still_knows_a_repeat_of_a_peer_and_takes_nothing_else(tmp_path: Path) -> None:
