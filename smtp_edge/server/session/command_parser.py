@@ -41,7 +41,6 @@ _VALUE = re.compile(f"{_ESMTP_VALUE}+")
 _XTEXT = re.compile(XTEXT)
 _ORCPT = re.compile(rf"(?:(?!(?i:utf-8;))[A-Za-z0-9-]{{1,40}};{XTEXT}|(?i:utf-8;){_ESMTP_VALUE}+)")
 """ORCPT is xtext, except for the `utf-8` address type, which has its own encoding (RFC 6533 section 3)."""
-_FORBIDDEN_BYTES = re.compile(rb"[\x00-\x1f\x7f]")
 _UNUSABLE_BYTES = re.compile(rb"[^ -~]")
 _JOINERS = str.maketrans("", "", "\u200c\u200d")
 """Removes zero-width joiners, which Python considers unprintable but which are part of words in some scripts."""
@@ -61,13 +60,11 @@ def decode_hello(line: bytes) -> str:
 
 def decode_line(line: bytes) -> str:
     """Decode the argument of a command. Raises SyntaxFault for control characters and for invalid UTF-8."""
-    if _FORBIDDEN_BYTES.search(line):
-        raise SyntaxFault("control characters are not allowed", "5.5.2", code=500)
     try:
-        text = line.decode("ascii") if line.isascii() else line.decode("utf-8")
+        text = line.decode("utf-8")
     except UnicodeDecodeError:
         raise SyntaxFault("not UTF-8", "5.5.2", code=500) from None
-    if not text.isascii() and not text.translate(_JOINERS).isprintable():
+    if not (text.isprintable() or text.translate(_JOINERS).isprintable()):
         raise SyntaxFault("control characters are not allowed", "5.5.2", code=500)
     return text
 

@@ -94,6 +94,28 @@ class SmtpSession(SMTP):
     `connection` is the registry's own record of the client, which it has counted already.
     """
 
+    # aiosmtpd has so many attributes that the instance dictionary is slow; the command loop uses these all the time.
+    __slots__ = (
+        "_client_has_turn",
+        "_draining",
+        "_end_of_turn",
+        "_ending",
+        "_eof",
+        "_out",
+        "_paused",
+        "_reading_paused",
+        "_sinks",
+        "_stream_receiver",
+        "_turn_bytes",
+        "_waiting",
+        "_wire",
+        "options",
+        "read_buffer",
+        "receiver",
+        "state",
+        "watch",
+    )
+
     AuthLoginUsernameChallenge, AuthLoginPasswordChallenge = "Username:", "Password:"
     """The usual prompts of AUTH LOGIN. Some clients compare them, and aiosmtpd's defaults differ."""
     _paused: bool
@@ -126,7 +148,7 @@ class SmtpSession(SMTP):
         """Wakes a task that reads from the client itself."""
         self._task: asyncio.Task[Answer] | None = None
         self._waiting = False
-        """The command loop is paused until `_resume` is called."""
+        """The command loop is paused until `_resume` is called, or for good once the session is over."""
         self._client_has_turn = False
         """The client's timeout is running."""
         self._greeted = self._ending = self._draining = self._over = False
@@ -136,11 +158,12 @@ class SmtpSession(SMTP):
         self._stream_receiver: StreamReceiver | None = None
 
     def __dir__(self) -> list[str]:
-        """List only the AUTH mechanisms.
+        """List no names.
 
-        aiosmtpd's constructor inspects every name that `dir` returns, which otherwise takes ten times as long.
+        aiosmtpd's constructor inspects all that `dir` returns, to build tables for its own command loop. That would
+        take longer than the rest of a session with one message.
         """
-        return ["auth_LOGIN", "auth_PLAIN"]
+        return []
 
     # -- called by the transport ---------------------------------------------------------------------------------------
 
@@ -175,7 +198,7 @@ class SmtpSession(SMTP):
         self.watch.received_count += len(data)
         self._turn_bytes += len(data)
         self.read_buffer += data
-        if self._waiting or self._over:
+        if self._waiting:
             self._wake_reader()
         else:
             self._serve()
@@ -314,7 +337,8 @@ class SmtpSession(SMTP):
         odd = verb in HELLO_VERBS and state.takes_odd_names
         reply = handler(state, decode_hello(argument) if odd else decode_line(argument))
         if reply is BYE:
-            raise Goodbye(BYE)
+            self._end(BYE)
+            return None
         if self._sinks is not None and self._sinks.may_refuse(verb, reply):
             return self._sinks.review(verb, reply)
         return reply
@@ -363,13 +387,13 @@ class SmtpSession(SMTP):
             self._serve(reply)
 
     def _resume(self, answer: Answer) -> None:
-        self._waiting = False
         if not self._over:
+            self._waiting = False
             self._serve(answer)
 
     def _proceed(self) -> None:
         """Run the command loop, or wake the task that reads in its place."""
-        if self._waiting or self._over:
+        if self._waiting:
             self._wake_reader()
         else:
             self._serve()
@@ -480,7 +504,7 @@ class SmtpSession(SMTP):
     def _end_for(self, error: Exception) -> None:
         """End the session because of an exception."""
         if isinstance(error, Goodbye):
-            self._end(error.reply, linger=bool(self.state.client.helo) and error.reply.code != BYE.code)
+            self._end(error.reply, linger=bool(self.state.client.helo))
         elif isinstance(error, ConnectionError | ssl.SSLError):
             self._end(None)
         else:
@@ -489,7 +513,7 @@ class SmtpSession(SMTP):
 
     def _end(self, reply: Reply | None, *, linger: bool = False) -> None:
         """End the command loop for good, send the last reply and close the connection."""
-        self._over = True
+        self._over = self._waiting = True
         self.watch.stop()
         if linger or self._stream_receiver or self.receiver.message or self._sinks:
             self._task = self.loop.create_task(self._wind_up(reply, linger=linger))
@@ -588,15 +612,15 @@ class SmtpSession(SMTP):
     async def _run_mechanism(self, argument: str) -> auth.Credentials | Reply:
         """Have aiosmtpd's mechanism ask the client for credentials. Return them, or the reply that ends the attempt."""
         name, _, initial = argument.partition(" ")
-        mechanism = self._auth_methods.get(name.upper())
+        mechanism = {"PLAIN": self.auth_PLAIN, "LOGIN": self.auth_LOGIN}.get(name.upper())
         if mechanism is None:
             return auth.UNKNOWN_MECHANISM
         self.session, self.envelope = Session(self.loop), Envelope()
         self.session.peer = self.address
         self._reader = cast("asyncio.StreamReader", self)  # a mechanism calls only `readline`
         self._auth_response, self._auth_refusal = initial.encode(), auth.WRONG
-        result = await mechanism.method(self, [name, initial] if initial else [name])
-        if not result.success:
+        result = await mechanism(self, [name, initial] if initial else [name])
+        if not result.success or result.auth_data is None:
             return self._auth_refusal
         if name.upper() == "PLAIN" and auth.acts_for_another(self._auth_response):
             return auth.WRONG
