@@ -1,6 +1,6 @@
-"""The command `smtpmesh`. It starts quickly: each command is imported when it is called.
+"""The `smtpmesh` command. To start quickly, it imports each subcommand only when that one is called.
 
-exit codes    0 done · 1 not done · 2 usage · 3 cannot reach the node · 75 try again · 78 bad configuration
+Exit codes: 0 done, 1 not done, 2 wrong usage, 3 node unreachable, 75 try again later, 78 bad configuration.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ COMMANDS = {
     "Run it": {
         "run": "operate.run.run",
         "reload": "operate.reload.reload",
-        "node": "setup.enrollment.node_group",  # that module adds `leave` to it
+        "node": "setup.enrollment.node_group",  # imported from there so that `node leave` is registered
         "host": "operate.drain.host_group",
         "pin": "operate.pins.pin",
         "unpin": "operate.pins.unpin",
@@ -61,11 +61,11 @@ COMMANDS = {
         "version": "setup.version.version",
     },
 }
-"""Every command and where it is, by task and in the order of `smtpmesh --help`."""
+"""The module and function of every command, grouped by task in the order of `smtpmesh --help`."""
 
 
 class CommandsOnDemand(Mapping[str, click.Command]):
-    """The commands by name. One that is looked up is imported."""
+    """A mapping from names to commands that imports a command's module when the command is looked up."""
 
     def __init__(self) -> None:
         self._places = {name: place for commands in COMMANDS.values() for name, place in commands.items()}
@@ -83,10 +83,10 @@ class CommandsOnDemand(Mapping[str, click.Command]):
 
 
 class CommandsByTask(click.Group):
-    """Lists its commands under the headings of `COMMANDS`."""
+    """A command group whose help lists the commands under the headings of `COMMANDS`."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """One list for each task, all with the same column widths."""
+        """Write one list of commands for each task, all with the same column widths."""
         width = max(len(name) for name in self.commands)
         limit = formatter.width - width - 6
         for heading, commands in COMMANDS.items():
@@ -103,14 +103,14 @@ class CommandsByTask(click.Group):
 )
 @click.version_option(__version__, prog_name="smtpmesh")
 def cli() -> None:
-    """A cluster of SMTP relays that measure their next hops, share what they measure, and route around failures.
+    """Run and manage a cluster of SMTP relays that measure their next hops and route mail around failures.
 
-    Every command reads ./node.toml, else /etc/smtpmesh/node.toml, unless --config names another file.
+    Commands read ./node.toml or, if it is missing, /etc/smtpmesh/node.toml. Use --config to name another file.
     """
 
 
 def main() -> None:
-    """Entry point of the console script."""
-    if sys.argv[1:2] != ["run"]:  # a node reads what gRPC logs about refused handshakes (gossip.grpc_log)
+    """Run the `smtpmesh` command. This is the entry point of the console script."""
+    if sys.argv[1:2] != ["run"]:  # a running node needs gRPC's log lines about refused handshakes
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     cli(prog_name="smtpmesh")

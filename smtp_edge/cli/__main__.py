@@ -1,4 +1,4 @@
-"""`python -m smtp_edge.cli`"""
+"""Runs the `smtpmesh` command as `python -m smtp_edge.cli`."""
 
 from smtp_edge.cli import main
 

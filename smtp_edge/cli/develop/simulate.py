@@ -1,4 +1,4 @@
-"""`simulate`: run a cluster in virtual time and let parts of it fail."""
+"""The `simulate` command, which runs a cluster in virtual time and makes parts of it fail."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ EXIT_BAD_CONFIGURATION = 78
     "--from-live",
     "live",
     metavar="ADDRESS",
-    help="Simulate a running cluster, as a node's admin service describes it (unix:PATH or HOST:PORT).",
+    help="Simulate the running cluster whose admin service is at ADDRESS (unix:PATH or HOST:PORT).",
 )
 @click.option(
     "--config",
@@ -38,7 +38,10 @@ EXIT_BAD_CONFIGURATION = 78
     help="With --from-live HOST:PORT: the configuration that names the certificates to use.",
 )
 @click.option(
-    "--load", "load_mps", type=Rate(), help="With --from-live: mail that clients submit. [default: as much as now]"
+    "--load",
+    "load_mps",
+    type=Rate(),
+    help="With --from-live: the rate at which clients submit mail, such as 400/s. [default: the current rate]",
 )
 @click.option(
     "--write",
@@ -56,11 +59,11 @@ EXIT_BAD_CONFIGURATION = 78
     "--random-faults",
     type=click.IntRange(1, 10_000),
     metavar="COUNT",
-    help="Play this many overlapping faults that the seed chooses, and check that no mail is lost, stuck or doubled.",
+    help="Inject this many random, overlapping faults, and check that no mail is lost, stuck or duplicated.",
 )
 @click.option("--kinds", metavar="KIND,...", help="With --random-faults: use only these kinds, such as kill,cut.")
 @click.option("--seeds", type=click.IntRange(min=1), help="With --random-faults: try this many seeds. [default: 1]")
-@click.option("--only", metavar="NUMBER,...", help="With --random-faults: play only the faults with these numbers.")
+@click.option("--only", metavar="NUMBER,...", help="With --random-faults: inject only the faults with these numbers.")
 @click.option(
     "--plot", "plots", type=click.Path(path_type=Path, dir_okay=False), multiple=True,
     help="Write a chart (.png, .svg) or a page (.html). Can be repeated.",
@@ -84,8 +87,9 @@ def simulate(
 ) -> None:
     """Simulate a cluster and its failures in virtual time.
 
-    MESH is a TOML file of smart hosts, relays, links and loads. Every message is accounted for. The exit code is 1 if
-    one was lost, or if random faults broke another promise. The same files and seed give the same run.
+    MESH is a TOML file that describes smart hosts, relays, links and loads. Every message is tracked. The exit code is
+    1 if a message was lost, or if random faults broke another guarantee. The same files and seed always give the same
+    run.
     """
     if (mesh is None) == (live is None):
         raise click.UsageError("name what to simulate: a file MESH, or --from-live ADDRESS")
@@ -94,7 +98,7 @@ def simulate(
     if random_faults is None and (kinds or seeds or only):
         raise click.UsageError("--kinds, --seeds and --only need --random-faults")
     if seeds not in (None, 1) and (plots or as_json or only):
-        raise click.UsageError("--plot, --json and --only are about one run: leave out --seeds")
+        raise click.UsageError("--plot, --json and --only apply to a single run: leave out --seeds")
     if only is not None and not all(number.isdecimal() for number in only.split(",")):
         raise click.UsageError(f"--only takes numbers with commas between them, not {only!r}")
     from msgspec.structs import replace
@@ -136,19 +140,19 @@ def simulate(
 def _play(
     experiment: Experiment, seed: int, only: str | None, command: str, show: Callable[[Mesh], None] | None
 ) -> None:
-    """Play the random faults of one seed, and exit with a shrunk schedule if an invariant is broken."""
+    """Play the random faults of one seed. If an invariant is broken, print a reduced list of faults and exit."""
     from smtp_edge.simulation.search import describe_failure
 
     trial = experiment.run(None if only is None else [int(number) for number in only.split(",")], show)
     if trial.broken:
         text = describe_failure(seed, experiment.shrink(trial), f"{command} --seed {seed}")
-        _fail(f"{text}\nthis is a bug of smtpmesh", EXIT_NOT_DONE)
+        _fail(f"{text}\nthis is a bug in smtpmesh", EXIT_NOT_DONE)
     if show is None:
-        click.echo(f"seed {seed}: {len(trial.faults)} faults, {trial.accepted} messages, no promise broken")
+        click.echo(f"seed {seed}: {len(trial.faults)} faults, {trial.accepted} messages, no guarantee broken")
 
 
 def _show(mesh: Mesh, *, plots: tuple[Path, ...], title: str, as_json: bool) -> None:
-    """Print and draw what a mesh did, and exit if it has lost mail."""
+    """Print the report of a finished simulation and write its plots. Exit if mail was lost."""
     from smtp_edge.simulation.plot import save
     from smtp_edge.simulation.report import PLOT_WINDOW_S, build_report, render
 
@@ -160,11 +164,11 @@ def _show(mesh: Mesh, *, plots: tuple[Path, ...], title: str, as_json: bool) -> 
         except OSError as error:
             _fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
     if report.lost > report.destroyed:
-        _fail(f"{report.lost - report.destroyed} messages were lost: this is a bug of smtpmesh", EXIT_NOT_DONE)
+        _fail(f"{report.lost - report.destroyed} messages were lost: this is a bug in smtpmesh", EXIT_NOT_DONE)
 
 
 def _take(address: str, config: Path, load_mps: float | None, write: Path | None) -> tuple[MeshFile, tuple[Any, ...]]:
-    """Return the mesh of a running cluster, and events for the links that are down in it."""
+    """Describe a running cluster for simulation. Return its topology, and events for the links that are down."""
     from smtp_edge.admin.client import CallError, UnreachableError
     from smtp_edge.cli.shared.common import EXIT_UNREACHABLE
     from smtp_edge.cli.shared.endpoints import open_client

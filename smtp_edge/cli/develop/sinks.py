@@ -1,4 +1,4 @@
-"""`sinks`: which sinks a configuration asks about a message, and what they answer."""
+"""The `sinks` commands, which show which sinks are called for a message and what they answer."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from smtp_edge.cli.shared.common import (
 
 @click.group("sinks")
 def sinks_group() -> None:
-    """Test the sinks (filters and destinations) of a configuration."""
+    """Test the configured sinks (filters and destinations)."""
 
 
 @sinks_group.command("explain")
 @click.argument("message", default="")
 @CONFIG
 def explain_sinks(message: str, config: Path) -> None:
-    """List the sinks that are asked about a message, in their order.
+    """List the sinks that are called for a message, in order.
 
-    MESSAGE describes it: "listener=inbound; client=192.0.2.7; mail from=sue@example.net; rcpt to=ann@example.org".
-    Without it, the sinks without a rule are listed.
+    MESSAGE describes the message, for example "listener=inbound; client=192.0.2.7; mail from=sue@example.net; rcpt
+    to=ann@example.org". Without MESSAGE, the sinks that have no rule are listed.
     """
     from smtp_edge.cli.shared.tables import table
     from smtp_edge.sinks.engine.explain import explain, parse_facts
@@ -63,18 +63,25 @@ def explain_sinks(message: str, config: Path) -> None:
 )
 @click.option("--from", "sender", default="sender@example.net", show_default=True, help="Envelope sender.")
 @click.option(
-    "--to", "recipients", multiple=True, default=["recipient@example.org"], show_default=True, help="Recipient."
+    "--to",
+    "recipients",
+    multiple=True,
+    default=["recipient@example.org"],
+    show_default=True,
+    help="Envelope recipient. Can be repeated.",
 )
 @click.option("--client", default="192.0.2.1", show_default=True, help="The client's IP address.")
-@click.option("--with", "given", multiple=True, metavar="KEY=VALUE", help="Setting of the sink; VALUE as in TOML.")
+@click.option(
+    "--with", "given", multiple=True, metavar="KEY=VALUE", help="A setting of the sink. VALUE is written as in TOML."
+)
 @CONFIG
 @warnings_only()
 def try_sink(
     name: str, eml: Path, sender: str, recipients: tuple[str, ...], client: str, given: tuple[str, ...], config: Path
 ) -> None:
-    """Let one sink process a message, and show the result.
+    """Run one sink on a message and show the result.
 
-    NAME is the `name` or `use` of a [[sink]] of the configuration, which is used with its rule, time limit and
+    NAME is the `name` or `use` of a [[sink]] in the configuration. The sink runs with its configured rule, timeout and
     settings. With --with, or if there is no such [[sink]], NAME is an entry point or module:Class.
     """
     from dataclasses import replace
@@ -90,7 +97,7 @@ def try_sink(
         about_messages = {*BEFORE_250, "expand"} - {"command"}
         if not any(binding.handles(event) for binding in bindings for event in about_messages):
             events = ", ".join(event for event in EVENTS if bindings[0].handles(event))
-            click.echo(f"not asked about messages before they are queued; {name} handles: {events}")
+            click.echo(f"not called before messages are queued; {name} handles: {events}")
             return
         asked = ask(bindings, text, sender=sender, recipients=recipients, client=who, with_expansion=True)
         outcome = asyncio.run(asked)

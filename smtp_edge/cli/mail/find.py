@@ -1,4 +1,4 @@
-"""`find`: what became of a message, also after it has been delivered, on this node or on all nodes."""
+"""The `find` command, which searches one node or all nodes for waiting and delivered messages."""
 
 from __future__ import annotations
 
@@ -17,14 +17,28 @@ REPLY_WIDTH = 60
 
 
 @click.command("find")
-@click.option("--from", "senders", multiple=True, metavar="SENDER", help="An address, @domain, or <>.")
-@click.option("--to", "recipients", multiple=True, metavar="RECIPIENT", help="An address, or @domain.")
-@click.option("--message-id", "message_ids", multiple=True, metavar="ID", help="Of the Message-ID field.")
-@click.option("--id", "queue_ids", multiple=True, metavar="QUEUE-ID", help="As the reply to the client names it.")
-@click.option("--newer", type=Duration(), help="Received within the last 10m, 2h, 1d.")
-@click.option("--older", type=Duration(), help="Received before the last 10m, 2h, 1d.")
-@click.option("--limit", default=100, show_default=True, type=click.IntRange(1, 10_000), help="Deliveries of a node.")
-@click.option("--everywhere", is_flag=True, help="Ask every node of the cluster whose admin service can be reached.")
+@click.option(
+    "--from", "senders", multiple=True, metavar="SENDER", help="Only mail from this address, @domain, or <> (bounces)."
+)
+@click.option("--to", "recipients", multiple=True, metavar="RECIPIENT", help="Only mail to this address or @domain.")
+@click.option("--message-id", "message_ids", multiple=True, metavar="ID", help="Only mail with this Message-ID header.")
+@click.option(
+    "--id",
+    "queue_ids",
+    multiple=True,
+    metavar="QUEUE-ID",
+    help="Only mail with this queue id, from the reply 'queued as ...'.",
+)
+@click.option("--newer", type=Duration(), help="Only mail received less than this long ago (10m, 2h, 1d).")
+@click.option("--older", type=Duration(), help="Only mail received more than this long ago (10m, 2h, 1d).")
+@click.option(
+    "--limit",
+    default=100,
+    show_default=True,
+    type=click.IntRange(1, 10_000),
+    help="Show at most this many deliveries per node.",
+)
+@click.option("--everywhere", is_flag=True, help="Search every node of the cluster whose admin service can be reached.")
 @CONFIG
 @ADMIN
 @JSON
@@ -41,9 +55,10 @@ def find(
     admin: str | None,
     as_json: bool,
 ) -> None:
-    """Find messages by sender, recipient, Message-ID or time, and show what became of them.
+    """Find messages by sender, recipient, Message-ID or time.
 
-    Delivered messages are found as long as queue.history_s remembers them; `smtpmesh queue show ID` has their history.
+    Delivered and bounced messages are found for as long as queue.history_s keeps them. Use `smtpmesh queue show ID` to
+    see the history of one message.
     """
     selection = {
         "senders": list(senders),
@@ -73,7 +88,7 @@ def find(
 
 
 def _ask(client: Any, selection: dict[str, Any], limit: int) -> tuple[Any, list[dict[str, Any]]]:
-    """The nodes of the cluster, and the deliveries of the one that is asked."""
+    """Return the cluster's nodes as one node lists them, and up to `limit` of that node's matching deliveries."""
     nodes = client.call("ListNodes", {}).nodes
     own = next((item.name for item in nodes if item.self), "")
     request, found = {"selection": selection, "limit": limit}, []
@@ -99,7 +114,7 @@ def _describe(node: str, item: Any) -> dict[str, Any]:
 
 
 def _ask_others(answers: list[WorkerAnswer], config: Path, selection: dict[str, Any], limit: int) -> list[WorkerAnswer]:
-    """The other nodes, as the first answer names them."""
+    """Search the nodes that have not answered yet. The first of `answers` supplies the list of nodes."""
     from smtp_edge.admin.client import AdminClient, CallError, UnreachableError
 
     views = [answer.value[0] for answer in answers if answer.value]

@@ -1,4 +1,4 @@
-"""`queue export` and `queue import`: on the queue of a node that is stopped."""
+"""Implements `queue export`, `queue import` and `queue repair`, which work on the queue of a stopped node."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ T = TypeVar("T")
 
 
 def export_queue(config: Path, worker: int, file: Path) -> None:
-    """Ends with 1 if nothing was moved because of an error."""
+    """Move a worker's undelivered mail to a new file. Exit with 1 if an error prevents the export."""
     settings = load_for_reading(config)
     record = load_record(Worker(worker, settings.node.workers).data_dir(settings) / "queue")
     if record is not None and record.keepers:
         fail(
             "another relay has copies of this mail, and delivers it while this node is stopped: start the node with"
-            " queue.copies = 1, stop it, and export then",
+            " queue.copies = 1, stop it, and then export",
             EXIT_NOT_DONE,
         )
     count = _run(config, worker, lambda store: export_mail(store, file.absolute(), datetime.now(UTC)))
@@ -44,23 +44,26 @@ def export_queue(config: Path, worker: int, file: Path) -> None:
 
 
 def import_queue(config: Path, worker: int, file: Path) -> None:
-    """Ends with 1 if not all was added because of an error."""
+    """Add the mail of an exported file to a worker's queue. Exit with 1 if an error interrupts the import."""
     added, known = _run(config, worker, lambda store: import_mail(store, file.absolute(), datetime.now(UTC)))
-    click.echo(f"{count_of(added, 'message')} imported{f'; {known} were here already' if known else ''}")
+    click.echo(f"{count_of(added, 'message')} imported{f'; {known} were already in the queue' if known else ''}")
 
 
 def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]]) -> T:
-    """Do it with the open queue. The routes of this node are applied to its mail at the next start."""
+    """Open the queue of worker `number`, call `work` with it, and return the result. Exit with 1 on an error.
+
+    The node reclassifies the stored mail by its routes at the next start.
+    """
     given = load_for_reading(config)
     worker = Worker(number, given.node.workers)
     settings = worker.derive(given)
-    queue = replace(settings.queue, entries_max=0)  # it takes over no mail of dead relays
+    queue = replace(settings.queue, entries_max=0)  # so that the store does not take over the mail of dead relays
     store = create_store(settings.node.data_dir / "queue", queue, name=worker.queue_name(settings.node.name))
 
     async def run() -> T:
         try:
             await store.open()
-            (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)  # first: the work may fail half way
+            (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)  # before the work, which may fail
             return await work(store)
         finally:
             await store.close()
@@ -74,7 +77,10 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
 
 
 def repair_queue(config: Path, worker: int, *, only_check: bool, force: bool) -> None:
-    """Ends with 1 if something is wrong (check), or is lost or in doubt (repair)."""
+    """Check or rebuild a worker's queue database.
+
+    Exit with 1 if the check finds a problem, or if the repair leaves mail lost or in doubt.
+    """
     given = load_for_reading(config)
     settings = Worker(worker, given.node.workers).derive(given)
     queue, sorter = settings.node.data_dir / "queue", Classifier(build_table(settings), find_hostname(settings))
@@ -90,7 +96,7 @@ def repair_queue(config: Path, worker: int, *, only_check: bool, force: bool) ->
     if report.folder is None:
         click.echo(f"{queue}: nothing is wrong, and nothing was changed")
     elif not report.clean:
-        click.echo("look at what is held or damaged with `smtpmesh queue` when the node runs again")
+        click.echo("start the node, then check the held and damaged mail with `smtpmesh queue`")
         sys.exit(EXIT_NOT_DONE)
 
 

@@ -1,4 +1,4 @@
-"""`queue` lists and changes waiting mail; `why` explains one message."""
+"""The `queue` commands, which list and change waiting mail, and `why`, which explains why a message waits."""
 
 from __future__ import annotations
 
@@ -21,28 +21,49 @@ from smtp_edge.cli.shared.common import (
 )
 
 CONFIRM_FROM = 2
-"""Bounces and removals of so many deliveries are confirmed by the person at the terminal."""
+"""Bouncing or removing at least this many deliveries needs a confirmation at the terminal."""
 COUNTED = ("changed", "under_way", "unfit", "damaged")
-"""Counters in the answer to a change."""
+"""The names of the counters in the answer to a ChangeQueue call."""
 
 
 WORKER = click.option(
-    "--worker", default=1, show_default=True, type=click.IntRange(1), metavar="K", help="The worker whose queue it is."
+    "--worker",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1),
+    metavar="K",
+    help="Use the queue of the K-th worker process.",
 )
 
 
 def selection_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Options that select deliveries: any value of one option, all options together."""
+    """Add the options that select deliveries. A delivery must match one value of each option that is given."""
     for option in (
-        click.option("--newer", type=Duration(), help="Received within the last 10m, 2h, 1d."),
-        click.option("--older", type=Duration(), help="Received before the last 10m, 2h, 1d."),
+        click.option("--newer", type=Duration(), help="Only mail received less than this long ago (10m, 2h, 1d)."),
+        click.option("--older", type=Duration(), help="Only mail received more than this long ago (10m, 2h, 1d)."),
         click.option(
-            "--state", "states", multiple=True, metavar="STATE", help="In this state: queued, claimed, deferred, held."
+            "--state",
+            "states",
+            multiple=True,
+            metavar="STATE",
+            help="Only mail in this state: queued, claimed, deferred or held.",
         ),
-        click.option("--sender", "senders", multiple=True, metavar="SENDER", help="From this address, @domain, or <>."),
-        click.option("--domain", "domains", multiple=True, metavar="DOMAIN", help="To a recipient in this domain."),
         click.option(
-            "--class", "class_ids", multiple=True, metavar="CLASS", help="Of this class, see `smtpmesh routes`."
+            "--sender",
+            "senders",
+            multiple=True,
+            metavar="SENDER",
+            help="Only mail from this address, @domain, or <> (bounces).",
+        ),
+        click.option(
+            "--domain", "domains", multiple=True, metavar="DOMAIN", help="Only mail with a recipient in this domain."
+        ),
+        click.option(
+            "--class",
+            "class_ids",
+            multiple=True,
+            metavar="CLASS",
+            help="Only mail of this class (see `smtpmesh routes`).",
         ),
     ):
         command = option(command)
@@ -50,9 +71,13 @@ def selection_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def queue_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Options of a list of the queue."""
+    """Add the options of the commands that list the queue."""
     command = click.option(
-        "--limit", default=100, show_default=True, type=click.IntRange(1, 10_000), help="Deliveries shown at most."
+        "--limit",
+        default=100,
+        show_default=True,
+        type=click.IntRange(1, 10_000),
+        help="Show at most this many deliveries.",
     )(command)
     for option in (JSON, ADMIN, CONFIG):
         command = option(command)
@@ -63,21 +88,21 @@ def queue_options(command: Callable[..., None]) -> Callable[..., None]:
 @queue_options
 @click.pass_context
 def queue_group(context: click.Context, /, **values: Any) -> None:
-    """List waiting mail, or change it with one of the commands below.
+    """List, retry, hold, bounce or remove waiting mail.
 
-    The list has totals for each class, then the oldest deliveries and why each of them waits. Options select
-    deliveries; values of the same option are alternatives.
+    The list shows totals for each class, then the oldest deliveries and why each one waits. Use the options to select
+    deliveries. If you repeat an option, a delivery has to match only one of its values.
     """
     if context.invoked_subcommand is None:
         _show_queue(**values)
-    else:  # options may stand before or after the second word
+    else:  # options may be given before or after the subcommand
         context.default_map = dict.fromkeys(("list", "show"), values)
 
 
 @queue_group.command("list")
 @queue_options
 def queue_list(**values: Any) -> None:
-    """List waiting mail, like `queue` alone."""
+    """List waiting mail. This is the default of `smtpmesh queue`."""
     _show_queue(**values)
 
 
@@ -87,21 +112,36 @@ def queue_list(**values: Any) -> None:
 @ADMIN
 @JSON
 def queue_show(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
-    """Show one message: its recipients and its history on this node."""
+    """Show the recipients of one message, and its history on this node."""
     show_found(config, admin, as_json, "GetMessage", {"queue_id": queue_id}, show_message)
 
 
 @queue_group.command("shape")
-@click.option("--by", type=click.Choice(["recipient", "sender", "class"]), default="recipient", show_default=True)
 @click.option(
-    "--state", "states", multiple=True, metavar="STATE", help="In this state: queued, claimed, deferred, held."
+    "--by",
+    type=click.Choice(["recipient", "sender", "class"]),
+    default="recipient",
+    show_default=True,
+    help="Count by recipient domain, sender domain or class.",
 )
-@click.option("--limit", default=50, show_default=True, type=click.IntRange(1, 10_000), help="Rows shown at most.")
+@click.option(
+    "--state",
+    "states",
+    multiple=True,
+    metavar="STATE",
+    help="Only mail in this state: queued, claimed, deferred or held.",
+)
+@click.option(
+    "--limit", default=50, show_default=True, type=click.IntRange(1, 10_000), help="Show at most this many rows."
+)
 @CONFIG
 @ADMIN
 @JSON
 def queue_shape(by: str, states: tuple[str, ...], limit: int, config: Path, admin: str | None, as_json: bool) -> None:
-    """Count waiting mail by domain and age, the largest domains first."""
+    """Count waiting mail by domain and age, as Postfix's qshape does.
+
+    The domains with the most mail come first.
+    """
     show_all(config, admin, as_json, "GetShape", {"by": by, "states": list(states), "limit": limit}, show_shape)
 
 
@@ -113,7 +153,8 @@ def queue_shape(by: str, states: tuple[str, ...], limit: int, config: Path, admi
 def why(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Explain why a message is still in the queue.
 
-    Shows the reason, what happens next, and what each next hop would need to take the message.
+    Shows the reason for the delay, what happens next (such as a retry), and what would have to change for each next hop
+    to take the message.
     """
     show_found(config, admin, as_json, "Why", {"queue_id": queue_id}, show_reasons)
 
@@ -124,7 +165,7 @@ def _show_queue(config: Path, admin: str | None, as_json: bool, limit: int, **se
 
 
 def _list_queue(client: Any, request: dict[str, Any]) -> Any:
-    """All pages as one answer."""
+    """Fetch pages of the queue up to the request's limit, and combine them into one answer."""
     whole = page = client.call("GetQueue", request)
     while page.after_id and len(whole.deliveries) < request["limit"]:
         after = {"after_id": page.after_id, "after_copy": page.after_copy}
@@ -156,15 +197,15 @@ def _build_selection(
 
 
 @queue_group.command("repair")
-@click.option("--check", "only_check", is_flag=True, help="Only report what is wrong.")
-@click.option("--force", is_flag=True, help="Rebuild the database although nothing seems wrong.")
+@click.option("--check", "only_check", is_flag=True, help="Only report problems; change nothing.")
+@click.option("--force", is_flag=True, help="Rebuild the database even if no problem is found.")
 @WORKER
 @CONFIG
 def queue_repair(only_check: bool, force: bool, worker: int, config: Path) -> None:
     """Rebuild a damaged queue while the node is stopped.
 
-    All mail that can be read is kept. The old database goes to a folder beside the new one, with a report. Mail that
-    may have been delivered already is held.
+    All readable mail is kept. The old database is moved to a folder next to the new one, together with a report. Mail
+    that may have been delivered already is put on hold.
     """
     from smtp_edge.cli.mail.offline import repair_queue
 
@@ -176,7 +217,7 @@ def queue_repair(only_check: bool, force: bool, worker: int, config: Path) -> No
 @WORKER
 @CONFIG
 def queue_export(file: Path, worker: int, config: Path) -> None:
-    """Move all undelivered mail from the queue to a new FILE while the node is stopped."""
+    """Move all undelivered mail of a stopped node to a new FILE."""
     from smtp_edge.cli.mail.offline import export_queue
 
     export_queue(config, worker, file)
@@ -187,9 +228,9 @@ def queue_export(file: Path, worker: int, config: Path) -> None:
 @WORKER
 @CONFIG
 def queue_import(file: Path, worker: int, config: Path) -> None:
-    """Add the mail of an exported FILE to the queue while the node is stopped.
+    """Add the mail of an exported FILE to a stopped node's queue.
 
-    Its state, age and attempts stay as they are. Mail that the queue has already is not added again.
+    Each message keeps its state, age and number of attempts. Messages that are already in the queue are skipped.
     """
     from smtp_edge.cli.mail.offline import import_queue
 
@@ -200,11 +241,17 @@ def queue_import(file: Path, worker: int, config: Path) -> None:
 
 
 def change_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Options of every change."""
+    """Add the arguments and options that all commands that change the queue have in common."""
     for option in (
-        click.option("--reason", default="", help="Kept in the message's history; a bounce shows it to the sender."),
+        click.option(
+            "--reason",
+            default="",
+            help="The reason to record in the message's history. A bounce shows it to the sender.",
+        ),
         click.option("--dry-run", is_flag=True, help="Only count the deliveries that would change."),
-        click.option("--all", "everything", is_flag=True, help="Change everything, if no option selects deliveries."),
+        click.option(
+            "--all", "everything", is_flag=True, help="Change all deliveries. Needed if no id or option selects any."
+        ),
         JSON,
         ADMIN,
         CONFIG,
@@ -216,16 +263,16 @@ def change_options(command: Callable[..., None]) -> Callable[..., None]:
 @queue_group.command("hold")
 @change_options
 def queue_hold(**values: Any) -> None:
-    """Stop delivery attempts until `queue release`."""
+    """Put mail on hold: stop delivery attempts until `queue release`."""
     _change("hold", **values)
 
 
 @queue_group.command("release")
 @change_options
 def queue_release(**values: Any) -> None:
-    """Deliver held mail now.
+    """Release held mail and deliver it now.
 
-    Name damaged deliveries by their ids: they are read once more.
+    To have a damaged delivery read again, give its queue id.
     """
     _change("release", **values)
 
@@ -233,9 +280,9 @@ def queue_release(**values: Any) -> None:
 @queue_group.command("retry")
 @change_options
 def queue_retry(**values: Any) -> None:
-    """Try deferred mail again now.
+    """Retry deferred mail now (flush the queue).
 
-    Its number of attempts is kept. Name damaged deliveries by their ids: they are read once more.
+    The count of attempts is not reset. To have a damaged delivery read again, give its queue id.
     """
     _change("retry", **values)
 
@@ -247,7 +294,7 @@ YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @YES
 @change_options
 def queue_bounce(yes: bool, **values: Any) -> None:
-    """Return mail to its senders as undeliverable."""
+    """Bounce mail: return it to its senders as undeliverable."""
     _change("bounce", confirm=not yes, **values)
 
 
@@ -255,22 +302,26 @@ def queue_bounce(yes: bool, **values: Any) -> None:
 @YES
 @change_options
 def queue_remove(yes: bool, **values: Any) -> None:
-    """Delete mail without a report to its senders.
+    """Delete mail without sending a bounce.
 
-    The history keeps who did it. Name damaged deliveries by their ids.
+    The history records who deleted it. To delete a damaged delivery, give its queue id.
     """
     _change("remove", confirm=not yes, **values)
 
 
 @queue_group.command("move")
-@click.option("--to-class", default="", metavar="CLASS", help="Use the exits of another class: a route, mx:DOMAIN.")
-@click.option("--to-node", default="", metavar="NODE", help="Hand it to another node, with its age and attempts.")
+@click.option(
+    "--to-class", default="", metavar="CLASS", help="Use the exits of this class: the name of a route, or mx:DOMAIN."
+)
+@click.option(
+    "--to-node", default="", metavar="NODE", help="Hand the mail to this node. It keeps its age and count of attempts."
+)
 @change_options
 def queue_move(to_class: str, to_node: str, **values: Any) -> None:
-    """Send mail another way: to other exits, or through another node.
+    """Reroute mail to other exits, or through another node.
 
-    Mail stays here unchanged if the other node does not accept it, if it has passed that node before, or if another
-    next hop may have it already.
+    A message stays here unchanged if the other node refuses it, if it has already passed through that node, or if
+    another next hop may already have received it.
     """
     if bool(to_class) == bool(to_node):
         raise click.UsageError("say where to send it: --to-class or --to-node")
@@ -311,7 +362,7 @@ def _change(
 
 
 def _change_all(client: Any, request: dict[str, Any]) -> dict[str, Any]:
-    """Make a change page by page; the sums of all pages."""
+    """Apply a change to the queue page by page, and return the totals of all pages."""
     done: dict[str, Any] = dict.fromkeys(COUNTED, 0) | {"queue_ids": []}
     after: dict[str, Any] = {}
     while True:
@@ -326,7 +377,7 @@ def _change_all(client: Any, request: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_interactive() -> bool:
-    """True if somebody at a terminal can answer a question."""
+    """Return True if standard input is a terminal, so that the user can be asked a question."""
     return sys.stdin.isatty()
 
 
@@ -336,7 +387,7 @@ def _confirm(action: str, count: int) -> None:
 
 
 def _print_changes(action: str, done: list[dict[str, Any]], *, dry_run: bool, as_json: bool) -> None:
-    """One line for each worker that changed something; if none did, one line all the same."""
+    """Print the result of each worker that found matching deliveries, or of the first worker if none did."""
     if as_json:
         import json
 

@@ -1,4 +1,4 @@
-"""The queue as text. Pure: messages in, text out."""
+"""Formats the admin service's answers about the queue as text. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ DONE = {
     "hold": "held",
     "release": "released",
     "retry": "due now",
-    "bounce": "returned to their senders",
+    "bounce": "bounced",
     "remove": "removed",
     "move": "moved",
 }
 
 
 def show_queue(answer: Any) -> str:
-    """Totals by class, then deliveries with the reason why each waits."""
+    """Format the totals of each class, followed by the deliveries and the reason why each one waits."""
     totals = [
         (item.class_id, item.count, item.deferred, duration(item.oldest_s) if item.count else "-")
         for item in answer.classes
@@ -52,7 +52,7 @@ def show_queue(answer: Any) -> str:
 
 
 def show_restored(restored: Any) -> str:
-    """What became of the deliveries of a restored backup."""
+    """Format one line that says what happened to the deliveries of a restored backup."""
     return (
         f"a backup was restored: {count_of(restored.ended, 'delivery', 'deliveries')} had ended since,"
         f" {restored.waiting} still waited, {restored.held} held"
@@ -60,7 +60,7 @@ def show_restored(restored: Any) -> str:
 
 
 def show_shape(answer: Any) -> str:
-    """A table like that of Postfix' qshape: ages in minutes."""
+    """Format the counts of deliveries by age in minutes, as Postfix's qshape does."""
     if not answer.all.total:
         return "the queue is empty"
     bounds = [f"{bound / 60:.0f}" for bound in answer.bounds_s]
@@ -71,7 +71,7 @@ def show_shape(answer: Any) -> str:
 
 
 def show_message(answer: Any) -> str:
-    """A message and its history."""
+    """Format a message's envelope, deliveries and history."""
     lines = [
         f"message {answer.queue_id} of {answer.sender or '<>'}, {answer.size_bytes} bytes, from {answer.client}",
         f"received {answer.received_at}, expires {answer.expires_at}, origin {answer.origin}",
@@ -86,7 +86,7 @@ def show_message(answer: Any) -> str:
 
 
 def show_reasons(answer: Any) -> str:
-    """Why each delivery of a message waits."""
+    """Format the reasons why the deliveries of a message wait."""
     parts = [
         f"{answer.queue_id} of {answer.sender or '<>'} at {answer.node_name},"
         f" received {answer.received_at}, expires {answer.expires_at}"
@@ -108,12 +108,12 @@ def _show_reason(item: Any) -> str:
         return pairs(rows)
     if delivery.state == "deferred":
         rows.append(("if due now", item.route.rule))
-    needs = [(need.label or need.hop, need.hop, need.need or "nothing: it would be taken") for need in item.needs]
+    needs = [(need.label or need.hop, need.hop, need.need or "nothing: it can take the message") for need in item.needs]
     return f"{pairs(rows)}\n\n{table(('next hop', 'id', 'needs'), needs)}" if needs else pairs(rows)
 
 
 def show_done(action: str, done: Mapping[str, Any], *, dry_run: bool) -> str:
-    """What a change did."""
+    """Format the result of a queue change: how many deliveries were changed, and how many were skipped."""
     count = done["changed"] + done["damaged"]
     what = f"{count} deliver{'y' if count == 1 else 'ies'} {'would be ' if dry_run else ''}{DONE[action]}"
     lines = [f"{done['node_name']}: {what}"]

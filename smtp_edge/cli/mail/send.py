@@ -1,7 +1,7 @@
-"""`send`: submit a test message as a client does, and with `--wait` follow it until it is delivered.
+"""The `send` command, which submits a test message over SMTP and can wait until it is delivered.
 
-exit codes    0 accepted (with --wait: delivered) · 1 refused permanently · 3 no server there
-              75 refused for now (with --wait: still in the queue)
+Exit codes: 0 accepted (with --wait: delivered), 1 refused permanently, 3 server unreachable, 75 refused temporarily
+(with --wait: still in the queue).
 """
 
 from __future__ import annotations
@@ -40,21 +40,29 @@ POLL_S = 0.25
     default="",
     help='Envelope sender; "<>" is the null reverse-path. [default: postmaster@HOSTNAME]',
 )
-@click.option("--subject", default="smtpmesh test", show_default=True)
-@click.option("--file", "file", type=click.File("rb"), help="Send this message instead; - is standard input.")
+@click.option("--subject", default="smtpmesh test", show_default=True, help="Subject of the test message.")
+@click.option(
+    "--file", "file", type=click.File("rb"), help="Send the message in this file instead. Use - for standard input."
+)
 @click.option(
     "--size", type=click.IntRange(0, 1 << 30), default=0, metavar="BYTES", help="Pad the message to this size."
 )
 @click.option("--server", metavar="HOST:PORT", help="Submit to this server. [default: the first listener of --config]")
 @click.option(
-    "--tls", type=click.Choice(["none", "starttls", "implicit"]), help="[default: as the listener is configured]"
+    "--tls",
+    type=click.Choice(["none", "starttls", "implicit"]),
+    help="How to encrypt the connection. [default: the listener's setting]",
 )
-@click.option("--user", help="Log in with this name; needs TLS.")
+@click.option("--user", help="Log in with this user name (SMTP AUTH). Requires TLS.")
 @click.option(
-    "--password-file", type=click.Path(path_type=Path, dir_okay=False, exists=True), help="A file with the password."
+    "--password-file",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    help="Read the password for --user from this file.",
 )
-@click.option("--wait", is_flag=True, help="Wait for the delivery, and show how it ends.")
-@click.option("--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: the longest wait.")
+@click.option("--wait", is_flag=True, help="Wait until the message is delivered or bounced, and show the result.")
+@click.option(
+    "--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: give up after this long."
+)
 @CONFIG
 @ADMIN
 @JSON
@@ -74,7 +82,7 @@ def send(
     admin: str | None,
     as_json: bool,
 ) -> None:
-    """Submit a test message and show the replies."""
+    """Send a test message and show the server's replies."""
     from smtp_edge.cli.mail.submit import EndpointError, SubmitError, build_message, find_submission_endpoint, submit
 
     settings = load_for_reading(config) if server is None else None

@@ -1,4 +1,4 @@
-"""`sendmail`: submission as /usr/sbin/sendmail offers it, for cron, PHP and scripts.
+"""The `sendmail` command, a replacement for /usr/sbin/sendmail that cron, PHP and scripts can call.
 
     -t              recipients from To, Cc and Bcc; Bcc is removed
     -i, -oi         a line with a single dot does not end the message
@@ -28,7 +28,7 @@ import click
 SERVER = "127.0.0.1:25"
 EX_USAGE, EX_DATAERR, EX_TEMPFAIL = 64, 65, 75
 WITH_VALUE = frozenset("fFrBCDdhLNORVX")
-"""Options whose value follows, in the same word or in the next one."""
+"""The letters of the options that take a value, either in the same argument or in the next one."""
 _RECIPIENT_FIELDS = ("To", "Cc", "Bcc", "Resent-To", "Resent-Cc", "Resent-Bcc")
 _BCC = re.compile(rb"^(?:Resent-)?Bcc[ \t]*:.*\n(?:[ \t].*\n)*", re.IGNORECASE | re.MULTILINE)
 _LONE_DOT = re.compile(rb"^\.\r?\n.*", re.DOTALL | re.MULTILINE)
@@ -36,12 +36,12 @@ _FIELD = re.compile(rb"[!-9;-~]+[ \t]*:")
 
 
 class UsageFault(ValueError):
-    """The arguments are invalid. The message gives the reason."""
+    """The arguments of `sendmail` are invalid. The exception's text gives the reason."""
 
 
 @dataclass(slots=True)
 class SendmailOptions:
-    """The parsed arguments."""
+    """The parsed command line of `sendmail`."""
 
     recipients: list[str] = field(default_factory=list)
     sender: str | None = None
@@ -130,10 +130,10 @@ def complete_message(given: bytes, options: SendmailOptions, user: str, hostname
 @click.command("sendmail", context_settings={"ignore_unknown_options": True, "help_option_names": ["--help"]})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def sendmail(arguments: tuple[str, ...]) -> None:
-    """Submit a message from standard input, as /usr/sbin/sendmail does.
+    """Submit mail from standard input, like /usr/sbin/sendmail.
 
-    For cron, PHP and scripts: -t, -i, -f ADDRESS and -F NAME work as usual. --server HOST:PORT names the relay
-    [default: $SMTPMESH_SUBMIT, else 127.0.0.1:25].
+    This command is meant for cron, PHP and scripts. The options -t, -i, -f ADDRESS and -F NAME work as in sendmail.
+    --server HOST:PORT names the relay [default: $SMTPMESH_SUBMIT, else 127.0.0.1:25].
     """
     from smtp_edge.cli.mail.submit import EndpointError, SubmitError, find_submission_endpoint, submit
 

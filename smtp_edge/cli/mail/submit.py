@@ -20,17 +20,17 @@ import aiosmtplib
 from smtp_edge.config.endpoints import Endpoint
 
 TIMEOUT_S = 30.0
-BODY = "This is a test message of `smtpmesh send`."
+BODY = "This is a test message from `smtpmesh send`."
 _LINE_END = re.compile(rb"\r?\n")
 _QUEUED = re.compile(r"queued as (\S+)")
 
 
 class EndpointError(ValueError):
-    """No server to submit to is known. The message says which option names one."""
+    """The address of the SMTP server is missing or invalid."""
 
 
 class SubmitError(Exception):
-    """The transaction could not begin or was cut off. The message gives the reason."""
+    """The SMTP transaction could not begin or was cut off. The exception's text gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class TestMail:
 
     @property
     def code(self) -> int:
-        """The worst reply code. A permanent refusal is worse than a transient one."""
+        """The worst reply code of the transaction. A permanent refusal is worse than a temporary one."""
         codes = [code for _, code, _ in self.replies]
         return next((code for code in codes if code >= 500), next((code for code in codes if code >= 400), codes[-1]))
 
@@ -109,7 +109,7 @@ async def _submit(
 
 
 async def _record(step: str, command: Awaitable[aiosmtplib.SMTPResponse]) -> tuple[str, int, str]:
-    """Run a command and return the step with the code and text of its reply, whether positive or negative."""
+    """Await an SMTP command and return `step` with the code and text of the reply, even if it is a refusal."""
     try:
         code, text = await command
     except aiosmtplib.SMTPResponseException as error:
@@ -150,7 +150,10 @@ def _trust(certificate: Path | None) -> ssl.SSLContext | None:
 def build_message(
     given: bytes, sender: str, recipients: Sequence[str], subject: str, size: int, hostname: str
 ) -> tuple[bytes, str]:
-    """Return a test message and its Message-ID, or `given` with CRLF line ends and no id if it is not empty."""
+    """Build a test message of about `size` bytes, and return it with its Message-ID.
+
+    If `given` is not empty, return that message instead, with CRLF line ends and an empty id.
+    """
     if given:
         return _LINE_END.sub(b"\r\n", given), ""
     message = EmailMessage()
@@ -173,7 +176,7 @@ def _explain(error: Exception) -> str:
         case aiosmtplib.SMTPResponseException():
             return f"{error.code} {_printable(error.message)}"
         case OSError(__cause__=ConnectionRefusedError()):
-            return "connection refused: is the node running, is this its listener?"
+            return "connection refused: is the node running and listening on this address?"
     return str(error)
 
 

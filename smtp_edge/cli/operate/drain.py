@@ -1,4 +1,4 @@
-"""`node drain`, `host drain` and their counterparts: take a node or a smart host out of use, and back."""
+"""The `node` and `host` commands, which take a node or a smart host out of service and put it back."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ from smtp_edge.cli.watch.status_text import show_left, show_progress
 
 POLL_S = 1.0
 PROGRESS_S = 10.0
-"""The longest time between two lines of progress."""
+"""The longest time between two progress lines of `node drain --wait`."""
 NOT_REACHED = "not told"
-"""Outcome of a node that did not get the order, in the JSON answer."""
+"""The outcome in the JSON output for a node that did not receive the command."""
 EVERYWHERE = click.option(
-    "--everywhere", is_flag=True, help="Ask every node of the cluster whose admin service can be reached from here."
+    "--everywhere",
+    is_flag=True,
+    help="Apply to every node of the cluster whose admin service can be reached from here.",
 )
 
 
@@ -29,21 +31,23 @@ EVERYWHERE = click.option(
 
 @click.group("node")
 def node_group() -> None:
-    """Drain this node before maintenance, and use it again."""
+    """Drain a node, resume it, or remove it from the cluster."""
 
 
 @node_group.command("drain")
-@click.option("--wait", is_flag=True, help="Show the progress, and end when no mail is left.")
-@click.option("--timeout", type=Duration(), default="10m", show_default=True, help="With --wait: the longest wait.")
-@click.option("--until-restart", is_flag=True, help="Accept mail again after the next start, as for an upgrade.")
+@click.option("--wait", is_flag=True, help="Show the progress, and wait until no mail is left.")
+@click.option(
+    "--timeout", type=Duration(), default="10m", show_default=True, help="With --wait: give up after this long."
+)
+@click.option("--until-restart", is_flag=True, help="End the drain at the next restart, for example after an upgrade.")
 @CONFIG
 @ADMIN
 @JSON
 def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, admin: str | None, as_json: bool) -> None:
-    """Refuse new mail, and hand waiting mail to other relays.
+    """Refuse new mail, and hand waiting mail over to other relays.
 
-    Clients are answered 421, health checks NOT_SERVING, and other nodes send nothing more. The drain lasts until
-    `node undrain`, also over restarts, unless you add --until-restart.
+    Clients get 421, health checks get NOT_SERVING, and other nodes stop sending mail here. The drain lasts until `node
+    undrain`, even across restarts, unless you add --until-restart.
     """
     order = {"until_restart": until_restart}
     if not wait:
@@ -61,7 +65,7 @@ def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, ad
 @ADMIN
 @JSON
 def undrain_node(config: Path, admin: str | None, as_json: bool) -> None:
-    """End the drain: accept mail again."""
+    """End the drain and accept mail again."""
     show_all(config, admin, as_json, "UndrainNode", {}, _show_undrain, headings=False)
 
 
@@ -71,16 +75,17 @@ def undrain_node(config: Path, admin: str | None, as_json: bool) -> None:
 @ADMIN
 @JSON
 def forget_node(name: str, config: Path, admin: str | None, as_json: bool) -> None:
-    """Remove the node NAME from the lists of all nodes: it will not come back.
+    """Remove the node NAME from the member lists of all nodes.
 
-    It has to be stopped or unreachable. If it does come back, it is a member again; `revoke` excludes it for good.
+    Use this for a node that will not come back. The node must be stopped or unreachable. If it does come back, it
+    becomes a member again; use `revoke` to exclude it permanently.
     """
     show(config, admin, as_json, "ForgetNode", {"name": name}, _show_forgotten)
 
 
 def _show_forgotten(answer: Any) -> str:
     count = sum(item.count for item in answer.waiting)
-    lost = f"; {count} deliveries waited there when it was last heard" if count else ""
+    lost = f"; {count} deliveries waited there when it was last seen" if count else ""
     return f"{answer.forgotten.name} is removed from the lists of all nodes{lost}"
 
 
@@ -95,7 +100,7 @@ def _show_undrain(answer: Any) -> str:
 
 
 def _wait(client: Any, deadline: float, timeout_s: float, as_json: bool) -> None:
-    """Print the progress until the drain is complete. If it is not by `deadline`, the process ends."""
+    """Print the progress until the drain is complete. Exit with 1 if `deadline` passes or the drain is cancelled."""
     shown, shown_at = "", 0.0
     while True:
         found = client.call("GetDrain", {})
@@ -121,7 +126,7 @@ def _wait(client: Any, deadline: float, timeout_s: float, as_json: bool) -> None
 
 @click.group("host")
 def host_group() -> None:
-    """Stop sending mail to a smart host, and use it again."""
+    """Stop or resume sending mail to a smart host."""
 
 
 @host_group.command("drain")
@@ -131,9 +136,9 @@ def host_group() -> None:
 @ADMIN
 @JSON
 def drain_host(name: str, everywhere: bool, config: Path, admin: str | None, as_json: bool) -> None:
-    """Send no new mail from this node to the smart host NAME.
+    """Stop sending mail from this node to the smart host NAME.
 
-    Transactions under way are completed. Other nodes go on using the host unless you add --everywhere.
+    Transactions in progress are completed. Other nodes keep using the host unless you add --everywhere.
     """
     _order_host("DrainHost", name, everywhere, config, admin, as_json, _show_host_drain)
 
@@ -145,7 +150,7 @@ def drain_host(name: str, everywhere: bool, config: Path, admin: str | None, as_
 @ADMIN
 @JSON
 def undrain_host(name: str, everywhere: bool, config: Path, admin: str | None, as_json: bool) -> None:
-    """Use the smart host NAME again, as soon as it answers."""
+    """Resume sending mail to the smart host NAME as soon as it answers."""
     _order_host("UndrainHost", name, everywhere, config, admin, as_json, _show_host_undrain)
 
 
@@ -194,7 +199,7 @@ def _order_host(
 def _order_elsewhere(
     item: Any, config: Path, method: str, name: str, render: Callable[[str, Any], str]
 ) -> dict[str, str]:
-    """The same order for another node."""
+    """Connect to the remote node `item`, drain or undrain the smart host `name` there, and return the outcome."""
     from smtp_edge.admin.client import AdminClient, CallError, UnreachableError
 
     if not item.admin_address:
@@ -208,7 +213,10 @@ def _order_elsewhere(
 
 
 def _order_at(client: Any, node: str, method: str, name: str, render: Callable[[str, Any], str]) -> dict[str, str]:
-    """The order for one node; a node that does not have the host has nothing to do."""
+    """Drain or undrain the smart host `name` on one node, and return the outcome.
+
+    It is not a failure if the node has no such smart host.
+    """
     from smtp_edge.admin.client import NOT_FOUND, CallError
 
     try:

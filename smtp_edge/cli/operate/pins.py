@@ -1,4 +1,4 @@
-"""`pin` and `unpin`: an operator decides where the mail of a class goes, for a while."""
+"""The `pin` and `unpin` commands, which let an operator temporarily choose the next hop of a class."""
 
 from __future__ import annotations
 
@@ -14,15 +14,17 @@ from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, Duration
 @click.command()
 @click.argument("class_id", metavar="CLASS")
 @click.argument("hop")
-@click.option("--for", "for_s", type=Duration(), default="1h", show_default=True, help="How long, at most 7 days.")
+@click.option(
+    "--for", "for_s", type=Duration(), default="1h", show_default=True, help="How long the pin lasts, at most 7 days."
+)
 @CONFIG
 @ADMIN
 @JSON
 def pin(class_id: str, hop: str, for_s: float, config: Path, admin: str | None, as_json: bool) -> None:
-    """Send all mail of CLASS through HOP for a while.
+    """Temporarily send all mail of CLASS through HOP.
 
-    CLASS is one that `smtpmesh routes` lists, or mx:DOMAIN. HOP is the name of a smart host or node; while it is down,
-    the mail waits.
+    CLASS is a class that `smtpmesh routes` lists, or mx:DOMAIN. HOP is the name of a smart host or node. While HOP is
+    down, the mail waits.
     """
     request = {"class_id": class_id, "hop": hop, "for_s": for_s}
     show_all(config, admin, as_json, "Pin", request, _show_pin, headings=False)
@@ -39,7 +41,7 @@ def _show_pin(answer: Any) -> str:
 @ADMIN
 @JSON
 def unpin(class_id: str, config: Path, admin: str | None, as_json: bool) -> None:
-    """End the pin of CLASS: routing decides again."""
+    """Remove the pin of CLASS and return to normal routing."""
     request = {"class_id": class_id}
     show_all(config, admin, as_json, "Unpin", request, lambda answer: _show_unpin(class_id, answer), headings=False)
 

@@ -1,4 +1,4 @@
-"""`reload`: a running node reads its configuration again."""
+"""The `reload` command, which makes a running node read its configuration again."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from smtp_edge.cli.shared.all_workers import ask_all, exit_on_failure, show_answ
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_BAD_CONFIGURATION, JSON, fail
 
 RELOAD_MAX_S = 120.0
-"""Sinks and authenticators of third parties may take long to start."""
+"""The timeout of a reload. It is long because third-party sinks and authenticators may be slow to start."""
 
 
 @click.command()
@@ -22,12 +22,12 @@ RELOAD_MAX_S = 120.0
 def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Make the running node read its configuration again.
 
-    Certificates, users and passwords are read again, too. Everything is applied or, if there is a mistake, nothing;
-    what needs a restart is listed. SIGHUP does the same.
+    Certificates, users and passwords are read again too. If the configuration has a mistake, nothing is applied.
+    Changes that need a restart are listed. Sending SIGHUP to the node also reloads it.
     """
     from smtp_edge.config.load import ConfigurationError, load_configuration
 
-    if admin is None:  # the file may be wrong that says where the node is
+    if admin is None:  # the node's address comes from this file, so check the file first
         try:
             load_configuration(config, files=False)
         except ConfigurationError as error:
@@ -53,7 +53,7 @@ def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> Non
 
 
 def _show_reload(answer: Any) -> str:
-    """`mx1: applied 3, needs restart: metrics.listen`, and the names of what was applied."""
+    """Format the result of a reload: the settings that were applied, and those that need a restart."""
     would = "would apply" if answer.dry_run else "applied"
     head = f"{answer.node_name}: {would} {len(answer.applied) or 'nothing'}"
     if answer.needs_restart:
@@ -61,5 +61,5 @@ def _show_reload(answer: Any) -> str:
     lines = [head, *(f"  {name}" for name in answer.applied)]
     if answer.sessions_before:
         sessions = f"{answer.sessions_before} session{'s' * (answer.sessions_before > 1)}"
-        lines.append(f"{sessions} of clients still use the previous settings")
+        lines.append(f"{sessions} with clients still use the previous settings")
     return "\n".join(lines)

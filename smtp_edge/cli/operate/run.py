@@ -1,4 +1,4 @@
-"""`run` (a node in one process, the supervisor of several workers, or one of them) and `demo`."""
+"""The `run` command, which starts a node, its supervisor or one of its workers, and the `demo` command."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail, load_settin
 @click.option("--worker", "number", type=click.IntRange(1), hidden=True, help="Run only this worker of the node.")
 @click.option("--of", "count", type=click.IntRange(1), hidden=True, help="Number of workers. [default: node.workers]")
 @click.option("--supervisor", type=click.IntRange(1), hidden=True, help="Process id of the supervisor.")
-@click.option("--hold", is_flag=True, help="Hold the mail that is in the queue: for a restored backup.")
+@click.option("--hold", is_flag=True, help="Put all queued mail on hold. Use this after restoring a backup.")
 def run(config: Path, number: int | None, count: int | None, supervisor: int | None, hold: bool) -> None:
     """Run a node until SIGTERM or Ctrl-C.
 
-    SIGHUP reloads the configuration. With `workers` in node.toml the node runs in that many processes, and one that
-    ends unexpectedly is started again.
+    SIGHUP reloads the configuration. If node.toml sets `workers`, the node runs in that many processes, and a process
+    that ends unexpectedly is restarted.
     """
     _import_structlog()
     sys.exit(run_node(config, hold=hold) if number is None else run_worker(config, number, count, supervisor))
 
 
 def run_node(config: Path, *, hold: bool = False) -> int:
-    """A node in as many processes as its configuration says; the exit code."""
+    """Run a node in as many processes as its configuration asks for, and return the exit code."""
     settings = load_settings(config)
     if hold:
         _order_hold(settings)
@@ -41,9 +41,9 @@ def run_node(config: Path, *, hold: bool = False) -> int:
 
 
 def _import_structlog() -> None:
-    """Without two large packages that it imports where it finds them.
+    """Import structlog without rich and greenlet, two large packages that it loads if they are installed.
 
-    rich is for tracebacks that take a second each: a node shows plain ones. greenlet is for contexts that no node has.
+    rich takes a second to format each traceback, so a node prints plain ones. A node does not use greenlets.
     """
     hidden = {"rich", "greenlet"} - sys.modules.keys()
     sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None: as if it were not installed
@@ -54,10 +54,10 @@ def _import_structlog() -> None:
 
 
 def _run_process(settings: Any, config: Path, *worker: Any) -> int:
-    """Run a node, or one worker of it; the exit code.
+    """Run a node or one of its workers in this process, and return the exit code.
 
-    Until `process.run_node` begins, no garbage is collected: almost everything that is imported stays, and to look
-    through it again and again takes a tenth of a node's start.
+    Garbage collection is off until `process.run_node` begins. Almost all imported objects stay alive, and scanning them
+    repeatedly would take a tenth of the start-up time.
     """
     gc.disable()
     from smtp_edge.node import process
@@ -79,7 +79,10 @@ def _order_hold(settings: Any) -> None:
 
 
 def run_worker(config: Path, number: int, count: int | None, supervisor: int | None) -> int:
-    """One worker; the exit code."""
+    """Run worker `number` of `count` in this process, and return the exit code.
+
+    `supervisor` is the id of the process with which the worker must end, or None.
+    """
     from smtp_edge.supervisor import end_with
 
     if supervisor is not None and not end_with(supervisor):
@@ -95,10 +98,12 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print the account of all messages as one JSON object.")
+@click.option("--json", "as_json", is_flag=True, help="Print the outcome of all messages as one JSON object.")
 @click.option("--keep", is_flag=True, help="Keep the cluster running until Ctrl-C, so that you can send mail to it.")
 @click.option(
-    "--directory", type=click.Path(path_type=Path, file_okay=False), help="Where to put it. [default: temporary]"
+    "--directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Folder for the cluster's files. [default: a temporary folder]",
 )
 @click.option(
     "--scene",
@@ -108,7 +113,7 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
     help="mail: smart hosts fail; replication: a database table is copied by mail from one relay to another.",
 )
 def demo(as_json: bool, keep: bool, directory: Path | None, scene: str) -> None:
-    """Run a small cluster here, let parts of it fail, and account for every message."""
+    """Run a small local cluster and make parts of it fail."""
     from smtp_edge.demo import run_demo
 
     sys.exit(run_demo(json_output=as_json, keep=keep, directory=directory, scene=scene))

@@ -1,4 +1,4 @@
-"""`check-config` and `hash-password`: what one does to a configuration before a node uses it."""
+"""The `check-config` and `hash-password` commands, which help to prepare a configuration."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from smtp_edge.cli.shared.common import (
 def check_config(config: Path, as_json: bool) -> None:
     """Check a configuration and the files that it names.
 
-    All mistakes are reported at once, each with what to write instead. Exit code 78 if there is one.
+    All mistakes are reported at once, each with advice on how to fix it. The exit code is 78 if there is a mistake.
     """
     if as_json:
         found = _examine(config)
@@ -83,8 +83,8 @@ def _examine(config: Path) -> dict[str, Any]:
 def hash_password() -> None:
     """Hash a password for a listener's auth_users file.
 
-    Each line of that file is `user:hash`. Without a terminal the password is read from the first line of standard
-    input.
+    Each line of that file has the form `user:hash`. If standard input is not a terminal, the password is read from its
+    first line.
     """
     from smtp_edge.auth.users import hash_password as hashed
 

@@ -1,4 +1,4 @@
-"""`smtpmesh docs`: the manual, the example configuration, the scenarios and the gRPC definitions of this version."""
+"""The `docs` command, which shows the manual, the example configuration, the scenarios and the gRPC definitions."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import click
 
 PACKAGE = Path(__file__).resolve().parents[2]
 PATTERNS = ("README.md", "docs/*.md", "CHANGELOG.md", "deploy/*.toml", "deploy/scenarios/*.toml", "proto/**/*.proto")
-"""In the order in which they are listed, relative to the folder of the manual."""
+"""Glob patterns of the pages, relative to the manual's folder, in the order in which the pages are listed."""
 
 
 def find_manual(package: Path = PACKAGE) -> Path:
-    """The folder that holds the pages: a wheel has them in the package, a checkout around it."""
+    """Return the manual's folder: `manual` inside an installed package, or else the root of the source checkout."""
     installed = package / "manual"
     return installed if installed.is_dir() else package.parent
 
 
 def list_pages(manual: Path) -> dict[str, Path]:
-    """Pages by the names that the command takes: `install` for docs/install.md; other files keep their suffix."""
+    """Map the page names that `smtpmesh docs` accepts to their files. Only Markdown files lose their suffix."""
     files = [file for pattern in PATTERNS for file in sorted(manual.glob(pattern))]
     return {file.stem if file.suffix == ".md" else file.name: file for file in files}
 
 
 def read_title(file: Path) -> str:
-    """The heading of a page, or the first sentence of a commented file."""
+    """Return the heading of a Markdown page, or the first sentence of another file's opening comment."""
     lines = file.read_text("utf-8").splitlines()
     return next((re.split(r"[.:] ", text)[0].rstrip(".") for line in lines if (text := line.strip("#/ "))), "")
 
@@ -34,9 +34,9 @@ def read_title(file: Path) -> str:
 @click.command("docs")
 @click.argument("page", default="")
 def docs(page: str) -> None:
-    """List the pages of the manual, or read PAGE.
+    """List the pages of the manual, or show PAGE.
 
-    Among them are the example configuration, the scenarios for `smtpmesh simulate` and the gRPC definitions.
+    The pages include the example configuration, the scenarios for `smtpmesh simulate` and the gRPC definitions.
     """
     manual = find_manual()
     pages = list_pages(manual)

@@ -1,4 +1,7 @@
-"""How machines become members: `invite` and `authority` where ca.key is, `join` on the new machine."""
+"""The commands by which machines join and leave a cluster.
+
+`invite` and `authority` run on the machine that has ca.key. `join` runs on the new machine.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +26,19 @@ AUTHORITY_FOLDER = click.option(
     "--from",
     "parent",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
-    help="Folder with ca.crt and ca.key. [default: the configuration's]",
+    help="Folder with ca.crt and ca.key. [default: the folder of the configuration]",
 )
 LISTEN = click.option(
     "--listen",
     metavar="HOST:PORT",
-    help=f"Where new nodes and members reach this command. [default: the gossip address of the node, port {PORT}]",
+    help=f"Address on which to listen for nodes. [default: the node's gossip address, port {PORT}]",
 )
 DAYS = click.option(
-    "--days", default=825, show_default=True, type=click.IntRange(1, 3650), help="How long certificates are valid."
+    "--days",
+    default=825,
+    show_default=True,
+    type=click.IntRange(1, 3650),
+    help="How many days the certificates are valid.",
 )
 
 
@@ -39,20 +46,25 @@ DAYS = click.option(
 @click.argument("name", default="*")
 @AUTHORITY_FOLDER
 @LISTEN
-@click.option("--valid", type=Duration(), default="15m", show_default=True, help="How long the invitation holds.")
-@click.option("--many", default=1, show_default=True, type=click.IntRange(1), help="Let in so many nodes.")
+@click.option("--valid", type=Duration(), default="15m", show_default=True, help="How long the invitation is valid.")
+@click.option(
+    "--many", default=1, show_default=True, type=click.IntRange(1), help="How many nodes may join with this invitation."
+)
 @DAYS
 @CONFIG
 def invite(
     name: str, parent: Path | None, listen: str | None, valid: float, many: int, days: int, config: Path
 ) -> None:
-    """Let a new machine become a member: print the command to type there, and wait for it.
+    """Invite a new machine to the cluster.
 
-    NAME is the new node's name, or a pattern as 'mx-*'; left out, a node is called as its machine. ca.key stays here,
-    and the node's key there. The new node takes over smart hosts, routes and client networks of this configuration.
+    Prints the command to run on the new machine, and waits until it has joined.
+
+    NAME is the new node's name, or a pattern such as 'mx-*'. Without NAME, the node is named after its machine. Neither
+    ca.key nor the new node's private key leaves its machine. The new node gets a copy of the smart hosts, routes and
+    client networks of this configuration.
     """
     if many > 1 and "*" not in name:
-        raise click.UsageError(f"{many} nodes cannot all be called {name}; write a pattern, as '{name}-*'")
+        raise click.UsageError(f"{many} nodes cannot all be called {name}; use a pattern such as '{name}-*'")
     from smtp_edge.enrollment.invitation import SECRET_BYTES, Invitation
 
     ends_at = datetime.now(UTC) + timedelta(seconds=valid)
@@ -65,10 +77,11 @@ def invite(
 @DAYS
 @CONFIG
 def authority(parent: Path | None, listen: str | None, days: int, config: Path) -> None:
-    """Renew the certificates of members that ask, until stopped. New nodes cannot join here.
+    """Renew members' certificates on request, until stopped.
 
-    Members ask `cluster.authority` when a third of their certificate's time is left, and then every hour: it is enough
-    to run this for some hours a year, where ca.key is.
+    A member contacts `cluster.authority` when a third of its certificate's lifetime is left, and then every hour. It is
+    therefore enough to run this command for a few hours a year, on the machine that has ca.key. New nodes cannot join
+    through this command; use `invite` for that.
     """
     _serve(None, parent, listen, days, config)
 
@@ -110,7 +123,7 @@ def _serve(invitation: Invitation | None, parent: Path | None, listen: str | Non
         )
         address = await service.start(endpoint)
         if invitation is None:
-            click.echo(f"Members renew their certificates at {address}. Ctrl-C ends it.")
+            click.echo(f"Members renew their certificates at {address}. Press Ctrl-C to stop.")
         else:
             token = Token(authority_id(signer), invitation.ends_at, invitation.secret, str(address))
             _show_invitation(token, invitation, at)
@@ -134,26 +147,36 @@ def _show_invitation(token: Token, invitation: Invitation, at: datetime) -> None
     where = "the new machine" if invitation.nodes_max == 1 else f"up to {invitation.nodes_max} new machines"
     click.echo(f"On {where}, {until}:\n\n  smtpmesh join {token}\n")
     if Endpoint.parse(token.address).is_local:
-        click.echo("This address is reached from this machine only; --listen names another one.", err=True)
+        click.echo("Only this machine can reach that address; use --listen to choose another.", err=True)
 
 
 @click.command()
 @click.argument("token", envvar="SMTPMESH_INVITATION")
 @click.argument("folder", required=False, type=click.Path(path_type=Path, file_okay=False))
-@click.option("--name", default="", help="The node's name. [default: as the invitation says, or as the machine]")
-@click.option("--address", default="", help="IP address on which it listens. [default: the one that reaches TOKEN's]")
 @click.option(
-    "--workers", default=1, show_default=True, type=click.IntRange(1, 64), help="Processes, for as many cores."
+    "--name", default="", help="The node's name. [default: the name in the invitation, or the machine's name]"
 )
-@click.option("--start/--no-start", default=True, help="Start the machine's service. [default: start it]")
-@click.option("--unless-member", is_flag=True, help="Do nothing if the node is there already: for scripts.")
+@click.option(
+    "--address",
+    default="",
+    help="IP address on which the node listens. [default: the local address that reaches the inviting machine]",
+)
+@click.option(
+    "--workers",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 64),
+    help="Number of processes; each can use one processor core.",
+)
+@click.option("--start/--no-start", default=True, help="Start the system service after joining. [default: start]")
+@click.option("--unless-member", is_flag=True, help="Do nothing if the node has already joined. Useful in scripts.")
 def join(
     token: str, folder: Path | None, name: str, address: str, workers: int, start: bool, unless_member: bool
 ) -> None:
-    """Make this machine a member of a cluster, with the TOKEN that `smtpmesh invite` printed.
+    """Join a cluster with a TOKEN from `smtpmesh invite`.
 
-    Writes key, certificate and a node.toml that works into FOLDER; without one, those of the machine's service
-    (/etc/smtpmesh, /var/lib/smtpmesh). Overwrites nothing.
+    Writes a key, a certificate and a working node.toml into FOLDER. Without FOLDER, the node is set up as a system
+    service in /etc/smtpmesh and /var/lib/smtpmesh. Existing files are never overwritten.
     """
     from smtp_edge.enrollment.invitation import InvitationError, Token
     from smtp_edge.enrollment.join import is_member, join_cluster
@@ -191,7 +214,7 @@ def join(
         return
     click.echo("Next:")
     for file in node.files:
-        click.echo(f"  bring {file} from another node into {node.plan.folder}")
+        click.echo(f"  copy {file} from another node into {node.plan.folder}")
     for host in node.local_hosts:
         click.echo(
             f"  check smart_host {host} in {node.plan.folder}/node.toml: its address is the inviter's own machine"
@@ -200,11 +223,17 @@ def join(
 
 
 @node_group.command("leave")
-@click.option("--timeout", type=Duration(), default="10m", show_default=True, help="The longest wait for the queue.")
+@click.option(
+    "--timeout",
+    type=Duration(),
+    default="10m",
+    show_default=True,
+    help="How long to wait for the queue to become empty.",
+)
 @CONFIG
 @click.pass_context
 def leave(context: click.Context, timeout: float, config: Path) -> None:
-    """Take this node out of the cluster for good: hand over its mail, then stop it.
+    """Remove this node from the cluster permanently: hand over its mail, then stop it.
 
     The other nodes are notified at once, and no longer expect it to return.
     """
@@ -221,7 +250,7 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
     if stopped:
         click.echo(f"The node is empty, and its service is stopped and disabled (`{STOP_COMMAND}`).")
     else:
-        click.echo("The node is empty. Stop it now (Ctrl-C or SIGTERM): the others hear at once that it has left.")
+        click.echo("The node is empty. Stop it now (Ctrl-C or SIGTERM): the others learn at once that it has left.")
 
 
 def start_service() -> None:
@@ -234,7 +263,7 @@ def start_service() -> None:
     except ProvisionError as error:
         fail(str(error), EXIT_NOT_DONE)
     if started:
-        click.echo("The service runs, and will after a restart of the machine; `smtpmesh status` shows it.")
+        click.echo("The service is running and starts at boot. Check it with `smtpmesh status`.")
     else:
         click.echo(
             f"systemd does not run here. Next, as the user smtpmesh:\n  {_run_command(system_service.CONFIGURATION)}"

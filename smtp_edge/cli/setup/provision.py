@@ -1,4 +1,4 @@
-"""The commands that need the cluster's authority (ca.key): `init`, `workers`, `renew`, `revoke`."""
+"""The commands that need the key of the cluster's certificate authority: `init`, `workers`, `renew`, `revoke`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
 @click.option(
     "--system",
     is_flag=True,
-    help="Instead of FOLDER: a service of this machine, in /etc/smtpmesh and /var/lib/smtpmesh.",
+    help="Set up a system service in /etc/smtpmesh and /var/lib/smtpmesh instead of FOLDER.",
 )
-@click.option("--name", help="The node's name. [default: the folder's name; with --system, the machine's]")
+@click.option("--name", help="The node's name. [default: the folder's name; with --system, the machine's name]")
 @click.option("--cluster", help="Name of the new cluster. [default: mesh]")
 @click.option(
     "--address", default="127.0.0.1", show_default=True, help="IP address of this machine on which the node listens."
@@ -28,7 +28,7 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
     "parent",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     help="Join the cluster of the node in this folder, which must hold ca.key, instead of creating a new cluster. Its "
-    "smart hosts and routes are taken over.",
+    "smart hosts and routes are copied.",
 )
 @click.option(
     "--workers",
@@ -42,7 +42,7 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
     "smart_hosts",
     multiple=True,
     metavar="HOST[:PORT]",
-    help="Send all mail there; repeat to share it among several. With --system, start the node too.",
+    help="Send all mail to this smart host. Repeat to balance among several. With --system, also starts the node.",
 )
 def init(
     folder: Path | None,
@@ -54,9 +54,9 @@ def init(
     workers: int,
     smart_hosts: tuple[str, ...],
 ) -> None:
-    """Create a node: its keys, certificates and node.toml.
+    """Create the keys, certificates and node.toml of a new node.
 
-    They are written to FOLDER, and the commands to run next are shown. Existing files are never overwritten.
+    Writes the files to FOLDER and shows the commands to run next. Existing files are never overwritten.
     """
     from datetime import UTC, datetime
 
@@ -91,7 +91,7 @@ def init(
         click.echo("Let others join with `smtpmesh invite`.")
         return
     click.echo(f"{folder} is ready. Next:")
-    for step in [*(f"bring {file} from {parent} into {folder}" for file in files), *steps]:
+    for step in [*(f"copy {file} from {parent} into {folder}" for file in files), *steps]:
         click.echo(f"  {step}")
     if parent is None:
         click.echo(f"{folder / 'ca.key'} admits new nodes to the cluster: keep it safe. Running nodes do not need it.")
@@ -114,7 +114,7 @@ AUTHORITY = click.option(
     default=825,
     show_default=True,
     type=click.IntRange(1, 3650),
-    help="How long the new certificate is valid.",
+    help="How many days the new certificate is valid.",
 )
 def renew(folder: Path, parent: Path, days: int) -> None:
     """Renew the cluster certificate of the node in FOLDER.
@@ -145,10 +145,10 @@ def renew(folder: Path, parent: Path, days: int) -> None:
     help="Folder that holds ca.key. [default: the folder of the configuration]",
 )
 def workers(count: int, config: Path, parent: Path | None) -> None:
-    """Let a node run in N processes, to use N processor cores.
+    """Configure a node to use N processes and processor cores.
 
-    Issues the certificates that are missing and writes `workers = N` into node.toml; the node uses it after a restart.
-    With fewer workers than before, the surplus ones deliver their mail after the restart, and end.
+    Issues any missing certificates and writes `workers = N` into node.toml. The change takes effect after a restart. If
+    you reduce the number, the extra workers deliver their remaining mail after the restart and then exit.
     """
     from datetime import UTC, datetime
 
@@ -173,11 +173,12 @@ def workers(count: int, config: Path, parent: Path | None) -> None:
     type=click.Path(path_type=Path, dir_okay=False),
     help="File to write. [default: NODE_ID.revoked]",
 )
-@click.option("--reason", default="", help="Why, for people: one line, at most 200 characters.")
+@click.option("--reason", default="", help="A note on why the node is revoked: one line of at most 200 characters.")
 def revoke(node: str, parent: Path, output: Path | None, reason: str) -> None:
-    """Exclude a node from its cluster for good.
+    """Exclude a node permanently by revoking its certificate.
 
-    Writes a file that every other node needs. It cannot be undone: the machine has to be set up again as a new node.
+    Writes a revocation file that the other nodes need. This cannot be undone: to return, the machine must be set up as
+    a new node.
     """
     from datetime import UTC, datetime
 

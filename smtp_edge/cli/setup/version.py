@@ -1,4 +1,4 @@
-"""`version`."""
+"""The `version` command."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Commands that concern the whole machine ask every worker process of the node.
-
-ask_all      one question to all; one answer, or one failure, from each
-show_all     the same, printed one after another
-find_holder  the worker that has a message
-"""
+"""Sends an admin call to every worker process of a node, and prints the answers and failures."""
 
 from __future__ import annotations
 
@@ -19,32 +14,32 @@ from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNRE
 from smtp_edge.cli.shared.endpoints import AdminEndpoint, find_endpoints
 
 ABORTED = "ABORTED"
-"""gRPC's status for what may be tried again."""
+"""The gRPC status of a call that failed but may be retried."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerAnswer:
-    """What one worker answered, or why it did not."""
+    """One worker's answer to an admin call, or the reason why the call failed."""
 
     name: str
     value: Any = None
-    """None: it did not answer, and `trouble` says why."""
+    """The worker's answer. None if the call failed; `trouble` then gives the reason."""
     trouble: str = ""
     code: int = 0
-    """Exit code for this failure."""
+    """The command's exit code if the call failed, or else 0."""
     absent: bool = False
-    """The worker answered that it does not have what was asked about."""
+    """True if the worker answered that it does not have the requested item, such as a message."""
     worker: str = ""
-    """Its name in JSON (`AdminEndpoint.worker`)."""
+    """The worker's name in JSON output (see `AdminEndpoint.worker`)."""
 
 
 def ask_all(config: Path, admin: str | None, ask: Callable[[Any], Any]) -> list[WorkerAnswer]:
-    """Call `ask` with a client of each worker."""
+    """Call `ask` with an admin client for each worker in turn, and return the answers."""
     return [ask_one(endpoint, ask) for endpoint in find_endpoints(config, admin)]
 
 
 def ask_one(endpoint: AdminEndpoint, ask: Callable[[Any], Any]) -> WorkerAnswer:
-    """Call `ask` with a client; errors are part of the answer."""
+    """Call `ask` with an admin client for `endpoint`. A failed call is returned as an answer, not raised."""
     from smtp_edge.admin.client import NOT_FOUND, CallError, UnreachableError
 
     def fail(error: Exception, code: int, *, absent: bool = False) -> WorkerAnswer:
@@ -71,13 +66,13 @@ def show_all(
     *,
     headings: bool = True,
 ) -> None:
-    """Make one call to each worker and print the answers. `headings`: put the worker's name above each."""
+    """Make one admin call to each worker and print the answers, under the workers' names if `headings` is true."""
     answers = ask_all(config, admin, lambda client: client.call(method, request))
     show_answers(answers, as_json, render, headings=headings)
 
 
 def show_answers(answers: list[WorkerAnswer], as_json: bool, render: Renderer, *, headings: bool = True) -> None:
-    """Print the answers, then the failures; if there are failures, the process ends."""
+    """Print the workers' answers and then their failures. Exit if there is a failure."""
     good = [answer for answer in answers if answer.value is not None]
     if as_json:
         if good or len(answers) > 1:
@@ -94,7 +89,7 @@ def show_answers(answers: list[WorkerAnswer], as_json: bool, render: Renderer, *
 
 
 def exit_on_failure(answers: list[WorkerAnswer]) -> None:
-    """If workers did not answer, print why and end the process."""
+    """Print the reasons and exit with the highest of their codes if any of the calls failed."""
     failed = [answer for answer in answers if answer.trouble]
     for answer in failed:
         click.echo(f"smtpmesh: {answer.trouble}", err=True)
@@ -105,13 +100,13 @@ def exit_on_failure(answers: list[WorkerAnswer]) -> None:
 def show_found(
     config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], render: Renderer
 ) -> None:
-    """Print the answer of the worker that has what is asked for."""
+    """Find the worker that has the requested item, such as a message, and print its answer."""
     answer = find_holder(config, admin, method, request)[1]
     click.echo(to_json(answer) if as_json else render(answer))
 
 
 def find_holder(config: Path, admin: str | None, method: str, request: dict[str, Any]) -> tuple[AdminEndpoint, Any]:
-    """The worker that has what is asked for, and its answer; if none has it, the process ends."""
+    """Return the endpoint and answer of the first worker that has the requested item. Exit if no worker has it."""
     endpoints, answers = find_endpoints(config, admin), []
     for endpoint in endpoints:
         answers.append(ask_one(endpoint, lambda client: client.call(method, request)))
@@ -123,7 +118,7 @@ def find_holder(config: Path, admin: str | None, method: str, request: dict[str,
 
 
 def drop_absent(answers: list[WorkerAnswer]) -> list[WorkerAnswer]:
-    """Without the workers that do not have what was asked about; if that is all of them, one answer stays."""
+    """Remove the "not found" answers. If no other answer remains, keep the first, without the worker's name."""
     others = [answer for answer in answers if not answer.absent]
     first = answers[0]
     return others or [replace(first, trouble=first.trouble.removeprefix(f"{first.name}: "))]

@@ -1,4 +1,4 @@
-"""What the commands of `smtpmesh` share: options, exit codes, reading a configuration."""
+"""Options, exit codes, configuration loading and JSON output that the commands of `smtpmesh` share."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ UNITS_S = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd]?)")
 
 Renderer = Callable[[Any], str]
-"""Turns an answer of the admin service into text."""
+"""A function that formats an answer of the admin service as text."""
 
 SYSTEM_CONFIG = Path("/etc/smtpmesh/node.toml")
-"""Of the node that is a service of this machine."""
+"""The configuration file of a node that runs as a system service."""
 
 
 def find_config() -> Path:
-    """The configuration where no option names one."""
+    """Return the default configuration file: ./node.toml, or `SYSTEM_CONFIG` if only that one exists."""
     here = Path("node.toml")
     return SYSTEM_CONFIG if not here.exists() and SYSTEM_CONFIG.exists() else here
 
@@ -45,7 +45,7 @@ CONFIG = click.option(
     help="The node's configuration. [env SMTPMESH_CONFIG]",
 )
 WORKER_KEY = "smtp_edge.cli.worker"
-"""Where click's context of a command keeps the value of --worker."""
+"""The key in click's `Context.meta` under which the value of --worker is kept."""
 
 
 def _note_worker(context: click.Context, _option: click.Parameter, number: int | None) -> None:
@@ -70,7 +70,7 @@ _WORKER = click.option(
 
 
 def ADMIN(command: Callable[..., None]) -> Callable[..., None]:
-    """The options that say which process is asked."""
+    """Add the options --admin and --worker, which choose the process that a command talks to."""
     return _ADMIN(_WORKER(command))
 
 
@@ -78,12 +78,12 @@ JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead 
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]
-    """`90s`, `30m`, `2h`, `1d`; a number alone is seconds."""
+    """A parameter type for durations such as `90s`, `30m`, `2h` or `1d`. A plain number means seconds."""
 
     name = "DURATION"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """The duration in seconds."""
+        """Convert a duration to seconds. It must be greater than zero."""
         if isinstance(value, float):
             return value
         match = _DURATION.fullmatch(str(value))
@@ -94,7 +94,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
 
 
 def load_settings(config: Path, *, warn: bool = True) -> Any:
-    """The settings for running a node: the files that they name are checked, too. A mistake ends the process."""
+    """Load the settings for running a node, and check the files that they name. Exit with 78 on a mistake."""
     from smtp_edge.config.load import ConfigurationError, load_configuration
 
     try:
@@ -107,7 +107,7 @@ def load_settings(config: Path, *, warn: bool = True) -> Any:
 
 
 def load_for_reading(config: Path) -> Any:
-    """The settings without a look at the files that they name, which this user may not be allowed to read."""
+    """Load the settings without checking the files that they name, which this user may be unable to read."""
     from smtp_edge.config.load import ConfigurationError, load_configuration
 
     try:
@@ -117,7 +117,7 @@ def load_for_reading(config: Path) -> Any:
 
 
 def fail(text: str, code: int) -> NoReturn:
-    """Print why on standard error, and end the process with this exit code."""
+    """Print `text` on standard error and exit with `code`."""
     for line in text.splitlines():
         click.echo(f"smtpmesh: {line}", err=True)
     sys.exit(code)
@@ -125,7 +125,7 @@ def fail(text: str, code: int) -> NoReturn:
 
 @contextlib.contextmanager
 def warnings_only() -> Iterator[None]:
-    """For commands that run parts of a node: of their log only warnings and errors are shown, on standard error."""
+    """Limit the log to warnings and errors, on standard error, while a command runs parts of a node."""
     import structlog
 
     before = structlog.get_config()
@@ -138,13 +138,15 @@ def warnings_only() -> Iterator[None]:
 
 
 def to_json(answer: Message) -> str:
-    """One answer, indented."""
+    """Format an answer of the admin service as indented JSON, with the field names of the API."""
     return json.dumps(_to_dict(answer), indent=2, ensure_ascii=False)
 
 
 def to_json_of(answers: Mapping[str, Message], *, alone: bool) -> str:
-    """The answers of a node's workers by their names. `alone`: only one, whose fields stand outside as well;
-    without a name nowhere else.
+    """Format the answers of a node's workers as JSON, by worker name under the key `workers`.
+
+    Set `alone` if only one worker was asked: its fields then also appear at the top level. If that worker's name is
+    empty, the key `workers` is left out.
     """
     workers = {name: _to_dict(answer) for name, answer in answers.items()}
     whole = {**next(iter(workers.values()))} if alone else {}
@@ -152,12 +154,12 @@ def to_json_of(answers: Mapping[str, Message], *, alone: bool) -> str:
 
 
 def to_json_object(values: Mapping[str, Any]) -> str:
-    """Any values, indented."""
+    """Format a mapping as indented JSON."""
     return json.dumps(values, indent=2, ensure_ascii=False)
 
 
 def to_json_line(answer: Message) -> str:
-    """One answer without line breaks."""
+    """Format an answer of the admin service as one line of JSON."""
     return json.dumps(_to_dict(answer), ensure_ascii=False)
 
 

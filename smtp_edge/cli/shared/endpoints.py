@@ -1,4 +1,9 @@
-"""Which processes of a node a command asks, and where their admin services are."""
+"""Finds the admin services of a node's processes, and connects to them.
+
+A mistake in node.toml stops a node from starting or reloading, but commands must still reach the running node. So this
+module reads only the few keys that locate the node, even from a file that is not valid TOML. That is also quick, which
+matters because monitoring calls `smtpmesh health` often.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ _ANY_HEADING = re.compile(r"\s*\[[^=]*\]\s*(#.*)?")
 
 @dataclass(frozen=True, slots=True)
 class ClusterFiles:
-    """The files of [cluster] that a connection to another machine needs."""
+    """The certificate and key files of [cluster] that are needed to connect to another machine."""
 
     ca: Path
     certificate: Path
@@ -42,7 +47,7 @@ class ClusterFiles:
 
 @dataclass(frozen=True, slots=True)
 class NodeLocation:
-    """The settings by which a node's processes are found."""
+    """The settings that are needed to reach the processes of a node."""
 
     name: str
     data_dir: Path
@@ -51,25 +56,25 @@ class NodeLocation:
     cluster: ClusterFiles
 
     def name_of(self, number: int) -> str:
-        """The name of a worker."""
+        """Return the name of worker `number`. The only worker of a node has the node's own name."""
         return self.name if number == self.workers == 1 else f"{self.name}-{number}"
 
     def admin_of(self, number: int) -> str:
-        """The admin address of a worker, as seen from this machine. ValueError if there is none to dial."""
+        """Return a worker's admin address as seen from this machine. Raises ValueError if admin.listen is unusable."""
         if self.admin_listen.startswith(UNIX):
             path = Path(self.admin_listen.removeprefix(UNIX))
-            if path.is_absolute() or ".." in path.parts:  # outside of data_dir: the name of the socket has the number
+            if path.is_absolute() or ".." in path.parts:  # outside data_dir, so number the socket's name
                 return f"{UNIX}{number_file(self.data_dir / path, number)}"
             return f"{UNIX}{worker_folder(self.data_dir, number) / path}"
         return str(Endpoint.parse(move_port(self.admin_listen, number - 1)).dialled_locally())
 
     def cluster_of(self, number: int) -> ClusterFiles:
-        """The certificate of a worker."""
+        """Return the certificate and key files of worker `number`."""
         files = self.cluster
         return ClusterFiles(files.ca, number_file(files.certificate, number), number_file(files.key, number))
 
     def list_workers(self) -> Iterator[int]:
-        """The numbers of all workers, and of removed ones that still deliver their mail."""
+        """Yield the numbers of all configured workers, and of removed workers that still have mail to deliver."""
         yield from range(1, self.workers + 1)
         removed = {number: folder for number, folder in find_folders(self.data_dir).items() if number > self.workers}
         if removed:
@@ -79,7 +84,10 @@ class NodeLocation:
 
 
 def read_location(config: Path) -> NodeLocation:
-    """Keys that are missing or wrong have their defaults. OSError if the file cannot be read."""
+    """Read a node's location from its configuration file. Missing or invalid keys get their defaults.
+
+    Raises OSError if the file cannot be read.
+    """
     try:
         sections = _read_sections(read_text(config))
     except TextFileError:
@@ -106,7 +114,7 @@ def read_location(config: Path) -> NodeLocation:
 
 
 def _read_sections(text: str) -> dict[str, Any]:
-    """The tables of a TOML file; of one with errors, the keys that stand on a valid line of their own."""
+    """Parse TOML text. If it has errors, return the keys from the lines that are valid on their own."""
     with suppress(tomllib.TOMLDecodeError):
         return tomllib.loads(text)
     found: dict[str, Any] = {}
@@ -123,31 +131,34 @@ def _read_sections(text: str) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class AdminEndpoint:
-    """The admin service of one process."""
+    """The address and credentials of one process's admin service."""
 
     name: str
-    """The worker's name; empty for a node of one process, or where `--admin` names the address."""
+    """The worker's name in text output. Empty if the command talks to only one process."""
     address: str
     worker: str
-    """The worker's name in JSON, also of an only one; empty where `--admin` or `--worker` names one."""
+    """The worker's name in JSON output. Empty if `--admin` or `--worker` selected the process."""
     cluster: ClusterFiles | None = None
-    """The certificates, for addresses that demand a certificate; else None."""
+    """The certificate files to connect with, or None if the address needs no certificate."""
 
     def open(self) -> Any:
-        """A client. CallError, UnreachableError."""
+        """Return a client for this admin service. Raises CallError or UnreachableError."""
         from smtp_edge.admin.client import AdminClient
 
         return AdminClient(self.address, self.cluster)
 
 
 def open_client(config: Path, admin: str | None, *, hint: str = "--admin") -> Any:
-    """A client of the first process. CallError, UnreachableError. `hint`: the option that gave the address."""
+    """Return an admin client for the node's first process. Raises CallError or UnreachableError.
+
+    `hint` is the option that supplied `admin`, for use in error messages.
+    """
     return find_endpoints(config, admin, hint=hint)[0].open()
 
 
 @contextmanager
 def connect(endpoint: AdminEndpoint) -> Iterator[Any]:
-    """A client; its errors end the process."""
+    """Provide an admin client for `endpoint`. If a call fails, print the error and exit."""
     from smtp_edge.admin.client import CallError, UnreachableError
 
     try:
@@ -162,7 +173,7 @@ def connect(endpoint: AdminEndpoint) -> Iterator[Any]:
 def show(
     config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], render: Renderer
 ) -> None:
-    """Make one call and print its answer; an error ends the process."""
+    """Make one admin call to the node's first process and print the answer. Exit if the call fails."""
     from smtp_edge.admin.client import CallError, UnreachableError
 
     try:
@@ -176,7 +187,7 @@ def show(
 
 
 def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") -> list[AdminEndpoint]:
-    """All processes of the node in their order, or the one that `--worker` or `--admin` names."""
+    """Return the endpoints of all the node's processes in order, or only the one that `--worker` or `--admin` names."""
     context = click.get_current_context(silent=True)
     chosen = context.meta.get(WORKER_KEY) if context is not None else None
     if admin is None:
@@ -189,7 +200,7 @@ def find_endpoints(config: Path, admin: str | None, *, hint: str = "--admin") ->
 
 
 def locate(config: Path) -> NodeLocation:
-    """Where the node of a configuration is; a file that cannot be read ends the process."""
+    """Return the location of the node that `config` describes. Exit with 78 if the file cannot be read."""
     try:
         return read_location(config)
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Building blocks of what commands print: tables, amounts and lists of names."""
+"""Formats tables, amounts and lists of addresses for the output of commands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ PAIR_WIDTH = 13
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Columns as wide as their widest cell."""
+    """Format a table in which each column is as wide as its widest cell."""
     cells = [[str(cell) for cell in row] for row in (head, *rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(head))]
     return "\n".join(
@@ -17,7 +17,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def pairs(rows: Sequence[tuple[str, str]]) -> str:
-    """Names and values, one on each line."""
+    """Format names and values in two columns, one pair per line."""
     return "\n".join(f"{name:<{PAIR_WIDTH}}{value}" for name, value in rows)
 
 
@@ -32,7 +32,7 @@ def latency(latency_s: float | None) -> str:
 
 
 def duration(seconds: float) -> str:
-    """A duration in the unit that fits: `45 s`, `12 min`, `3.5 h`, `4.0 d`."""
+    """Format a duration in a suitable unit: `45 s`, `12 min`, `3.5 h`, `4.0 d`."""
     if seconds < 90:
         return f"{seconds:.0f} s"
     if seconds < 5400:
@@ -48,12 +48,12 @@ def size(size_bytes: int) -> str:
 
 
 def count_of(number: int, noun: str, plural: str = "") -> str:
-    """`1 link`, `2 links`."""
+    """Format a number with the singular or plural of a noun: `1 link`, `2 links`."""
     return f"{number} {noun}" if number == 1 else f"{number} {plural or noun + 's'}"
 
 
 def shorten(addresses: Sequence[str], count: int = 0) -> str:
-    """The first of some addresses, and how many more. `count`: of all, if they are not all named."""
+    """Format a list of addresses as "FIRST and N more". `count` is the total if `addresses` is incomplete."""
     count = max(count, len(addresses))
     more = f" and {count - 1} more" if count > 1 else ""
     return f"{addresses[0]}{more}" if addresses else "-"

@@ -1,4 +1,4 @@
-"""The commands about the other nodes: `nodes`, `gossip stats`, `monitor`."""
+"""The commands that show the cluster's nodes and events (`nodes`, `gossip stats`, `monitor`), and their tables."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from smtp_edge.cli.shared.endpoints import open_client, show
 from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table
 
 ROOT_SHOWN = 8
-"""Digits shown of a database's digest: enough to see that two differ."""
+"""The number of digits shown of a gossip database's digest, which is enough to see that two digests differ."""
 ID_SHOWN = 8
 NAMES_SHOWN = 3
 KIND_WIDTH = 18
-"""Of an event's kind; the longest is as long."""
+"""The width of the column for an event's kind. It fits the longest kind."""
 NAME_WIDTH = 12
-"""Of an event's node. Events are printed one by one, so a longer name shifts its own line."""
+"""The width of the column for an event's node. A longer name shifts the rest of its own line."""
 
 
 @click.command()
@@ -38,7 +38,7 @@ def nodes(config: Path, admin: str | None, as_json: bool, wide: bool) -> None:
 
 @click.group()
 def gossip() -> None:
-    """Show statistics of gossip, by which nodes find each other."""
+    """Inspect gossip, by which nodes find each other."""
 
 
 @gossip.command("stats")
@@ -46,7 +46,7 @@ def gossip() -> None:
 @ADMIN
 @JSON
 def gossip_stats(config: Path, admin: str | None, as_json: bool) -> None:
-    """Show this node's gossip in numbers: the state now, and counters since the start."""
+    """Show this node's current gossip state, and its counters since it started."""
     show(config, admin, as_json, "GetGossipStats", {}, show_gossip_stats)
 
 
@@ -61,7 +61,7 @@ def gossip_stats(config: Path, admin: str | None, as_json: bool) -> None:
 def monitor(config: Path, admin: str | None, as_json: bool, kinds: tuple[str, ...], recent: int) -> None:
     """Watch events as they happen, until Ctrl-C.
 
-    Nodes that join, fail, return or are refused; overload; and what operators order.
+    Events include nodes that join, fail, return or are refused, overload, and operator commands such as drains.
     """
     from smtp_edge.admin.client import CallError, UnreachableError
 
@@ -80,7 +80,7 @@ def monitor(config: Path, admin: str | None, as_json: bool, kinds: tuple[str, ..
 
 @contextmanager
 def _ended_by_ctrl_c() -> Iterator[None]:
-    """Ctrl-C ends the process at once: a KeyboardInterrupt inside a callback of gRPC would be lost."""
+    """Make Ctrl-C end the process at once, because a KeyboardInterrupt inside a gRPC callback would be lost."""
 
     def leave(_number: int, _frame: object) -> None:
         with suppress(RuntimeError, OSError):  # a line is being written, or the reader of a pipe has ended
@@ -95,16 +95,16 @@ def _ended_by_ctrl_c() -> Iterator[None]:
 
 
 def _report_start(name: str) -> None:
-    click.echo(f"watching {name}; Ctrl-C ends", err=True)
+    click.echo(f"watching {name}; press Ctrl-C to stop", err=True)
 
 
 def show_nodes(answer: Any) -> str:
-    """Fits into 120 columns while names are short."""
+    """Format the cluster's nodes as a table, which fits into 120 columns if the names are short."""
     return _show_nodes(answer, (), [() for _ in answer.nodes])
 
 
 def show_nodes_wide(answer: Any) -> str:
-    """The same with ids, zones, tags and addresses."""
+    """Format the cluster's nodes as a table with extra columns for ids, zones, tags and addresses."""
     more = [
         (node.node_id, node.zone, ",".join(node.tags) or "-", node.gossip_address, node.mesh_address)
         for node in answer.nodes
@@ -139,7 +139,7 @@ def _show_nodes(answer: Any, more_head: Sequence[str], more: Sequence[Sequence[s
 
 
 def show_gossip_stats(answer: Any) -> str:
-    """The state now, then counters since the start, the most frequent first."""
+    """Format the current gossip state and the counters since the start, with the largest counts first."""
     sent, received = sum(answer.frames_sent.values()), sum(answer.frames_received.values())
     kinds = sorted(
         {*answer.frames_sent, *answer.frames_received}, key=lambda kind: (-answer.frames_sent.get(kind, 0), kind)
@@ -177,7 +177,7 @@ def show_gossip_stats(answer: Any) -> str:
 
 
 def show_event(answer: Any) -> str:
-    """One line, after a notice if events were lost."""
+    """Format an event as one line. If earlier events were missed, a line before it says how many."""
     lost = f"({count_of(answer.lost, 'event')} missed: they were read too slowly)\n" if answer.lost else ""
     through = f"through {_name(answer.peer)}" if answer.HasField("peer") else ""
     words = "  ".join(word for word in (answer.text, through) if word)
@@ -185,7 +185,7 @@ def show_event(answer: Any) -> str:
 
 
 def _list_counts(head: str, counts: Mapping[str, int]) -> str:
-    """Counts by name, the largest first."""
+    """Format named counts under a heading, with the largest first."""
     if not counts:
         return f"{head}: none"
     width = max(len(name) for name in counts)
@@ -194,14 +194,14 @@ def _list_counts(head: str, counts: Mapping[str, int]) -> str:
 
 
 def _round_trip(round_trip_s: float | None) -> str:
-    """With a decimal, as within a machine or a rack it is less than a millisecond."""
+    """Format a round-trip time. Short times get a decimal, because they are often less than a millisecond."""
     return (
         f"{round_trip_s * 1000:.1f} ms" if round_trip_s is not None and round_trip_s < 0.01 else latency(round_trip_s)
     )
 
 
 def _note(node: Any) -> str:
-    """What is unusual about a node; most have nothing, so it gets no column."""
+    """Describe what is unusual about a node, or return an empty string. Notes are too rare to get a column."""
     words = [word.replace("_", " ") for word in ("draining", "overloaded", "no_transit") if getattr(node, word)]
     if node.duplicate_reporters:
         words.insert(0, "two machines use its key")
@@ -227,7 +227,7 @@ def _name(node: Any) -> str:
 
 
 def _names(nodes: Sequence[Any]) -> str:
-    """Up to `NAMES_SHOWN` of them."""
+    """Format the names of up to `NAMES_SHOWN` nodes, and the number of the remaining ones."""
     shown = [_name(node) for node in nodes[:NAMES_SHOWN]]
     more = f" and {len(nodes) - NAMES_SHOWN} more" if len(nodes) > NAMES_SHOWN else ""
     return f"{', '.join(shown)}{more}" if shown else "-"

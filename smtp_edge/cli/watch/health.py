@@ -1,4 +1,4 @@
-"""`health`: one line and an exit code for monitoring plugins: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN."""
+"""The `health` command, a monitoring plugin that exits with 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN)."""
 
 from __future__ import annotations
 
@@ -20,10 +20,24 @@ QUESTIONS: dict[str, dict[str, Any]] = {"GetStatus": {}, "GetQueue": {"limit": 1
 
 
 @click.command("health")
-@click.option("--warn-waiting", type=click.IntRange(0), metavar="COUNT", help="Warn when so many deliveries wait.")
-@click.option("--crit-waiting", type=click.IntRange(0), metavar="COUNT")
-@click.option("--warn-oldest", type=Duration(), help="Warn when the oldest delivery is as old: 30m, 4h.")
-@click.option("--crit-oldest", type=Duration())
+@click.option(
+    "--warn-waiting",
+    type=click.IntRange(0),
+    metavar="COUNT",
+    help="Report WARNING when at least this many deliveries wait.",
+)
+@click.option(
+    "--crit-waiting",
+    type=click.IntRange(0),
+    metavar="COUNT",
+    help="Report CRITICAL when at least this many deliveries wait.",
+)
+@click.option(
+    "--warn-oldest", type=Duration(), help="Report WARNING when the oldest delivery reaches this age (30m, 4h)."
+)
+@click.option(
+    "--crit-oldest", type=Duration(), help="Report CRITICAL when the oldest delivery reaches this age (30m, 4h)."
+)
 @CONFIG
 @ADMIN
 @JSON
@@ -36,10 +50,14 @@ def health(
     admin: str | None,
     as_json: bool,
 ) -> None:
-    """Check the node and print one line with performance data. Exits with 0, 1, 2 or 3, as monitoring plugins do."""
+    """Check the node's health, as a Nagios plugin does.
+
+    Prints one line with the status and performance data. The exit code is 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3
+    (UNKNOWN).
+    """
     try:
         asked = ask_all(config, admin, _ask)
-    except SystemExit:  # the configuration was refused, and why has been said
+    except SystemExit:  # the configuration was refused, and the reason has been printed
         sys.exit(UNKNOWN)
     bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
     found = [finding for answer in asked for finding in judge_worker(answer, bounds)]

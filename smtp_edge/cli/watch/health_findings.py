@@ -1,10 +1,11 @@
-"""Finds what is wrong with a node in its answers to admin calls, and computes figures for monitoring. Pure.
+"""Finds a node's problems in its answers to admin calls, and computes figures for monitoring. It does no I/O.
 
-critical    the node does not answer or takes no mail; its disk fails; mail waits that no next hop can take;
-            two machines use one key; a certificate is about to end
-warning     a node or an exit is down; little headroom; damaged mail; a drain; a refused reload; a certificate ends soon
+critical    the node does not answer or accepts no mail; its disk fails; mail waits that no next hop can take;
+            two machines use one key; a certificate is about to expire
+warning     a node or an exit is down; headroom is low; mail is damaged; the node is draining; a reload was refused;
+            a certificate expires soon
 either      a part of the node reports a problem (`runtime.problems`), and chooses the level
-unknown     this command could not ask: no configuration, not permitted
+unknown     the command could not ask the node, because the configuration or a permission is missing
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ CLOSED_VERDICTS = ("edge-down", "policy", "no-path", "no-transit", "draining", "
 ELSEWHERE_VERDICTS = ("policy", "pinned-elsewhere")
 """Verdicts which mean that a class does not use a next hop, whatever the hop's state is."""
 UNROUTABLE = "unroutable:"
-"""The class of waiting mail that no [[route]] accepts any more."""
+"""The prefix of the class id for waiting mail that no [[route]] accepts any more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is not as it should be."""
+    """One problem that the health check found, with its severity."""
 
     level: int
     text: str
@@ -45,7 +46,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Limits for warnings and critical findings; None = no limit."""
+    """The thresholds for the number and age of waiting deliveries. None means that there is no threshold."""
 
     waiting_warning: int | None
     waiting_critical: int | None
@@ -59,7 +60,7 @@ def judge_worker(answer: WorkerAnswer, bounds: Bounds) -> Iterator[Finding]:
     A worker that does not answer is a fault of the whole node.
     """
     if answer.value is None:
-        critical = answer.code in (EXIT_UNREACHABLE, EXIT_TRY_AGAIN)  # to try again: its queue cannot be read now
+        critical = answer.code in (EXIT_UNREACHABLE, EXIT_TRY_AGAIN)  # try again: the queue is unreadable
         yield Finding(CRITICAL if critical else UNKNOWN, answer.trouble)
         return
     for finding in find_all(answer.value, bounds):
@@ -124,7 +125,7 @@ def _judge_queue(queue: Any, bounds: Bounds) -> Iterator[Finding]:
         held = min(queue.restored.held, queue.held)
         yield Finding(WARNING, f"{held} held since a backup was restored (`smtpmesh queue --state held`)")
     yield from _compare(waiting, bounds.waiting_warning, bounds.waiting_critical, f"{waiting} deliveries wait")
-    text = f"the oldest delivery waits for {oldest_s / 60:.0f} min"
+    text = f"the oldest delivery has waited for {oldest_s / 60:.0f} min"
     yield from _compare(oldest_s, bounds.oldest_warning_s, bounds.oldest_critical_s, text)
 
 
@@ -156,15 +157,15 @@ def _judge_routes(answer: Any, waiting: Mapping[str, int]) -> Iterator[Finding]:
 
 
 def has_way_out(route: Any) -> bool:
-    """Return True if a next hop may accept mail of the class, now or when it has a free slot.
+    """Return True if a next hop may accept mail of the route's class, now or when it has a free slot.
 
-    The route's current decision cannot tell this: it stops being a hold whenever a dead host is being retried.
+    The route's current decision cannot show this, because it changes from "hold" whenever a dead host is retried.
     """
     return any(hop.state in OPEN_STATES and hop.verdict not in CLOSED_VERDICTS for hop in route.next_hops)
 
 
 def measure_all(workers: list[dict[str, Any]]) -> dict[str, float]:
-    """Combine the performance data of all workers. Counts are added; the values in `WORST` take the worst worker's."""
+    """Combine the performance data of all workers. Counts are added, and `WORST` combines the other values."""
     measured = [measure(answers) for answers in workers]
     joined = dict(measured[0]) if measured else {}
     for more in measured[1:]:

@@ -1,4 +1,4 @@
-"""The commands that show where mail goes, `routes`, `links`, `explain` and `what-if`, and their tables."""
+"""The commands that show where mail goes (`routes`, `links`, `explain`, `what-if`), and their tables."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 @ADMIN
 @JSON
 def routes(class_id: str, graph_format: str | None, config: Path, admin: str | None, as_json: bool) -> None:
-    """Show the routing table: every next hop, and why it is used or not.
+    """Show the routing table, with reasons for each next hop.
 
-    A class is all mail that can take the same exits: a [[route]] of the configuration, or one domain (mx:DOMAIN) that
-    is delivered directly.
+    A class is all mail that can use the same exits. It is either a [[route]] of the configuration, or one domain
+    (mx:DOMAIN) whose mail is delivered directly to its MX hosts.
     """
     if graph_format is None:
         show(config, admin, as_json, "GetRoutes", {"class_id": class_id}, show_routes)
@@ -43,20 +43,23 @@ def routes(class_id: str, graph_format: str | None, config: Path, admin: str | N
 @ADMIN
 @JSON
 def links(config: Path, admin: str | None, as_json: bool) -> None:
-    """Show the links of all nodes, as each node measured its own."""
+    """Show the measured quality of every node's links."""
     show(config, admin, as_json, "ListLinks", {}, show_links)
 
 
 @click.command()
 @click.argument("address")
 @click.option(
-    "--trace", multiple=True, metavar="NODE", help="A relay that the message has passed already. Repeat in order."
+    "--trace",
+    multiple=True,
+    metavar="NODE",
+    help="A relay that the message has already passed through. Repeat for each relay, in order.",
 )
 @click.option(
     "--size", default=0, type=click.IntRange(0), metavar="BYTES", help="Size of the message; some exits have limits."
 )
 @click.option("--from", "sender", default="", metavar="SENDER", help="Sender of the message; some routes depend on it.")
-@click.option("--user", default="", metavar="USER", help="User who submits it; some routes depend on it.")
+@click.option("--user", default="", metavar="USER", help="User who submits the message; some routes depend on it.")
 @CONFIG
 @ADMIN
 @JSON
@@ -70,7 +73,7 @@ def explain(
     admin: str | None,
     as_json: bool,
 ) -> None:
-    """Show where mail for ADDRESS would go now, and why not elsewhere."""
+    """Show where mail for ADDRESS would go now, and why."""
     request = {"address": address, "trace": list(trace), "size_bytes": size, "sender": sender, "user": user}
     show(config, admin, as_json, "Explain", request, show_explanation)
 
@@ -78,14 +81,19 @@ def explain(
 @click.command("what-if")
 @click.option("--down", multiple=True, metavar="NAME", help="A node or smart host that fails. Can be repeated.")
 @click.option(
-    "--slow", multiple=True, type=Slow(), help="A smart host at a part of its speed: s1=0.5. Can be repeated."
+    "--slow",
+    multiple=True,
+    type=Slow(),
+    help="A smart host that slows down: s1=0.5 halves the capacity of s1. Can be repeated.",
 )
-@click.option("--load", type=Rate(), help="Mail that clients submit, like 400/s. [default: as much as now]")
+@click.option(
+    "--load", type=Rate(), help="The rate at which clients submit mail, such as 400/s. [default: the current rate]"
+)
 @click.option(
     "--at",
     multiple=True,
     metavar="NODE",
-    help="Where they submit it. Can be repeated. [default: where they do now; with --load all nodes alike]",
+    help="A node to which clients submit. Can be repeated. [default: as now; with --load, all nodes equally]",
 )
 @click.option("--class", "class_id", default="", metavar="CLASS", help="Only this class of mail.")
 @CONFIG
@@ -103,8 +111,8 @@ def what_if(
 ) -> None:
     """Predict where mail would go if something failed.
 
-    The prediction stands beside what happens now; nothing is changed. Without --load it is about the mail that clients
-    submit now or, if they submit none, about as much as can be delivered.
+    Shows the prediction next to the current state, and changes nothing. Without --load, the prediction uses the rate at
+    which clients submit mail now. If they submit none, it uses the highest rate that can be delivered.
     """
     changes = [{"host": host, "factor": factor} for host, factor in slow]
     request = {
@@ -225,4 +233,4 @@ def _hop_table(hops: Iterable[Any]) -> str:
 
 
 def _footnote(hops: Iterable[Any]) -> list[str]:
-    return ["", "? an assumption: not measured yet"] if any(not hop.capacity_proven for hop in hops) else []
+    return ["", "? assumed capacity, not measured yet"] if any(not hop.capacity_proven for hop in hops) else []

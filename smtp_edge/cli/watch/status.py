@@ -1,4 +1,4 @@
-"""`status`: what a node is and how it is doing."""
+"""The `status` command, which shows the state of a node and can wait until the node is ready."""
 
 from __future__ import annotations
 
@@ -14,24 +14,28 @@ from smtp_edge.cli.watch.status_text import show_status
 
 POLL_S = 0.25
 JOIN_S = 10.0
-"""After its start, for sessions with all neighbours."""
+"""How long after its start a node may take to connect to all its neighbours before it counts as ready anyway."""
 
 
 @click.command()
-@click.option("--wait", is_flag=True, help="Wait until the node accepts mail; exit code 75 if it does not in time.")
-@click.option("--timeout", type=Duration(), default="60s", show_default=True, help="The longest wait.")
+@click.option(
+    "--wait", is_flag=True, help="Wait until the node accepts mail. Exit with 75 if the timeout passes first."
+)
+@click.option(
+    "--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: give up after this long."
+)
 @CONFIG
 @ADMIN
 @JSON
 def status(wait: bool, timeout: float, config: Path, admin: str | None, as_json: bool) -> None:
-    """Show what a node is, where it listens and how much mail it can take."""
+    """Show a node's identity, listeners and free capacity."""
     if wait:
         wait_ready(config, admin, timeout)
     show_all(config, admin, as_json, "GetStatus", {}, show_status, headings=False)
 
 
 def wait_ready(config: Path, admin: str | None, timeout_s: float) -> None:
-    """Return when the node is ready. If it is not in time, report what is missing and end the process with 75."""
+    """Wait until the node is ready. If `timeout_s` passes first, print the reason and exit with 75."""
     deadline = time.monotonic() + timeout_s
     while missing := find_missing(config, admin):
         if time.monotonic() >= deadline:
@@ -40,7 +44,7 @@ def wait_ready(config: Path, admin: str | None, timeout_s: float) -> None:
 
 
 def find_missing(config: Path, admin: str | None) -> str:
-    """Why the node or one of its workers is not ready; empty if all are."""
+    """Return the reason why one of the node's workers is not ready, or an empty string if all are ready."""
     for answer in ask_all(config, admin, _ask):
         if answer.trouble:
             return answer.trouble
@@ -54,9 +58,10 @@ def _ask(client: Any) -> str:
 
 
 def _judge(status: Any, stats: Any) -> str:
-    """The admin service starts last: a node that answers it accepts mail.
+    """Return the reason why a worker is not ready, or an empty string if it is ready.
 
-    Other nodes may be down for long. That is no fault of this one: it only gets `JOIN_S` to find those that run.
+    The admin service starts last, so a worker that answers is already listening for mail. Other nodes may be down for a
+    long time, so missing gossip sessions count only during the first `JOIN_S` seconds.
     """
     if status.room.overloaded:
         return f"it accepts no mail: {status.room.reason}"

@@ -1,4 +1,4 @@
-"""A node's state and the progress of its drain, as text. Pure: messages in, text out."""
+"""Formats a node's status and the progress of its drain as text. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 from smtp_edge.cli.shared.tables import count_of, duration, size
 
-ONE_COPY = "no other relay has all mail that waits here"
+ONE_COPY = "no other relay has a copy of all waiting mail"
 SENDS_NOTHING = "no stored mail is sent: other relays may have taken it over, and too few of them answer"
 
 
 def show_status(answer: Any) -> str:
-    """One line for each fact."""
+    """Format a node's status, with one fact on each line."""
     rows = [
         ("node", f"{answer.name}  {answer.node_id}"),
         ("cluster", answer.cluster_id),
@@ -22,7 +22,7 @@ def show_status(answer: Any) -> str:
         ("relayed", f"{answer.relayed} {'delivery' if answer.relayed == 1 else 'deliveries'}"),
         (
             "repeated",
-            f"{count_of(answer.duplicates_dropped, 'transfer')} of other nodes, recognised and not stored twice",
+            f"{count_of(answer.duplicates_dropped, 'transfer')} from other nodes, recognised and not stored twice",
         ),
         *(("listening", listener) for listener in answer.listeners),
         ("capacity", _capacity(answer.room)),
@@ -36,21 +36,21 @@ def show_status(answer: Any) -> str:
 
 
 def _capacity(room: Any) -> str:
-    """How much more mail the node can take, and what limits it."""
+    """Describe how much more mail the node can accept, and what limits it."""
     words = "accepts no mail" if room.overloaded else f"headroom {room.headroom_permille / 10:.0f} %"
     there = f"{size(room.free_bytes)} of disk free, {size(room.memory_bytes)} of memory in use"
     return f"{words}{f': {room.reason}' if room.reason else ''} ({there})"
 
 
 def _copies_rows(copies: Any) -> list[tuple[str, str]]:
-    """Who has second copies of whose mail."""
+    """Return the status rows that say who keeps copies of this node's mail, and whose copies this node keeps."""
     rows = [("copies", f"at {copies.keeper}" if copies.keeper else f"none: {ONE_COPY}")] if copies.wanted else []
     rows += [("", SENDS_NOTHING)] if copies.asks else []
     return rows + ([("keeps", f"copies of {', '.join(copies.owners)}")] if copies.owners else [])
 
 
 def _configuration_rows(configuration: Any) -> list[tuple[str, str]]:
-    """Since when the settings are in use, and what the last reload could not apply."""
+    """Return the status rows that say when the settings were loaded, and what the last reload could not apply."""
     rows = [("config", f"in use since {configuration.since}")]
     if configuration.needs_restart:
         rows.append(("", f"needs restart: {', '.join(configuration.needs_restart)}"))
@@ -61,7 +61,7 @@ def _configuration_rows(configuration: Any) -> list[tuple[str, str]]:
 
 
 def _order_rows(orders: Any) -> list[tuple[str, str]]:
-    """Drains and pins."""
+    """Return the status rows for the drains and pins that are in effect."""
     rows = [("draining", f"since {orders.drain.at}, by {orders.drain.by}")] if orders.HasField("drain") else []
     rows += [("drained", f"host {item.host} since {item.order.at}, by {item.order.by}") for item in orders.hosts]
     rows += [
@@ -71,7 +71,7 @@ def _order_rows(orders: Any) -> list[tuple[str, str]]:
 
 
 def show_progress(answer: Any) -> str:
-    """The progress of a drain in one line."""
+    """Format the progress of a drain as one line."""
     if answer.done:
         return "drained: no mail is left"
     words = [f"{answer.waiting} waiting ({answer.deferred} deferred)", f"{answer.in_flight} in flight"]
@@ -83,7 +83,7 @@ def show_progress(answer: Any) -> str:
 
 
 def show_left(answer: Any) -> str:
-    """What a drain has not moved yet, and why."""
+    """Format the mail that a drain has not moved yet, with the reasons."""
     lines = [f"class {item.class_id}: {item.waiting} waiting: {item.reason}" for item in answer.classes]
     lines += [f"{answer.held} held by an operator"] if answer.held else []
     lines += [f"{answer.corrupt} damaged: `smtpmesh queue` shows them"] if answer.corrupt else []

@@ -1,4 +1,4 @@
-"""`smtpmesh web`: the live page about the cluster."""
+"""The `web` command, which serves a live status page for the cluster."""
 
 from __future__ import annotations
 
@@ -11,16 +11,21 @@ from smtp_edge.cli.shared.endpoints import find_endpoints, locate
 
 
 @click.command()
-@click.option("--port", default=0, type=click.IntRange(0, 65535), help="Port on loopback. [default: a free one]")
+@click.option(
+    "--port",
+    default=0,
+    type=click.IntRange(0, 65535),
+    help="Loopback port to serve the page on. [default: any free port]",
+)
 @click.option(
     "--admin", "addresses", multiple=True, metavar="ADDRESS", help="An admin service to ask: unix:PATH or HOST:PORT."
 )
 @CONFIG
 def web(port: int, addresses: tuple[str, ...], config: Path) -> None:
-    """Show the cluster on a live page in your browser.
+    """Show a live status page for the cluster in your browser.
 
-    The page is served on loopback only, at an address with a secret token. It shows what mail does now and what needs
-    attention, and can drain relays and smart hosts. Ctrl-C ends it.
+    The page is served on loopback only, at a URL with a secret token. It shows the current mail flow and any problems,
+    and lets you drain relays and smart hosts. Press Ctrl-C to stop.
     """
     from smtp_edge.web.run import WebError, serve_page
 

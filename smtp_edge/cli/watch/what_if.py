@@ -1,4 +1,4 @@
-"""Parameter types of `smtpmesh what-if`, and its answer as tables."""
+"""The parameter types of `smtpmesh what-if`, and the tables that it prints."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from typing import Any
 import click
 
 PER_S = "/s"
-ASSUMED = "Capacities are assumed as nodes have measured them: an exit that was never full may take more."
+ASSUMED = "Capacities are those measured so far: an exit that was never fully loaded may take more."
 
 
 class Rate(click.ParamType):  # type: ignore[type-arg]
-    """`400/s` or `400`: messages a second."""
+    """A parameter type for a rate in messages per second, written as `400/s` or `400`."""
 
     name = "RATE"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """As a number."""
+        """Convert a rate to a positive number of messages per second."""
         text = str(value).removesuffix(PER_S)
         try:
             found = float(text)
         except ValueError:
             found = -1.0
         if not 0 < found < float("inf"):
-            self.fail(f"{value!r} is not a rate; write messages a second, like 400/s", param, ctx)
+            self.fail(f"{value!r} is not a rate; write messages per second, such as 400/s", param, ctx)
         return found
 
 
 class Slow(click.ParamType):  # type: ignore[type-arg]
-    """A smart host and a factor on its capacity: `HOST=FACTOR`."""
+    """A parameter type for a smart host and a factor by which its capacity is multiplied: `HOST=FACTOR`."""
 
     name = "HOST=FACTOR"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, float]:
-        """Host and factor."""
+        """Split `HOST=FACTOR` into the host's name and the factor."""
         host, separator, factor = str(value).partition("=")
         try:
             found = float(factor)
@@ -45,7 +45,7 @@ class Slow(click.ParamType):  # type: ignore[type-arg]
 
 
 def show_what_if(answer: Any) -> str:
-    """Each class now and after the change, side by side."""
+    """Format the mail flow of each class now and after the assumed change, side by side."""
     return "\n\n".join(
         [
             f"messages per second, as {answer.node_name} sees the cluster (database {answer.database_root[:8]})",
@@ -56,7 +56,7 @@ def show_what_if(answer: Any) -> str:
 
 
 def _show_load(answer: Any) -> str:
-    return "Offered is what clients submit now. " if answer.current_load else ""
+    return "The offered load is what clients submit now. " if answer.current_load else ""
 
 
 def _show_class(item: Any) -> str:

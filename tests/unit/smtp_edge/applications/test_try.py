@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from smtp_edge.cli import cli
 from smtp_edge.sinks.engine.bindings import BUILT_IN
 
-NOT_ASKED = "not asked about messages before they are queued; {} handles: {}\n"
+NOT_ASKED = "not called before messages are queued; {} handles: {}\n"
 TABLES = 'tables={{ parts = {{ key = "id", columns = {{ id = "integer" }} }} }}'
 SETTINGS: dict[str, tuple[list[str], str]] = {
     "aliases": (["path=aliases", 'domains=["example.org"]'], "expanded  ann@example.org: bob@example.org\n"),

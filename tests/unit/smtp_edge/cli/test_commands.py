@@ -44,7 +44,7 @@ def test_status_says_who_the_node_is_and_what_it_did(served: Served) -> None:
     assert "running    2 min" in text
     assert "accepted   7 messages" in text
     assert "relayed    1 delivery" in text
-    assert "repeated   0 transfers of other nodes, recognised" in text
+    assert "repeated   0 transfers from other nodes, recognised" in text
     assert "listening  smtp 127.0.0.1:2525" in text
 
 
@@ -58,7 +58,7 @@ def test_routes_shows_every_term_of_every_next_hop(served: Served) -> None:
     assert cells(text, "a")[:3] == ["a", "host", "chosen"]
     assert cells(text, "b")[:3] == ["b", "host", "outranked"]
     assert cells(text, "relay-b")[1] == "peer"
-    assert "? an assumption: not measured yet" in text
+    assert "? assumed capacity, not measured yet" in text
 
 
 def test_routes_shows_the_joint_plan_and_its_shares(served: Served) -> None:

@@ -216,8 +216,8 @@ def test_a_disk_that_fails_is_critical(well: Served) -> None:
         (("--warn-waiting", "2"), 1, "2 deliveries wait"),
         (("--warn-waiting", "1", "--crit-waiting", "2"), 2, "2 deliveries wait"),
         (("--warn-oldest", "3h"), 0, "nothing is amiss"),
-        (("--warn-oldest", "2h"), 1, "the oldest delivery waits for 120 min"),
-        (("--crit-oldest", "30m"), 2, "the oldest delivery waits for 120 min"),
+        (("--warn-oldest", "2h"), 1, "the oldest delivery has waited for 120 min"),
+        (("--crit-oldest", "30m"), 2, "the oldest delivery has waited for 120 min"),
     ],
 )
 def test_what_is_too_much_the_operator_says(well: Served, words: tuple[str, ...], code: int, text: str) -> None:

@@ -109,7 +109,7 @@ def test_a_second_node_sends_mail_where_the_first_does(tmp_path: Path) -> None:
     file.write_text(file.read_text().replace("port = 587", 'port = 587\nuser = "relay"\npassword_file = "smtp.secret"'))
     (tmp_path / "one" / "smtp.secret").write_text("secret")
     result = init(tmp_path / "two", "--from", tmp_path / "one")
-    assert f"bring smtp.secret from {tmp_path}/one into {tmp_path}/two" in result.stdout
+    assert f"copy smtp.secret from {tmp_path}/one into {tmp_path}/two" in result.stdout
     (tmp_path / "two" / "smtp.secret").write_text("secret")
     one, two = settings(tmp_path / "one"), settings(tmp_path / "two")
     assert [host.host for host in two.smart_host] == ["smtp.example.net"]

@@ -376,7 +376,7 @@ def test_reload_says_what_was_applied_and_what_waits(served: Served) -> None:
         "relay-a: applied 2, needs restart: metrics.listen",
         "  limits.hops_max",
         "  route (order)",
-        "2 sessions of clients still use the previous settings",
+        "2 sessions with clients still use the previous settings",
     ]
     assert served.view.reloads == [("sue", False)]
     answer = json.loads(show(served, "reload", "--json"))

@@ -313,7 +313,7 @@ def test_deferred_mail_is_due_after_a_retry(served: Served) -> None:
 
 def test_a_bounce_leaves_a_report_and_a_removal_nothing(served: Served) -> None:
     bounced, removed = put(served).entry.queue_id, put(served).entry.queue_id
-    assert show(served, "queue", "bounce", bounced, "--yes") == "relay-a: 1 delivery returned to their senders\n"
+    assert show(served, "queue", "bounce", bounced, "--yes") == "relay-a: 1 delivery bounced\n"
     assert show(served, "queue", "remove", removed, "--yes") == "relay-a: 1 delivery removed\n"
     waiting = [claim.entry.client for claim in served.run(served.view.store.list())]
     assert waiting == [f"report on {bounced}"]
@@ -330,7 +330,7 @@ def test_many_are_bounced_only_after_a_question_at_a_terminal(served: Served, mo
     assert "bounce 3 deliveries? [y/N]" in no.stderr
     assert len(served.run(served.view.store.list())) == 3
     yes = CliRunner().invoke(cli, words, input="y\n")
-    assert yes.stdout == "relay-a: 3 deliveries returned to their senders\n"
+    assert yes.stdout == "relay-a: 3 deliveries bounced\n"
 
 
 @pytest.mark.slow

@@ -127,7 +127,7 @@ def test_nobody_there_is_told_apart() -> None:
         port = server.port
     result = CliRunner().invoke(cli, ["send", "ann@example.org", "--server", f"127.0.0.1:{port}"])
     assert result.exit_code == 3
-    assert f"127.0.0.1:{port}: connection refused: is the node running, is this its listener?" in result.stderr
+    assert f"127.0.0.1:{port}: connection refused: is the node running and listening on this address?" in result.stderr
 
 
 @pytest.mark.parametrize(

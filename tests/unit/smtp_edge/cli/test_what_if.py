@@ -53,7 +53,7 @@ def test_without_a_load_it_is_about_what_clients_submit_now(served: Served, monk
     monkeypatch.setattr(served.view, "snapshot", lambda: replace(quiet, nodes=tuple(nodes)))
     text = show(served, *words)
     assert cells(text, "offered") == ["offered", "5.0", "3.0"], "the clients of relay-b go with it"
-    assert "Offered is what clients submit now. Capacities are assumed" in text
+    assert "The offered load is what clients submit now. Capacities are those measured" in text
     assert cells(show(served, *words, "--at", "relay-a"), "offered") == ["offered", "5.0", "5.0"]
 
 
@@ -66,7 +66,7 @@ def test_without_a_load_it_is_about_what_clients_submit_now(served: Served, monk
         (["--class", "nothing"], 1, "there is no class 'nothing'; there are: default, partners"),
         (["--slow", "a"], 2, "'a' is not HOST=FACTOR; write s1=0.5"),
         (["--slow", "a=-1"], 2, "'a=-1' is not HOST=FACTOR"),
-        (["--load", "many"], 2, "'many' is not a rate; write messages a second, like 400/s"),
+        (["--load", "many"], 2, "'many' is not a rate; write messages per second, such as 400/s"),
         (["--load", "-3"], 2, "'-3' is not a rate"),
     ],
 )
