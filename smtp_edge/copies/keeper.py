@@ -163,13 +163,15 @@ class Keeper:
         if not _QUEUE.fullmatch(opening.queue):
             raise RefusedError("the first part has to name a queue")
         try:
-            shelf, taken = await self._open(owner, opening)
-            if taken:  # once the owner has given this mail up, it would be on one disk only
-                await self._heir.wait_copied()
-            for start in range(0, len(taken), IDS_MAX):
-                ids, adoptions = zip(*taken[start : start + IDS_MAX], strict=True)
-                yield pb.Receipt(taken=ids, adoptions=adoptions, more=True)
-            yield pb.Receipt()
+            try:
+                shelf, taken = await self._open(owner, opening)
+            except _DISK_ERRORS:  # there can be no session, but the owner must not send what was taken over
+                if taken := await self._read_taken(owner, opening.queue):
+                    for receipt in await self._report_taken(taken):
+                        yield receipt
+                raise
+            for receipt in await self._report_taken(taken):
+                yield receipt
             async for part in parts:
                 if number := await shelf.run(shelf.kept.add, opening, part):
                     shelf.current = shelf.current or shelf.kept.state.session == opening.session
@@ -216,6 +218,20 @@ class Keeper:
                 await self._remember(shelf, self._cluster.standing())
                 return shelf, list(taken.items())
 
+    async def _read_taken(self, owner: NodeId, queue: str) -> list[tuple[str, int]]:
+        """Return the taken messages with their adoptions, without writing to the disk."""
+        shelf = self._shelves.get(queue)
+        if shelf is None or shelf.kept.state.owner != owner:
+            return []
+        return list((await shelf.run(shelf.kept.read_taken)).items())
+
+    async def _report_taken(self, taken: Sequence[tuple[str, int]]) -> list[pb.Receipt]:
+        """Return the receipts that tell an owner what was taken over."""
+        if taken:  # once the owner has given this mail up, it would be on one disk only
+            await self._heir.wait_copied()
+        pages = (dict(taken[start : start + IDS_MAX]) for start in range(0, len(taken), IDS_MAX))
+        return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt()]
+
     async def _rescue(self, shelf: _Shelf) -> None:
         """Take over the copies before a session of a restored owner replaces them. Raises RefusedError if too early."""
         verdict = await self._judge_orphans(shelf, abandoned=True)
@@ -242,6 +258,7 @@ class Keeper:
         shelf, mark = self._shelves.get(request.queue), decode_mark(request.mark)
         try:
             newer = await shelf.run(shelf.kept.find_newer, request.sessions, mark) if shelf is not None else []
+            newer += await self._heir.find_adopted(request.adoptions)
             return pb.Received(queue_ids=await self._heir.find_received(request.relays), newer=newer)
         except _DISK_ERRORS as error:
             raise RefusedError(str(error)) from error
@@ -392,14 +409,15 @@ class Keeper:
     ) -> tuple[dict[str, str], set[str]]:
         """Ask the other relays about these messages, and remove the relays that do not answer from `others`.
 
-        Returns the transfers that they accepted before the owner died, and the ids of the messages of which they have
-        newer copies because the owner was changing its keeper.
+        Returns the transfers that they accepted before the owner died, and the ids of the messages that they have
+        taken over already, or of which they have newer copies because the owner was changing its keeper.
         """
         question = pb.Transfers(
             relays={key: count for item in messages for key, count in list_transfers(item.message).items()},
             queue=kept.queue,
             sessions={item.queue_id: item.session for item in messages},
             mark=encode_mark(kept.state.mark),
+            adoptions=_count_adoptions(messages),
         )
         answers = await asyncio.gather(*(ask_transfers(connection, question) for connection in others.values()))
         received, newer = dict[str, str](), set[str]()

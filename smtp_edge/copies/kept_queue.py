@@ -144,6 +144,11 @@ class KeptQueue:
         """Count the messages that have not been taken over."""
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns != ''").fetchone()[0])
 
+    def read_taken(self) -> dict[str, int]:
+        """Return the messages that were taken over and not given up by the owner yet, each with its adoptions here."""
+        query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
+        return dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+
     def count_taken(self) -> int:
         """Count the messages that have been taken over, and that the owner has not given up yet."""
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
@@ -164,8 +169,7 @@ class KeptQueue:
         with self._transaction(
             replace(state, owner=owner, owner_name=opening.owner_name, session=session, members=members)
         ):
-            query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
-            taken = dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+            taken = self.read_taken()
         self._opening, self.latest = opening, self._find_latest()
         return taken
 

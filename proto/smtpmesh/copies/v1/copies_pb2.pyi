@@ -364,10 +364,31 @@ class Transfers(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AdoptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     RELAYS_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
+    ADOPTIONS_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """whose copies these are"""
     @_builtins.property
@@ -382,6 +403,10 @@ class Transfers(_message.Message):
     def mark(self) -> Global___Mark:
         """of the asking relay's copies"""
 
+    @_builtins.property
+    def adoptions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """queue id -> the adoptions that the message would have at the asking relay"""
+
     def __init__(
         self,
         *,
@@ -389,10 +414,11 @@ class Transfers(_message.Message):
         queue: _builtins.str = ...,
         sessions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         mark: Global___Mark | None = ...,
+        adoptions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "queue", b"queue", "relays", b"relays", "sessions", b"sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "mark", b"mark", "queue", b"queue", "relays", b"relays", "sessions", b"sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -430,7 +456,7 @@ class Received(_message.Message):
 
     @_builtins.property
     def newer(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """queue ids of messages of which the answering relay knows more: it has a newer copy, or its end"""
+        """queue ids of messages of which the answering relay knows more: it has a newer copy or its end, or has taken it over"""
 
     def __init__(
         self,

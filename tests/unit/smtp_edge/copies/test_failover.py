@@ -21,7 +21,7 @@ from smtp_edge.queue.errors import StoreError
 from smtp_edge.queue.selection import Selection
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.calls import SimulatedCluster
-from smtp_edge.simulation.machine.disk import Backup
+from smtp_edge.simulation.machine.disk import Backup, DiskFault
 from smtp_edge.simulation.modelled_host import HostReply
 from smtp_edge.simulation.node import SimulatedNode
 from smtp_edge.simulation.relay_configuration import QUEUE
@@ -185,6 +185,30 @@ def test_a_takeover_that_stops_half_way_is_shown_and_doubles_nothing(build, monk
     site.mesh.restart("a")
     site.mesh.run(10)
     assert (len(site.waiting(keeper)), site.problems(keeper)) == (4 if "file" in fails else 2, "")
+    assert site.deliver() == [1]
+
+
+def test_an_heir_with_a_full_disk_still_tells_the_returning_owner_what_it_has_taken(build) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.relays[heir].counters.takeovers)
+    site.relays[heir].disk.fault = DiskFault.FULL
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
+def test_mail_that_one_keeper_has_taken_over_is_not_taken_over_again_by_the_next(build) -> None:
+    site = build("abcd", in_doubt_hold_s=30)
+    heir = site.keeper_of("a")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.relays[heir].counters.takeovers)
+    site.mesh.partition(["a"], [heir])
+    site.mesh.restart("a")
+    site.keeper_of("a", unless=heir)
+    site.mesh.destroy("a")
     assert site.deliver() == [1]
 
 
