@@ -13,7 +13,6 @@ import shutil
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any, Protocol
 
 from gossip.linkstate import LinkState, NodeId
@@ -363,8 +362,12 @@ class SimulatedNode:
     async def _recall(self) -> list[Recalled]:
         here = self._machine.node_id
         others = [machine for machine in self._environment.machines.values() if machine.node_id != here]
-        asking = (self.cluster.fetch(other.node_id, partial(other.disk.memos.get, here, b"")) for other in others)
-        answers = await asyncio.gather(*asking, return_exceptions=True)
+
+        async def ask(other: Machine) -> bytes:
+            async with self.cluster.connect(other.node_id):
+                return other.disk.memos.get(here, b"")
+
+        answers = await asyncio.gather(*map(ask, others), return_exceptions=True)
         self.recalled = [body for body in answers if isinstance(body, bytes)]
         return [
             Recalled(other.name, body) for other, body in zip(others, answers, strict=True) if isinstance(body, bytes)

@@ -193,7 +193,7 @@ class SimulatedRelay:
         async def clean_up() -> None:
             store.close_files()
 
-        process.create_task(run()).add_done_callback(lambda task: answer.done() or answer.set_result(task))
+        process.create_task(run()).add_done_callback(lambda task: None if answer.done() else answer.set_result(task))
         try:
             return (await answer).result()
         finally:
@@ -206,7 +206,7 @@ class SimulatedRelay:
     def _create_process(self) -> Process:
         world = self._environment.clock.loop
         assert isinstance(world, VirtualTimeLoop)
-        return Process(world, self.disk, self.name)
+        return Process(world, self.disk, self.name)  # type: ignore[abstract]  # it has no sockets
 
     def _build_node(self, process: Process) -> None:
         self.node = SimulatedNode(self, process, self._environment, random.Random(self._rng.getrandbits(64)))
@@ -230,7 +230,7 @@ class SimulatedRelay:
         until = self.now() + SESSIONS_GRACE_S
         while self._calls and self.now() < until:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        await node.stop(lambda: node.process.ended or self._leave_gossip(self._environment.clock.world.stop))
+        await node.stop(lambda: None if node.process.ended else self._leave_gossip(self._environment.clock.world.stop))
         if not node.process.ended:
             self.kill()
 

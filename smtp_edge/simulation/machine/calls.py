@@ -292,8 +292,3 @@ class SimulatedCluster:
         """Break all connections that this process has opened."""
         for connection in self._connections:
             connection.reset()
-
-    async def fetch(self, node: NodeId, read: Callable[[], bytes]) -> bytes:
-        """Return what `read` returns once another relay has accepted a connection. Raises OSError."""
-        async with self.connect(node):
-            return read()
