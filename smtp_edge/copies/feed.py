@@ -43,6 +43,8 @@ STOP_S = 1.0
 """How long a relay that stops waits for the last confirmation."""
 CONFIRM_S = 3.0
 """How long an operator's order, or a returning owner, waits for the keeper's confirmation."""
+ASK_MIN_S = 2 * CONFIRM_S
+"""A returning owner waits at least this long for its keeper, which may need `CONFIRM_S` before it answers."""
 SURVEY_S = 2.0
 """How long after a start the relays that are away are awaited, to ask them whether they have copies."""
 OPEN_S = 60.0
@@ -90,7 +92,7 @@ class Feed:
         self._on_taken, self._on_sure = on_taken, on_sure
         self._now = asyncio.get_running_loop().time
         self.wanted = settings().copies > 1
-        self._owner = Owner(record.keepers, settings().in_doubt_hold_s, self._now())
+        self._owner = Owner(record.keepers, max(ASK_MIN_S, settings().in_doubt_hold_s), self._now())
         self._owner.surveying = record.session > 0
         self._lineage: list[Mark] = []
         self._serving: NodeId | None = None

@@ -212,6 +212,16 @@ def test_mail_that_one_keeper_has_taken_over_is_not_taken_over_again_by_the_next
     assert site.deliver() == [1]
 
 
+def test_a_returning_owner_asks_its_keeper_even_if_it_holds_nothing_in_doubt(build) -> None:
+    site = build("ab", copies_takeover="alone", in_doubt_hold_s=0)
+    site.send()
+    site.mesh.kill("a")
+    assert site.deliver() == [1]
+    site.relays["b"].disk.commit_s = 0.2
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
 def test_a_damaged_file_is_reported_and_its_owner_makes_new_copies(build) -> None:
     site = build("ab", copies_takeover="alone")
     site.send()
