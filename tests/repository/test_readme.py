@@ -6,24 +6,22 @@ import json
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from smtp_edge.demo.cluster import find_port
+
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = re.findall(r"^```sh\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-FILES = dict(re.findall(r"^```toml\n# (\S+)\n(.*?)^```", README, re.DOTALL | re.MULTILINE))
-SMART_HOST = "smtp.example.net"
-"""Of the README. The tests put a port of their own in its place."""
+SMART_HOST = "127.0.0.1:8025"
+"""The README's smart host. The tests put a port of their own in its place."""
 COMMANDS = [line.split("  #")[0].strip() for block in BLOCKS for line in block.splitlines() if line.strip()]
-READY_WITHIN_S = 120.0
 REROUTE_MAX_S = 1.0
 SHARES = {"smart host A": 1 / 7, "smart host B": 2 / 7, "smart host C": 4 / 7}
 SHARE_OFF_MAX = 0.12
@@ -34,17 +32,7 @@ def desk(tmp_path: Path) -> Path:
     """A folder from which the commands work as they stand."""
     (tmp_path / ".venv").symlink_to(Path(sys.prefix))
     (tmp_path / "deploy").symlink_to(ROOT / "deploy")
-    for name, text in FILES.items():
-        (tmp_path / name).write_text(text)
     return tmp_path
-
-
-@pytest.fixture
-def smart_host() -> Iterator[str]:
-    """HOST:PORT of this machine that is ours, and refuses connections."""
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{reserved.getsockname()[1]}"
 
 
 def run(command: str, desk: Path, *, timeout_s: float = 180) -> subprocess.CompletedProcess[str]:
@@ -54,20 +42,21 @@ def run(command: str, desk: Path, *, timeout_s: float = 180) -> subprocess.Compl
 
 
 @contextmanager
-def running(command: str, desk: Path) -> Iterator[None]:
-    """A node for as long as it is needed."""
-    config = command.rpartition(" ")[2]
-    with (desk / "log").open("w") as log:
-        node = subprocess.Popen(shlex.split(command), cwd=desk, stderr=log)
+def background(command: str, desk: Path, output: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command that ends with `&`, with its redirection, and stop it afterwards."""
+    with output.open("w") as file:
+        job = subprocess.Popen(["sh", "-c", f"exec {command.removesuffix('&')}"], cwd=desk, stdout=file)
     try:
-        deadline = time.monotonic() + READY_WITHIN_S
-        while run(f".venv/bin/smtpmesh status --config {config}", desk).returncode:
-            assert node.poll() is None, (desk / "log").read_text()
-            assert time.monotonic() < deadline, "the node is not ready"
-        yield
+        yield job
     finally:
-        node.terminate()
-        assert node.wait(30) == 0
+        job.terminate()
+        job.wait(30)
+
+
+def succeed(command: str, desk: Path) -> str:
+    done = run(command, desk)
+    assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
+    return done.stdout
 
 
 def test_the_readme_names_the_two_commands_first() -> None:
@@ -75,19 +64,29 @@ def test_the_readme_names_the_two_commands_first() -> None:
 
 
 @pytest.mark.slow
-def test_the_commands_for_an_own_cluster_work_in_order(desk: Path, smart_host: str) -> None:
-    commands = [command.replace(SMART_HOST, smart_host) for command in COMMANDS if "smtpmesh" in command]
-    assert sum(smart_host in command for command in commands) == 1
-    starts = next(n for n, command in enumerate(commands) if " run " in command)
-    for command in commands[:starts]:
-        done = run(command, desk)
-        assert done.returncode == 0, f"{command}\n{done.stderr}"
-    with running(commands[starts], desk):
-        for command in commands[starts + 1 :]:
-            done = run(command, desk)
-            assert done.returncode == 0, f"{command}\n{done.stderr}"
-            assert done.stdout.strip()
-            assert json.loads(run(f"{command} --json", desk).stdout)
+def test_the_commands_lead_to_a_sent_message_and_a_routing_table(desk: Path) -> None:
+    smart_host = f"127.0.0.1:{find_port(set())}"
+    host, init, start, status, send, routes = (command.replace(SMART_HOST, smart_host) for command in COMMANDS[2:])
+    assert smart_host in host
+    assert smart_host in init
+    with background(host, desk, desk / "received"):
+        succeed(init, desk)
+        with background(start, desk, desk / "output") as node:
+            succeed(status, desk)
+            assert "relayed to host:127.0.0.1" in succeed(send, desk)
+            table = succeed(routes, desk)
+            assert json.loads(succeed(f"{routes} --json", desk))
+        assert node.returncode == 0
+    assert "To: ann@example.org" in (desk / "received").read_text()
+    assert describe_table(table) == describe_table(README)
+    assert "`smtpmesh init mx2 --from mx1`" in README
+    succeed(".venv/bin/smtpmesh init mx2 --from mx1", desk)
+
+
+def describe_table(text: str) -> tuple[list[str], list[str]]:
+    """Return the headings of the routing table in a text, and the cells of its first row that are not measurements."""
+    headings, row = text[text.index("next hop  ") :].splitlines()[:2]
+    return headings.split(), row.split()[:4]
 
 
 @pytest.mark.alone
