@@ -119,7 +119,7 @@ CLASS_CACHE_MAX = 10_000
 
 @dataclass(frozen=True, slots=True)
 class RouteRule:
-    """One `[[route]]` of the configuration. First match wins."""
+    """One `[[route]]` of the configuration. The most specific domain wins, then the order of the file."""
 
     name: str
     domains: tuple[str, ...]

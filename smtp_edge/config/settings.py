@@ -148,7 +148,7 @@ class OAuthSettings(Section):
 
 
 class RouteSettings(Section):
-    """[[route]]: which exits serve which destinations; the first match wins."""
+    """[[route]]: which exits serve which destinations. The most specific domain wins, then the order of the file."""
 
     via: tuple[str, ...]
     """Smart-host names, or the one word `mx`."""
