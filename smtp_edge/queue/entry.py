@@ -1,19 +1,11 @@
 """Values of the durable queue.
 
 An entry is one accepted message. It has one or more deliveries: the recipients that share a destination class and are
-sent together. Deliveries are what is claimed, attempted and settled.
-
-    state       who acts next                                            ends by
-    QUEUED      the dispatcher, now                                      claim
-    CLAIMED     an attempt of this process                               settlement, or QUEUED again after a restart
-    DEFERRED    the dispatcher, at `next_attempt_at`                     claim
-    HELD        the operator                                             release
-    RELAYED     nobody: a next hop answered 2yz                          pruned with its history
-    FAILED      nobody: permanently refused, and reported by a DSN       pruned with its history
-    EXPIRED     nobody: the lifetime is over, and reported by a DSN      pruned with its history
+sent together. Deliveries are what is claimed, attempted and settled. docs/queue-internals.md lists their states and
+all steps between them.
 
 A settlement names the fencing token of its claim. If that is no longer current nothing changes, so an attempt that ends
-late does no harm. docs/queue-internals.md has all steps between the states."""
+late does no harm."""
 
 from __future__ import annotations
 
@@ -34,7 +26,7 @@ EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class DeliveryState(enum.StrEnum):
-    """The state of a delivery, as in the table at the top of this module."""
+    """The state of a delivery, as docs/queue-internals.md describes it."""
 
     QUEUED = "queued"
     CLAIMED = "claimed"

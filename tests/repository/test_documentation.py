@@ -1,7 +1,8 @@
-"""The pages: links lead somewhere, commands and options exist, and the README lists all of them."""
+"""The pages: links lead somewhere, the commands, files and modules that they name exist, and the README lists them."""
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 import tomllib
@@ -17,6 +18,16 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *DOCS]
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+PACKAGES = ("smtp_edge", "router", "gossip")
+FOLDERS = {
+    **{path.name: path.parent for path in (ROOT / "smtp_edge").iterdir() if (path / "__init__.py").exists()},
+    **dict.fromkeys((*PACKAGES, "deploy", "docs", "proto", "tests"), ROOT),
+}
+"""The folders with which a path may begin, and where each of them is."""
+PATH = re.compile(rf"(?<![\w/.:$-])(?:{'|'.join(FOLDERS)})(?:/[\w.*-]*[\w*])+")
+MODULE = re.compile(r"(?<![\w/.-])(?:smtp_edge|tests)(?:\.\w+)+")
+"""Not `router` and `gossip`: in the pages, these begin configuration keys and log events."""
+NOT_OF_THE_REPOSITORY = {"tests/unit/PACKAGE"}
 
 
 def anchors(page: Path) -> set[str]:
@@ -57,6 +68,42 @@ def find_fault(line: str) -> str:
                 return "" if command.invoke_without_command else word
             command = command.commands[word]
     return ""
+
+
+def path_exists(path: str) -> bool:
+    """Return True if a path names a file, a folder or a module without its `.py`."""
+    base = FOLDERS[path.partition("/")[0]]
+    return any(base.glob(path)) or any(base.glob(f"{path}.py"))
+
+
+def module_exists(name: str) -> bool:
+    """Return True if a dotted name is a module, or a name that a module defines or imports."""
+    if path_exists(name.replace(".", "/")):
+        return True
+    parent, _, last = name.rpartition(".")
+    base = ROOT / parent.replace(".", "/")
+    for file in (base.with_suffix(".py"), base / "__init__.py"):
+        if file.exists():
+            nodes = ast.walk(ast.parse(file.read_text("utf-8")))
+            return any(last in (getattr(node, "name", ""), getattr(node, "id", "")) for node in nodes)
+    return False
+
+
+def list_missing_names(text: str) -> list[str]:
+    """Return the paths and dotted module names in a text that do not exist."""
+    paths = [path for path in PATH.findall(text) if path not in NOT_OF_THE_REPOSITORY and not path_exists(path)]
+    return paths + [name for name in MODULE.findall(text) if not module_exists(name)]
+
+
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "deploy" / "node.example.toml"], ids=lambda page: page.stem)
+def test_files_and_modules_exist(page: Path) -> None:
+    assert list_missing_names(page.read_text("utf-8")) == []
+
+
+def test_a_file_or_module_that_does_not_exist_is_found() -> None:
+    assert list_missing_names("`smtp_edge/cli/`, dispatch/acceptor, deploy/run.py and smtp_edge.sinks.api.Sink.") == []
+    missing = ["smtp_edge/gone.py", "dispatch/gone", "smtp_edge.gone.api", "smtp_edge.sinks.api.Gone"]
+    assert list_missing_names(", ".join(missing)) == missing
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

@@ -224,9 +224,9 @@ def test_the_client_of_the_manual_reads_a_status_over_the_network(
 
 
 def test_every_kind_of_event_and_state_is_in_the_manual() -> None:
-    page = Path("docs/automation.md").read_text("utf-8")
-    names = [*(kind.value for kind in EventKind), *(state.value for state in DeliveryState), CORRUPT]
-    assert [name for name in names if f"`{name}`" not in page] == []
+    events, states = (Path(f"docs/{page}.md").read_text("utf-8") for page in ("automation", "queue-internals"))
+    assert [kind.value for kind in EventKind if f"`{kind.value}`" not in events] == []
+    assert [name for name in (*(state.value for state in DeliveryState), CORRUPT) if f"`{name}`" not in states] == []
 
 
 def test_a_generic_client_finds_the_service_and_its_methods(served: Served) -> None:
