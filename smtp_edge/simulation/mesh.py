@@ -20,9 +20,12 @@ Times are virtual seconds since the first mail could flow; `at=None` means now. 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
 import random
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -31,37 +34,55 @@ from typing import Literal
 from msgspec.structs import replace
 
 from gossip.linkstate import NodeId
-from router.decision import Hop
+from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
+from router.planning.graph_copy import MeshGraph, copy_read_only
+from router.policy import DestinationClass, RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
+from smtp_edge.client.attempt import DeliveryJob
+from smtp_edge.config.load import ConfigurationError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation.adapters import WorldClock
-from smtp_edge.simulation.clients import ClientLoad, LoadGenerator, submit
-from smtp_edge.simulation.declaration import MeshDeclaration
+from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.player import FaultPlayer
-from smtp_edge.simulation.faults.rerouting import RerouteTimer
+from smtp_edge.simulation.faults.rerouting import RerouteTime, RerouteTimer
 from smtp_edge.simulation.faults.schedule import Fault, describe_schedule, draw_faults, parse_kinds
 from smtp_edge.simulation.gossip import GossipWorld
+from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.machine.disk import COMMIT_S, create_root
-from smtp_edge.simulation.measurements import ROUNDING_S, MeshSample
-from smtp_edge.simulation.message import build_data, build_message
-from smtp_edge.simulation.modelled_host import HostReply
+from smtp_edge.simulation.message import build_data, build_message, is_report, read_name, reports_failure
+from smtp_edge.simulation.modelled_host import HostReply, ModelledHost
+from smtp_edge.simulation.modelled_server import CONNECTIONS_MAX
 from smtp_edge.simulation.network import Network
 from smtp_edge.simulation.node import RelayEnvironment, Strategy
 from smtp_edge.simulation.relay import SimulatedRelay
-from smtp_edge.simulation.relay_configuration import QUEUE
+from smtp_edge.simulation.relay_configuration import QUEUE, RelayConfiguration, read_node_file
 from smtp_edge.simulation.runner import Runner
-from smtp_edge.simulation.topology import MeshError, check_number
+from smtp_edge.simulation.topology import MeshError, Topology, check_number
 
 WARM_UP_S = 3.0
 """The time before the first mail, in which the relays measure their sessions and probe their next hops."""
 SAMPLE_S = 0.5
 WATCH_S = 0.01
 """The time between two checks of the condition of `run_until`."""
+ROUNDING_S = 1e-6
+TOO_MANY = "Too many messages a minute"
 
 
-class Mesh(MeshDeclaration):
+@dataclass(frozen=True, slots=True)
+class MeshSample:
+    """The mesh at one moment."""
+
+    at: float
+    bound_mps: float
+    """The most messages a second that the mesh could carry; see `Mesh.bound_mps`."""
+    queued: int
+    queues: dict[str, int] = field(default_factory=dict)
+    """Deliveries in the queue of each relay."""
+
+
+class Mesh:
     """A cluster in virtual time. Declare its parts and its clients, plan failures, call `run`, and read the results."""
 
     def __init__(
@@ -92,7 +113,28 @@ class Mesh(MeshDeclaration):
         if copies not in (None, 1, 2) or copies_takeover not in (None, "majority", "alone"):
             raise MeshError('copies must be 1 or 2, and copies_takeover "majority" or "alone"')
         queue = replace(queue, copies=copies or queue.copies, copies_takeover=copies_takeover or queue.copies_takeover)
-        super().__init__(router=router, queue=queue)
+        self._topology = Topology()
+        self._sources: dict[DestinationClass, set[str]] = {}
+        """The relays to which clients submit mail of each class."""
+        self._leaving: dict[tuple[str, str], float] = {}
+        """For each relay that still uses a failed next hop, the time of the failure."""
+        self._bound: tuple[frozenset[str], float] | None = None
+        """The running relays and the bound computed for them. None after an event."""
+        self.relays: dict[str, SimulatedRelay] = {}
+        self.ledger = Ledger()
+        self.rerouted: list[RerouteTime] = []
+        self.events: list[tuple[float, str]] = []
+        """The time and the text of each event, for timelines."""
+        self.samples: list[MeshSample] = []
+        """The state of the mesh every `sample_s`."""
+        self._router, self._queue = router or RouterSettings(), queue
+        self._built = False
+        self._configuration = RelayConfiguration(RouteTable([]), {})
+        """The configuration of relays that have none of their own. It is complete when the mesh runs."""
+        self._rules: list[RouteRule] = []
+        self._loads: list[ClientLoad] = []
+        self._checks: list[Callable[[], object]] = []
+        """Checks that have to wait for the first run, because they concern names that may be declared later."""
         self._records, self._sample_s, self._capacity_noise = records, sample_s, capacity_noise
         self._rng = random.Random(seed)
         self._seed, self._strategy, self._gossip_delay_s = seed, strategy, gossip_delay_s
@@ -106,6 +148,162 @@ class Mesh(MeshDeclaration):
         self.played: list[Fault] = []
         """The schedule of the last `play_faults`."""
         self._root: TemporaryDirectory[str] | None = None
+
+    # -- declaring the cluster and its clients -------------------------------------------------------------------------
+
+    def host(
+        self,
+        name: str,
+        capacity_mps: float = float("inf"),
+        *,
+        error_rate: float = 0.0,
+        tags: Sequence[str] = (),
+        size_bytes_max: int = 0,
+        greylist_s: float = 0.0,
+        messages_per_minute: int = 0,
+        replies: Sequence[HostReply] = (),
+        reply_delay_s: float = 0.0,
+        cost: int = 0,
+        connections_max: int = CONNECTIONS_MAX,
+        backup: bool = False,
+    ) -> None:
+        """Declare a smart host that accepts `capacity_mps` messages a second from all relays together.
+
+        With `greylist_s`, the host defers each pair of sender and recipient for so long after its first attempt. All
+        relays together keep to `messages_per_minute`, and the host answers 450 beyond it; 0 means no limit. For a limit
+        that the relays do not know, use a reply with `beyond_per_minute`. `replies` says what the host refuses, until
+        `answer` changes that. `reply_delay_s` is the time from the final dot to its reply. `cost`, `backup`,
+        `connections_max`, `tags` and `size_bytes_max` are those of `[[smart_host]]` in a node's configuration.
+        """
+        self._check_not_built()
+        check_number(capacity_mps, f"capacity_mps of {name}", above=True)
+        check_number(error_rate, f"error_rate of {name}", high=1)
+        check_number(connections_max, f"connections_max of {name}", 1)
+        for value, what in ((greylist_s, "greylist_s"), (reply_delay_s, "reply_delay_s"), (cost, "cost")):
+            check_number(value, f"{what} of {name}", high=1e9)
+        if messages_per_minute:
+            limit = HostReply(450, "mail", beyond_per_minute=messages_per_minute, status="4.7.1", text=TOO_MANY)
+            replies = (*replies, limit)
+        server = ModelledHost(
+            Hop(HopKind.SMART_HOST, name),
+            capacity_mps=capacity_mps,
+            error_rate=error_rate,
+            connections_max=connections_max,
+            reply_delay_s=reply_delay_s,
+            deliver=lambda job: self._record_arrival(name, job),
+            now=lambda: self.now,
+            replies=tuple(replies),
+            size_bytes_max=size_bytes_max,
+            greylist_s=greylist_s,
+        )
+        terms = Terms(tuple(sorted(tags)), size_bytes_max=size_bytes_max)
+        rank = max(cost, BACKUP_COST) if backup else cost
+        hop = ExitHop(server.hop, name, rank, connections_max, terms, messages_per_minute=messages_per_minute)
+        self._topology.add_host(server, hop)
+
+    def relay(self, name: str, exits: Sequence[str] = (), *, tags: Sequence[str] = ()) -> None:
+        """Declare a relay, and the smart hosts that it can reach."""
+        self._check_not_built()
+        self._topology.add_relay(name, _names(exits), tuple(tags))
+
+    def node(self, path: str | Path) -> str:
+        """Declare a relay with the routes, smart hosts, tags and settings of a `node.toml`, and return its name.
+
+        A smart host that `host` has not described accepts all mail at once.
+        """
+        self._check_not_built()
+        try:
+            found = read_node_file(Path(path))
+        except ConfigurationError as error:
+            raise MeshError(str(error)) from error
+        hosts = found.configuration.exit_hops
+        for name, hop in hosts.items():
+            if name not in self._topology.hosts:
+                self.host(name, cost=hop.cost, tags=hop.terms.tags, size_bytes_max=hop.terms.size_bytes_max)
+        self._topology.add_relay(found.name, tuple(hosts), found.tags, found.configuration)
+        return found.name
+
+    def route(
+        self,
+        name: str,
+        domains: Sequence[str] = ("*",),
+        via: Sequence[str] = (),
+        *,
+        require_tags: Sequence[str] = (),
+        forbid_tags: Sequence[str] = (),
+        transit: bool = True,
+    ) -> None:
+        """Declare a class of destinations, whose exits are the hosts in `via` or else all hosts.
+
+        The first route that matches is used. Without any route, there is one class that leaves by every host.
+        `require_tags`, `forbid_tags` and `transit` are those of `[[route]]` in a node's configuration.
+        """
+        self._check_not_built()
+        if name in [rule.name for rule in self._rules]:
+            raise MeshError(f"there is a route {name!r} already: give the domains of both to one")
+        policy = RoutePolicy(tuple(require_tags), tuple(forbid_tags), transit=transit)
+        domains = tuple(domain.lower() for domain in _names(domains))
+        self._rules.append(RouteRule(name, domains, _names(via), policy))
+
+    def way(
+        self,
+        here: str,
+        there: str,
+        *,
+        capacity_mps: float = float("inf"),
+        latency_s: float = 0.002,
+        loss: float = 0.0,
+        lost_replies: float = 0.0,
+    ) -> None:
+        """Describe the link from a relay to a next hop.
+
+        `latency_s` is for one direction. `loss` and `lost_replies` are the shares of connections that break before and
+        after the final dot.
+        """
+        ends = f"of the link from {here} to {there}"
+        check_number(capacity_mps, f"capacity_mps {ends}", above=True)
+        check_number(latency_s, f"latency_s {ends}", high=60)
+        check_number(loss, f"loss {ends}", high=1)
+        check_number(lost_replies, f"lost_replies {ends}", high=1)
+        self._check_when_built(lambda: self._topology.check_link(here, there))
+        link = self._topology.link(here, there)
+        link.capacity_mps, link.latency_s, link.loss, link.lost_replies = capacity_mps, latency_s, loss, lost_replies
+        self._bound = None
+
+    def apart(self, here: str, there: str) -> None:
+        """Declare that a relay can never send mail to another one. The two still hear of each other by gossip."""
+        self._check_not_built()
+        self._check_when_built(lambda: self._topology.check_link(here, there))
+        self._topology.link(here, there).missing = True
+
+    def load(
+        self,
+        relay: str,
+        rate_mps: Rate,
+        *,
+        domain: str = DOMAIN,
+        since: float = 0.0,
+        until: float = float("inf"),
+        size_bytes: int = 0,
+        even: bool = False,
+        sender: str = "",
+        recipient: str = "",
+        fallback: Sequence[str] = (),
+    ) -> None:
+        """Let clients submit mail to a relay, as a Poisson stream or evenly spaced.
+
+        `rate_mps` may be a function of the mesh's time. `size_bytes` is the size of each message; 0 means a short one.
+        Without `sender`, each message has its own address at client.test. Without `recipient`, mail goes to an address
+        at `domain`. When the relay is dead or answers 4yz, clients try the relays in `fallback`, in order.
+        """
+        to = recipient or f"r@{domain}"
+        load = ClientLoad((relay, *_names(fallback)), rate_mps, sender, to, since, until, size_bytes, even)
+        if self._built and until <= self.now:
+            raise MeshError(f"a load until {until:g} s is over: it is {self.now:g} s")
+        self._check_when_built(lambda: self._check_load(load))
+        self._loads.append(load)
+        if self._built:
+            self._start_load(load)
 
     def send(self, relay: str, recipients: Sequence[str], *, size_bytes: int = 0, at: float | None = None) -> None:
         """Let a client submit one message for one or more recipients."""
@@ -343,7 +541,203 @@ class Mesh(MeshDeclaration):
         """Virtual seconds since mail could flow."""
         return self._runner.loop.time() - self._began if self._built else 0.0
 
+    # -- results -------------------------------------------------------------------------------------------------------
+
+    @property
+    def accepted(self) -> int:
+        """The number of messages that a relay has answered with 250."""
+        return len(self.ledger.accepted)
+
+    @property
+    def delivered(self) -> int:
+        """The number of different messages that have reached a smart host."""
+        return len(self.ledger.deliveries)
+
+    @property
+    def bounced(self) -> int:
+        """The number of messages whose sender has received a bounce."""
+        return len(self.ledger.bounced)
+
+    @property
+    def doubled(self) -> int:
+        """The number of times that a message has reached a smart host again."""
+        return sum(self.ledger.deliveries.values()) - len(self.ledger.deliveries)
+
+    @property
+    def doubled_inside(self) -> int:
+        """The part of `doubled` that no lost reply of a smart host explains.
+
+        This is 0 unless a relay died or was cut off just as it handed the message on.
+        """
+        return self.ledger.doubled_inside
+
+    @property
+    def queued(self) -> int:
+        """The number of deliveries in the queues of all relays, including dead ones."""
+        return sum(relay.backlog() for relay in self.relays.values())
+
+    @property
+    def lost(self) -> int:
+        """The number of accepted messages that are neither delivered, bounced, in a queue nor in a second copy.
+
+        Anything beyond `destroyed` is a bug in smtpmesh.
+        """
+        return len(self._find_lost())
+
+    @property
+    def destroyed(self) -> int:
+        """The part of `lost` that was on a disk which was destroyed."""
+        return len(self._find_lost() & self.ledger.destroyed)
+
+    def _find_lost(self) -> set[str]:
+        waiting = {item.parcel.name for relay in self.relays.values() for item in relay.read_queue()}
+        waiting.update(parcel.name for relay in self.relays.values() for parcel in relay.read_copies())
+        ledger = self.ledger
+        return ledger.accepted.keys() - ledger.deliveries.keys() - ledger.bounced.keys() - ledger.removed - waiting
+
+    def queue(self, relay: str = "") -> list[tuple[float, int]]:
+        """Return the time and the number of queued deliveries for every `sample_s`, of one relay or of all."""
+        if not relay:
+            return [(sample.at, sample.queued) for sample in self.samples]
+        self._topology.check_relay(relay)
+        return [(sample.at, sample.queues[relay]) for sample in self.samples]
+
+    def delay_s(self, percent: float = 50, since: float = 0.0, until: float | None = None) -> float:
+        """Return the time within which `percent` of the mail submitted in [since, until) reached a smart host.
+
+        A message that has not arrived counts with its age. Bounced messages are left out.
+        """
+        check_number(percent, "percent", high=100)
+        since, end = self._check_span(since, until)
+        delays = sorted(self.ledger.delays(since, end, self.now))
+        if not delays:
+            raise MeshError(f"no mail was accepted between {since:g} s and {end:g} s")
+        return delays[min(len(delays) - 1, int(percent / 100 * len(delays)))]
+
+    def graph(self, relay: str, class_id: str = "") -> MeshGraph:
+        """Return the routing graph that a relay has now, as a read-only `networkx.DiGraph`. Raises MeshError.
+
+        Nodes are the names of the relays and hosts. Edges are the links that the relay believes can carry mail: of the
+        class `class_id`, or of any class if that is empty. `docs/routing.md` lists the attributes.
+        """
+        running = self.relays.get(self._topology.check_relay(relay))
+        if running is None or not running.alive:
+            raise MeshError(f"{relay} has no graph, because it is not running; run the mesh, or ask another relay")
+        known = running.engine.class_ids
+        if class_id and class_id not in known:
+            raise MeshError(f"there is no class {class_id!r}; {relay} has {', '.join(known)}")
+        names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
+        return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
+
+    def taken(self, here: str, there: str) -> int:
+        """Return the number of messages that a next hop has accepted from a relay so far."""
+        self._topology.check_link(here, there)
+        return self._topology.link(here, there).taken
+
+    def inflight(self, here: str, there: str) -> int:
+        """Return the number of transactions that a relay has under way with a next hop."""
+        self._topology.check_link(here, there)
+        return self.relays[here].inflight(self._topology.hop_id(there)) if self.relays else 0
+
+    @property
+    def reroute_s(self) -> float:
+        """The longest time for which any relay went on using a next hop that had failed.
+
+        A next hop that is still in use counts until now. Raises MeshError if no relay has had to leave a next hop. A
+        slow one is not left, but gets less mail; see `shares`.
+        """
+        found = [item.after_s for item in self.rerouted] + [self.now - at for at in self._leaving.values()]
+        if not found:
+            raise MeshError(
+                "there is no reroute_s: nothing that a relay used has failed yet, or it was back before it was left"
+            )
+        return max(found)
+
+    def throughput_mps(self, since: float = 0.0, until: float | None = None) -> float:
+        """Return the messages a second that reached the smart hosts in [since, until)."""
+        since, end = self._check_span(since, until)
+        return self.ledger.count(since, end) / (end - since)
+
+    def rates(self, since: float, until: float) -> dict[str, float]:
+        """Return the messages a second that reached each smart host in [since, until)."""
+        since, until = self._check_span(since, until)
+        return {
+            host: (self.ledger.count_of(host, since) - self.ledger.count_of(host, until)) / (until - since)
+            for host in sorted(self._topology.hosts)
+        }
+
+    def _check_span(self, since: float, until: float | None) -> tuple[float, float]:
+        end = self.now if until is None else until
+        if not 0 <= since < end <= self.now + ROUNDING_S:
+            raise MeshError(f"nothing is known of {since:g} s to {end:g} s: the mesh ran for {self.now:g} s")
+        return since, end
+
+    def shares(self, since: float = 0.0) -> dict[str, float]:
+        """Return each smart host's share of the deliveries since a time."""
+        counts = Counter({host: self.ledger.count_of(host, since) for host in self._topology.hosts})
+        total = counts.total()
+        return {host: count / total if total else 0.0 for host, count in sorted(counts.items())}
+
+    def bound_mps(self) -> float:
+        """Return the most messages a second that the mesh could carry now.
+
+        This is the maximum flow over all working links, from the relays that clients use to the exits of their mail,
+        within the policies of the routes.
+        """
+        running = frozenset(name for name, relay in self.relays.items() if relay.alive)
+        if self._bound is None or self._bound[0] != running:
+            draining = {name for name, relay in self.relays.items() if relay.draining}
+            avoided = {name: self.relays[name].drained | draining for name in sorted(running)}
+            sources = {wanted: names & running - draining for wanted, names in self._sources.items()}
+            self._bound = running, self._topology.compute_bound_mps(sources, avoided)
+        return self._bound[1]
+
     # -- building ------------------------------------------------------------------------------------------------------
+
+    def _check_not_built(self) -> None:
+        if self._built:
+            raise MeshError("the mesh runs already: declare relays, hosts, routes and what is apart before `run`")
+
+    def _check_when_built(self, check: Callable[[], object]) -> None:
+        if self._built:
+            check()
+        else:
+            self._checks.append(check)
+
+    def _check_load(self, load: ClientLoad) -> None:
+        for name in load.relays:
+            self._topology.check_relay(name)
+            found = self._table_of(name).classify(load.domain)
+            if found is None:
+                raise MeshError(f"{name} has no route for mail to {load.domain}: declare one, or one for '*'")
+            reachable = {
+                self._topology.hop_id(host) for relay in self._topology.relays.values() for host in relay.exits
+            }
+            if not reachable.intersection(found.exits):
+                wanted = ", ".join(hop.partition(":")[2] for hop in found.exits)
+                raise MeshError(
+                    f"mail to {load.domain} leaves by {wanted or 'no host'}, which no relay has for an exit"
+                )
+
+    def _table_of(self, relay: str) -> RouteTable:
+        return (self._topology.relays[relay].configuration or self._configuration).table
+
+    def _build_configuration(self) -> RelayConfiguration:
+        exits = self._topology.exit_hops
+        rules = []
+        for rule in self._rules or [RouteRule("default", ("*",), ())]:
+            via = rule.via or tuple(exits)
+            if unknown := [name for name in via if name not in exits]:
+                raise MeshError(f"the route {rule.name} leaves by {', '.join(unknown)}, which are no hosts")
+            rules.append(dataclasses.replace(rule, via=via, terms=tuple(exits[name].terms for name in via)))
+        return RelayConfiguration(RouteTable(rules), exits, self._router, self._queue)
+
+    def _record_arrival(self, host: str, job: DeliveryJob) -> None:
+        name = read_name(job.envelope, job.data)
+        if not is_report(job.envelope):
+            self.ledger.delivered(name, host, self.now)
+        elif reports_failure(job.data):
+            self.ledger.bounced.setdefault(name, self.now)
 
     async def _build(self) -> None:
         world = GossipWorld.converged(
@@ -447,3 +841,8 @@ class Mesh(MeshDeclaration):
         self._runner.loop.call_at(self._began + (self.now if at is None else at), act)
         if at is None:
             self.run(0)
+
+
+def _names(names: Sequence[str]) -> tuple[str, ...]:
+    """Accept a single name in place of a list."""
+    return (names,) if isinstance(names, str) else tuple(names)
