@@ -17,14 +17,14 @@
 There is no real clock, socket or thread.
 """
 
-from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
 from smtp_edge.simulation.faults.audit import InvariantError
-from smtp_edge.simulation.gossip import GossipWorld
+from smtp_edge.simulation.gossip.adapters import SimulatedGossip, WorldClock
+from smtp_edge.simulation.gossip.network import Network
+from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop, run
 from smtp_edge.simulation.mesh import Mesh
-from smtp_edge.simulation.modelled_host import HostReply
-from smtp_edge.simulation.network import Network
 from smtp_edge.simulation.scenario import read_mesh
+from smtp_edge.simulation.smtp.host import HostReply
 from smtp_edge.simulation.topology import MeshError
 
 __all__ = [

@@ -11,8 +11,8 @@ from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.ledger import Ledger
-from smtp_edge.simulation.message import build_data, build_message, read_parcels
 from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.smtp.message import build_data, build_message, read_parcels
 from smtp_edge.simulation.topology import MeshError, check_number
 
 DOMAIN = "example.org"

@@ -21,7 +21,6 @@ from msgspec.structs import asdict
 
 from router.decision import HopKind
 from smtp_edge.config.section import Section, list_keys
-from smtp_edge.simulation.modelled_client import ROUND_TRIPS
 from smtp_edge.simulation.scenario import (
     EventSection,
     HostSection,
@@ -31,6 +30,7 @@ from smtp_edge.simulation.scenario import (
     RouteSection,
     WaySection,
 )
+from smtp_edge.simulation.smtp.client import ROUND_TRIPS
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 LOST = "unreachable"

@@ -41,24 +41,24 @@ from router.settings import RouterSettings
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.config.load import ConfigurationError
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.simulation.adapters import WorldClock
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.player import FaultPlayer
 from smtp_edge.simulation.faults.rerouting import RerouteTime, RerouteTimer
 from smtp_edge.simulation.faults.schedule import Fault, describe_schedule, draw_faults, parse_kinds
-from smtp_edge.simulation.gossip import GossipWorld
+from smtp_edge.simulation.gossip.adapters import WorldClock
+from smtp_edge.simulation.gossip.network import Network
+from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.machine.disk import COMMIT_S, create_root
-from smtp_edge.simulation.message import build_data, build_message, is_report, read_name, reports_failure
-from smtp_edge.simulation.modelled_host import HostReply, ModelledHost
-from smtp_edge.simulation.modelled_server import CONNECTIONS_MAX
-from smtp_edge.simulation.network import Network
 from smtp_edge.simulation.node import RelayEnvironment, Strategy
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.relay_configuration import QUEUE, RelayConfiguration, read_node_file
 from smtp_edge.simulation.runner import Runner
+from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
+from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
+from smtp_edge.simulation.smtp.server import CONNECTIONS_MAX
 from smtp_edge.simulation.topology import MeshError, Topology, check_number
 
 WARM_UP_S = 3.0

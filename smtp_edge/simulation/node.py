@@ -44,15 +44,15 @@ from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.spool import Spool
 from smtp_edge.runtime.counters import Counters
-from smtp_edge.simulation.adapters import SimulatedGossip, WorldClock
+from smtp_edge.simulation.gossip.adapters import SimulatedGossip, WorldClock
 from smtp_edge.simulation.machine.calls import Host, SimulatedCluster
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedCopiedStore, SimulatedStore
-from smtp_edge.simulation.modelled_client import AttemptWatcher, ModelledClient
-from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer
 from smtp_edge.simulation.recording import Origin, Recorder
 from smtp_edge.simulation.relay_configuration import RelayConfiguration
+from smtp_edge.simulation.smtp.client import AttemptWatcher, ModelledClient
+from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter

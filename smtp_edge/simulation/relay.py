@@ -26,11 +26,11 @@ from smtp_edge.simulation.machine.disk import Backup, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedStore
-from smtp_edge.simulation.message import Parcel
-from smtp_edge.simulation.modelled_server import ModelledServer
 from smtp_edge.simulation.node import RelayEnvironment, SimulatedNode
 from smtp_edge.simulation.recording import Recorder
 from smtp_edge.simulation.relay_configuration import RelayConfiguration
+from smtp_edge.simulation.smtp.message import Parcel
+from smtp_edge.simulation.smtp.server import ModelledServer
 from smtp_edge.simulation.topology import RelayPlan
 
 T = TypeVar("T")

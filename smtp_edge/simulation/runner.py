@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 import structlog
 
-from smtp_edge.simulation.gossip import BEGIN_S
+from smtp_edge.simulation.gossip.world import BEGIN_S
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.topology import MeshError
 

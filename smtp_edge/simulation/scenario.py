@@ -29,9 +29,9 @@ from smtp_edge.config.text_files import TextFileError, read_text
 from smtp_edge.config.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
 from smtp_edge.simulation.mesh import Mesh
-from smtp_edge.simulation.modelled_host import HostReply, Stage
-from smtp_edge.simulation.modelled_server import CONNECTIONS_MAX
 from smtp_edge.simulation.node import Strategy
+from smtp_edge.simulation.smtp.host import HostReply, Stage
+from smtp_edge.simulation.smtp.server import CONNECTIONS_MAX
 from smtp_edge.simulation.topology import MeshError
 
 Rate = Annotated[float, Meta(gt=0, le=1_000_000)]

@@ -10,10 +10,10 @@ from router.decision import ExitHop, Hop, HopKind
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
 from router.policy import DestinationClass
-from smtp_edge.simulation.cheap_identity import node_id_of
-from smtp_edge.simulation.modelled_host import ModelledHost
-from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer
+from smtp_edge.simulation.gossip.cheap_identity import node_id_of
 from smtp_edge.simulation.relay_configuration import RelayConfiguration
+from smtp_edge.simulation.smtp.host import ModelledHost
+from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer
 
 UNLIMITED_MMPS = 10**9
 

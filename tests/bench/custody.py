@@ -25,7 +25,7 @@ from typing import Any
 
 import structlog
 
-from smtp_edge.simulation.gossip import BEGIN_S
+from smtp_edge.simulation.gossip.world import BEGIN_S
 from smtp_edge.simulation.mesh import WARM_UP_S
 from smtp_edge.simulation.search import Trial, describe_failure
 from tests.bench.lab.planted import BUGS, plant

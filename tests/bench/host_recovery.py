@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import get_args
 
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.modelled_host import Stage
+from smtp_edge.simulation.smtp.host import Stage
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.unit.smtp_edge.simulation.test_refusing_host import DOMAINS, NAMED_S, USED_AGAIN_S, is_named
 

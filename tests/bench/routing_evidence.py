@@ -27,12 +27,12 @@ from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from dataclasses import dataclass
 
 from smtp_edge.simulation import Mesh
-from smtp_edge.simulation.strategies import STRATEGIES
 from tests.bench.lab.bars import Row, bar, median_and_worst, show
 from tests.bench.lab.branches import in_branch
 from tests.bench.lab.figures import percentile, table
 from tests.bench.lab.meshes import Plan, Way, build_mesh, evidence_plan
 from tests.bench.lab.runs import hush
+from tests.bench.lab.strategies import STRATEGIES
 
 SETTLE_S, CUT_S, HEAL_S, END_S = 4.0, 10.0, 20.0, 28.0
 WINDOW_S = 4.0

@@ -26,9 +26,9 @@ from dataclasses import dataclass
 
 from router.decision import BACKUP_COST
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.strategies import STRATEGIES
 from tests.bench.lab.figures import percentile, table
 from tests.bench.lab.runs import hush
+from tests.bench.lab.strategies import STRATEGIES
 
 RATE_MPS, LOAD_S, AFTER_S = 10.0, 20.0, 10.0
 QUICK_S, SLOW_S = 0.0125, 0.5

@@ -18,8 +18,8 @@ from smtp_edge.client.attempt import AttemptResult, DeliveryJob
 from smtp_edge.queue.entry import DeliveryState
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.ledger import Ledger
-from smtp_edge.simulation.message import Parcel, is_report, read_parcels
 from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.smtp.message import Parcel, is_report, read_parcels
 
 IN_FLIGHT_S = 1.0
 """A parcel counts as in flight for so long after a relay has handed it on: the record of that takes some commits."""

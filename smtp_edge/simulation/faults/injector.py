@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from smtp_edge.simulation.adapters import WorldClock
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.faults.rerouting import RerouteTimer
-from smtp_edge.simulation.modelled_host import HostReply
+from smtp_edge.simulation.gossip.adapters import WorldClock
 from smtp_edge.simulation.relay import SimulatedRelay
+from smtp_edge.simulation.smtp.host import HostReply
 from smtp_edge.simulation.topology import Topology
 
 

@@ -17,9 +17,9 @@ from gossip.linkstate import NodeId
 from gossip.status import Standing
 from smtp_edge.copies.cluster import CALL_TIMEOUT_S, RefusedError
 from smtp_edge.copies.keeper import Keeper
-from smtp_edge.simulation.adapters import SimulatedGossip
+from smtp_edge.simulation.gossip.adapters import SimulatedGossip
+from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, Network
 from smtp_edge.simulation.machine.process import Process
-from smtp_edge.simulation.network import RTO_MAX_S, RTO_S, Network
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 RETRANSMISSIONS_MAX = 120

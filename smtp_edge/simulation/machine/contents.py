@@ -17,7 +17,7 @@ from smtp_edge.queue.spool import SPOOL
 from smtp_edge.queue.sql.read import list_deliveries
 from smtp_edge.queue.sql.rows import FINAL_STATES
 from smtp_edge.simulation.machine.disk import Disk
-from smtp_edge.simulation.message import Parcel, read_bounced
+from smtp_edge.simulation.smtp.message import Parcel, read_bounced
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)

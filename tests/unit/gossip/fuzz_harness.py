@@ -31,8 +31,8 @@ from gossip.wire.codec import decode_frame, decode_record, encode_body, encode_f
 from gossip.wire.frames import Aged, Announce, Chunk, Fetch, Frame, Graft, Push, Request
 from gossip.wire.payloads import EPOCH_MAX, WireError
 from smtp_edge.simulation import GossipWorld
-from smtp_edge.simulation.cheap_identity import certificate_of, node_id_of, sign_as
-from smtp_edge.simulation.gossip import WALL
+from smtp_edge.simulation.gossip.cheap_identity import certificate_of, node_id_of, sign_as
+from smtp_edge.simulation.gossip.world import WALL
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 MEMBERS = 6

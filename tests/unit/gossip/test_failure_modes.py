@@ -29,7 +29,7 @@ from gossip.wire.codec import decode_record, encode_body
 from gossip.wire.frames import Aged, Chunk, Push, Record
 from gossip.wire.payloads import EPOCH_MAX, WireError
 from smtp_edge.simulation import GossipWorld, Network
-from smtp_edge.simulation.cheap_identity import certificate_of, member_of, sign_as
+from smtp_edge.simulation.gossip.cheap_identity import certificate_of, member_of, sign_as
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 WALL = 1_780_000_000

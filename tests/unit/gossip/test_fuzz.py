@@ -14,7 +14,7 @@ from gossip.protocol.database import LinkStateDatabase, RecordVerdict
 from gossip.wire.codec import decode_frame, decode_record, encode_body, encode_frame
 from gossip.wire.frames import Hello, Record
 from gossip.wire.payloads import WireError
-from smtp_edge.simulation.cheap_identity import certificate_of, member_of, node_id_of, sign_as
+from smtp_edge.simulation.gossip.cheap_identity import certificate_of, member_of, node_id_of, sign_as
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from tests.unit.gossip.fuzz_harness import Ordeal
 

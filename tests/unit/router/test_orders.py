@@ -25,9 +25,9 @@ from router.explain.whatif import Hypothesis
 from router.policy import RoutePolicy, RouteRule
 from router.settings import RouterSettings
 from smtp_edge.simulation.recording import Origin, Recorder, replay
-from smtp_edge.simulation.replay import recompute
 from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
 from tests.unit.router.loops import DivergentMesh, Tally
+from tests.unit.router.recompute import recompute
 from tests.unit.router.test_engine import fail, succeed, with_peers
 
 

@@ -10,9 +10,9 @@ import pytest
 
 from router.choice.forwarding import DETOUR, IN_DOUBT, LARGEST_GAIN, NO_SLOT, PLANNED, STEP_BACK, TRIAL
 from router.decision import Decision, HopKind, RouteQuery
-from smtp_edge.simulation.replay import recompute, recompute_gain
 from tests.unit.router.example_meshes import CLASS
 from tests.unit.router.loops import DivergentMesh, Tally
+from tests.unit.router.recompute import recompute, recompute_gain
 
 
 @pytest.fixture(scope="module")

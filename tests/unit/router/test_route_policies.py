@@ -13,8 +13,8 @@ from router.engine import RoutingEngine
 from router.explain.whatif import Hypothesis
 from router.policy import NO_TERMS, DestinationClass, PolicyRefusal, RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
-from smtp_edge.simulation.replay import recompute
 from tests.unit.router.example_meshes import CLASS, host, node_id, peer
+from tests.unit.router.recompute import recompute
 from tests.unit.router.test_engine import fail
 
 EU, US = Terms(("eu",)), Terms(("us",))

@@ -22,9 +22,9 @@ from smtp_edge.queue.selection import Selection
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.calls import SimulatedCluster
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
-from smtp_edge.simulation.modelled_host import HostReply
 from smtp_edge.simulation.node import SimulatedNode
 from smtp_edge.simulation.relay_configuration import QUEUE
+from smtp_edge.simulation.smtp.host import HostReply
 
 pytestmark = pytest.mark.slow
 

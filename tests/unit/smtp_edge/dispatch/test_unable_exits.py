@@ -8,7 +8,7 @@ from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.client.transaction.parameters import NO_UTF8
 from smtp_edge.simulation import Mesh
-from smtp_edge.simulation.modelled_client import ModelledClient
+from smtp_edge.simulation.smtp.client import ModelledClient
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ import pytest
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.simulation import HostReply, Mesh, MeshError
-from smtp_edge.simulation.modelled_host import ModelledHost
 from smtp_edge.simulation.scenario import build, load_mesh, load_scenario
+from smtp_edge.simulation.smtp.host import ModelledHost
 
 
 @pytest.fixture

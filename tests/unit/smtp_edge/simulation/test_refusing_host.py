@@ -6,7 +6,7 @@ import pytest
 
 from router.decision import Hop, HopState
 from smtp_edge.simulation import HostReply, Mesh
-from smtp_edge.simulation.modelled_host import Stage
+from smtp_edge.simulation.smtp.host import Stage
 
 REFUSES_UNTIL, NAMED_S, USED_AGAIN_S = 12.0, 5.0, 60.0
 DOMAINS = ("one.test", "two.test", "three.test")

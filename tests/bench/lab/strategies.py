@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from router.decision import Hop, RouteQuery
 from router.engine import RoutingEngine
 from router.links.measured_link import MeasuredLink
-from smtp_edge.simulation.modelled_server import CONNECTIONS_MAX
 from smtp_edge.simulation.node import Strategy
+from smtp_edge.simulation.smtp.server import CONNECTIONS_MAX
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.mesh_router import build_query
 

@@ -26,9 +26,9 @@ from gossip.status import GossipEvent
 from gossip.wire.codec import decode_record, encode_body
 from gossip.wire.frames import Aged, Announce, Chunk, Digest, Frame, Graft, Hello, Push, Record, Request
 from gossip.wire.sharding import shard_links
-from smtp_edge.simulation.cheap_identity import certificate_of, member_of, node_id_of, sign_as
-from smtp_edge.simulation.layered_mapping import Layered
-from smtp_edge.simulation.network import Network
+from smtp_edge.simulation.gossip.cheap_identity import certificate_of, member_of, node_id_of, sign_as
+from smtp_edge.simulation.gossip.layered_mapping import Layered
+from smtp_edge.simulation.gossip.network import Network
 
 WALL = 1_780_000_000
 BEGIN_S = 1000.0
@@ -83,7 +83,7 @@ class SimulatedNode:
     frames_sent: int = 0
     incarnation: int = 0
     on_effects: Callable[[Effects], None] | None = None
-    """Receives the effects of the machine, for the relay around it (`simulation.adapters`)."""
+    """Receives the effects of the machine, for the relay around it (`simulation.gossip.adapters`)."""
 
 
 class GossipWorld:

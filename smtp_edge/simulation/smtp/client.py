@@ -17,7 +17,7 @@ from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, 
 from smtp_edge.client.connection.reply_stream import WITHHELD
 from smtp_edge.client.transaction.result import find_fault
 from smtp_edge.reply import Reply
-from smtp_edge.simulation.modelled_server import ModelledLink, ModelledServer, finish
+from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
 from smtp_edge.smtp.peer_extension import parse_backlogs
 
 ROUND_TRIPS = 2

@@ -18,7 +18,7 @@ from typing import Literal, get_args
 from router.decision import Hop, HopKind
 from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.reply import Reply
-from smtp_edge.simulation.modelled_server import EnvelopeReplies, ModelledServer
+from smtp_edge.simulation.smtp.server import EnvelopeReplies, ModelledServer
 
 Stage = Literal["greeting", "mail", "rcpt", "dot"]
 """What a host answers: the connection, MAIL, each RCPT, or the final dot."""

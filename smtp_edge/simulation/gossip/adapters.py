@@ -18,7 +18,7 @@ from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.member_view import MemberView
 from gossip.status import GossipEvent, GossipStats, Standing
 from gossip.wire.sharding import shard_links
-from smtp_edge.simulation.gossip import GossipWorld
+from smtp_edge.simulation.gossip.world import GossipWorld
 
 
 class WorldClock:
