@@ -127,6 +127,7 @@ class SimulatedRelay:
 
     def switch_off(self) -> None:
         """Cut the power. Nothing answers, and writes that were not synced are lost."""
+        self.had_keeper = self.has_keeper
         self.silent = self.server.silent = True
         self._gossips = True
         self._leave_gossip(self._environment.clock.world.vanish)

@@ -1,7 +1,7 @@
 """Applies the forwarding rule to the record of one decision, which proves that the shown terms decided. Pure.
 
 A second implementation of `choice.forwarding` that sees candidates instead of links. The tests compare the two on
-random meshes; an operator can check any `explain` with it.
+random meshes.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from smtp_edge.copies.states import Verdict
 from smtp_edge.queue.sql import insert
 from smtp_edge.simulation import InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.schedule import FaultKind
@@ -86,6 +87,14 @@ def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pyt
     assert (failed.broken, len(failed.faults)) == ("lost", 4)
     assert [(fault.kind, fault.target) for fault in shrunk.faults] == [(FaultKind.KILL, "a")]
     assert describe_failure(2, shrunk, "run").endswith(f"replay: run --only {shrunk.faults[0].number}")
+
+
+def test_the_loss_of_a_disk_is_no_excuse_while_a_keeper_has_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtp_edge.copies.keeper.judge_orphans", lambda *_, **__: Verdict.DROP)
+    with build_pair(copies=2, copies_takeover="alone") as mesh:
+        mesh.destroy("a", at=4)
+        with pytest.raises(InvariantError, match="is on no disk"):
+            mesh.play_faults(1, 15, only=[])
 
 
 def forget_all(connection: object) -> int:
