@@ -1,1 +1,4 @@
-"""The sinks that come along, on exactly the API that a user gets: `smtp_edge.sinks.api`, and nothing of the node."""
+"""The built-in sinks.
+
+They use the same API as third-party sinks, `smtp_edge.sinks.api`, and not the node's internals.
+"""

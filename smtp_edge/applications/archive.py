@@ -1,4 +1,4 @@
-"""The `archive` sink: keeps a copy of mail, by an additional recipient or as a file that is durable before the 250.
+"""The `archive` sink, which copies mail to an extra recipient, or to a file that is synced before the 250.
 
 Mail from and to the archive's own address is never copied to it.
 
@@ -26,7 +26,7 @@ from smtp_edge.smtp.address import parse_mailbox
 log = structlog.get_logger()
 
 LANES = 4
-"""Threads that write. A disk that hangs blocks only these."""
+"""The number of threads that write archive files. A hanging disk blocks only these threads."""
 IDENTITY_BYTES = 8
 PARTIAL = ".partial"
 
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class Archive(Sink):
-    """ValueError for invalid settings."""
+    """A sink that keeps a copy of each message. Raises ValueError for invalid settings."""
 
     def __init__(
         self,
@@ -44,15 +44,15 @@ class Archive(Sink):
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         if bool(recipient) == bool(folder):
-            raise ValueError("say where to: recipient or folder, one of them")
+            raise ValueError("set either recipient or folder, but not both")
         if isinstance(except_from, str) or not all(isinstance(pattern, str) and pattern for pattern in except_from):
-            raise ValueError('except_from is a list of addresses or domains, as ["vault.example.org"]')
+            raise ValueError('except_from must be a list of addresses or domains, such as ["vault.example.org"]')
         if folder and not os.path.isabs(folder):
-            raise ValueError(f"folder is an absolute path, not {folder!r}")
+            raise ValueError(f"folder must be an absolute path, not {folder!r}")
         try:
             self._recipient = parse_mailbox(recipient) if recipient else ""
         except ValueError as error:
-            raise ValueError(f"recipient = {recipient!r} is no address: {error}") from None
+            raise ValueError(f"recipient = {recipient!r} is not an address: {error}") from None
         self._folder, self._now = Path(folder) if folder else None, now
         own = (self._recipient,) if self._recipient else ()
         self._except_from = compile_globs(as_addresses([pattern.lower() for pattern in (*except_from, *own)]))
@@ -60,19 +60,19 @@ class Archive(Sink):
         self._turn = itertools.count()
 
     async def start(self) -> None:
-        """OSError if the folder does not exist."""
+        """Start the writing threads if a folder is configured. Raises OSError if the folder does not exist."""
         if self._folder is not None:
             if not await asyncio.to_thread(self._folder.is_dir):
-                raise NotADirectoryError(f"{self._folder} is no folder")
+                raise NotADirectoryError(f"{self._folder} is not a folder")
             self._lanes = tuple(ThreadPoolExecutor(1, "archive") for _ in range(LANES))
 
     async def stop(self) -> None:
-        """Writes in progress are completed."""
+        """Shut down the writing threads without waiting. Writes in progress still complete."""
         for lane in self._lanes:
             lane.shutdown(wait=False)
 
     async def data(self, message: Message) -> None:
-        """Copy it. OSError."""
+        """Archive the message unless its sender is exempt. Raises OSError."""
         sender = message.envelope.sender.lower() or NULL_SENDER
         if self._except_from is not None and self._except_from.fullmatch(sender):
             log.debug("archive.excepted", sender=sender)
@@ -97,11 +97,11 @@ class Archive(Sink):
                 await run(lambda piece=chunk: copy.write(piece))  # type: ignore[misc]
             await run(copy.commit)
         finally:
-            lane.submit(copy.close)  # behind the work that the lane still does for this file
+            lane.submit(copy.close)  # runs after the thread's pending work on this file
 
 
 class ArchiveFile:
-    """A file that is being written, in a single thread. OSError."""
+    """An archive file that is being written. Use it from one thread only. Its methods raise OSError."""
 
     def __init__(self, folder: Path, day: str, name: str) -> None:
         self._folder, self._day, self._name = folder, day, name
@@ -109,7 +109,7 @@ class ArchiveFile:
         self._number = -1
 
     def create(self) -> None:
-        """Create the folders of the day, durably, and an empty file."""
+        """Create and sync the folders for the day, and open an empty temporary file in them."""
         above = self._folder
         for part in self._day.split("/"):
             (above / part).mkdir(mode=0o700, exist_ok=True)
@@ -118,13 +118,13 @@ class ArchiveFile:
         self._number = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
 
     def write(self, chunk: bytes) -> None:
-        """Append."""
+        """Append `chunk` to the file."""
         rest = memoryview(chunk)
         while rest:
             rest = rest[os.write(self._number, rest) :]
 
     def commit(self) -> None:
-        """Sync the file and give it its name: it survives a power cut."""
+        """Sync the file and give it its final name, so that it survives a power cut."""
         os.fsync(self._number)
         os.rename(self._partial, self._partial.with_name(self._name))
         _sync(self._partial.parent)
@@ -137,7 +137,7 @@ class ArchiveFile:
 
 
 def envelope_fields(message: Message) -> bytes:
-    """The envelope, as header fields. Return-Path is the last one: fields below it are the sender's."""
+    """Format the envelope as header fields. Return-Path comes last and marks where the sender's fields begin."""
     lines = [f"X-Envelope-To: {recipient.address}" for recipient in message.envelope.recipients]
     lines.append(f"Return-Path: <{message.envelope.sender}>")
     return "".join(f"{line}\r\n" for line in lines).encode("utf-8", "surrogateescape")

@@ -36,22 +36,25 @@ SIGNED = (
     *("sender", "list-id", "list-help", "list-unsubscribe", "list-unsubscribe-post", "list-subscribe", "list-post"),
     *("list-owner", "list-archive"),
 )
-"""Fields that are signed where present (RFC 6376 section 5.4.1)."""
+"""The header fields that are signed if they are present (RFC 6376 section 5.4.1)."""
 SEALED = frozenset(SIGNED[:5])
-"""None of these can be added to a signed message, even if it has none (section 8.15)."""
+"""The header fields that are always oversigned, so that adding one breaks the signature (RFC 6376 section 8.15)."""
 SEALED_IF_PRESENT = frozenset(SIGNED[5:12])
-"""No second one can be added. Relays add those that are missing; all others are added by mailing lists."""
+"""The header fields that are oversigned only if present, because relays add some of them when they are missing.
+
+The remaining fields of `SIGNED` are never oversigned, because mailing lists add them.
+"""
 RSA_BITS_MIN = 1024
 LINE_MAX = 72
 NAME = "DKIM-Signature"
 MAIL = {"submitted": "data", "originated": "originate"}
-"""The event at which each kind of mail is signed."""
+"""Maps each value of the setting `mail` to the sink event at which that mail is signed."""
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9])?)*")
 _BLANKS = re.compile(rb"[ \t]+")
 
 
 class DKIM(Sink):
-    """ValueError for invalid settings, OSError for a key that cannot be read."""
+    """A sink that signs mail with DKIM. Raises ValueError for invalid settings, or OSError for an unreadable key."""
 
     signs = True
 
@@ -64,21 +67,24 @@ class DKIM(Sink):
         now: Callable[[], float] = time.time,
     ) -> None:
         if mail not in MAIL:
-            raise ValueError(f"mail = {mail!r} is none of: {', '.join(MAIL)}")
+            raise ValueError(f"mail = {mail!r} must be one of: {', '.join(MAIL)}")
         self.events = (MAIL[mail],)
         for name, value in (("domain", domain), ("selector", selector)):
             if not _NAME.fullmatch(value):
-                raise ValueError(f"{name} = {value!r} is no name in the DNS")
+                raise ValueError(f"{name} = {value!r} is not a valid DNS name")
         self._domain, self._selector, self._now = domain.lower(), selector, now
         self._algorithm, self._sign = load_key(Path(key))
 
     async def data(self, message: Message) -> None:
-        """Sign mail whose author is in the domain."""
+        """Sign a submitted message if its From address is in the signing domain or a subdomain."""
         if self._covers(find_domain(message.headers.all("from"))):
             await self._add_signature(message)
 
     async def originate(self, message: Message) -> None:
-        """Sign mail whose author or reverse-path is in the domain: a list signs the posts of others."""
+        """Sign mail that this node creates if its From address or envelope sender is in the signing domain.
+
+        The envelope sender counts so that a mailing list can sign posts from other domains.
+        """
         domains = find_domain(message.headers.all("from")), to_dns_name(message.envelope.sender.rpartition("@")[2])
         if any(map(self._covers, domains)):
             await self._add_signature(message)
@@ -106,18 +112,18 @@ class DKIM(Sink):
 
 
 def load_key(path: Path) -> tuple[str, Callable[[bytes], bytes]]:
-    """The name of the algorithm, and the function that signs. ValueError, OSError."""
+    """Load a private key. Return the DKIM algorithm name and a signing function. Raises ValueError or OSError."""
     try:
         key = load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError) as error:
-        raise ValueError(f"{path} is no private key without a password, in PEM: {error}") from None
+        raise ValueError(f"{path} is not an unencrypted private key in PEM format: {error}") from None
     if isinstance(key, Ed25519PrivateKey):
         signer = key
         return "ed25519-sha256", lambda data: signer.sign(hashlib.sha256(data).digest())
     if isinstance(key, RSAPrivateKey):
         if key.key_size < RSA_BITS_MIN:
             raise ValueError(
-                f"{path} has {key.key_size} bits; verifiers want {RSA_BITS_MIN} at least, and 2048 is usual"
+                f"{path} has {key.key_size} bits; verifiers require at least {RSA_BITS_MIN}, and 2048 is usual"
             )
         rsa = key
         return "rsa-sha256", lambda data: rsa.sign(data, PKCS1v15(), hashes.SHA256())
@@ -125,7 +131,7 @@ def load_key(path: Path) -> tuple[str, Callable[[bytes], bytes]]:
 
 
 def find_domain(values: Sequence[str]) -> str:
-    """The domain of the author, as the DNS has it; empty unless there is a single From with a single address."""
+    """Return the author's domain in DNS form, or "" unless there is exactly one From header with one address."""
     addresses = find_mailboxes(values)
     if len(values) != 1 or len(addresses) != 1:
         return ""
@@ -133,7 +139,10 @@ def find_domain(values: Sequence[str]) -> str:
 
 
 def choose_fields(fields: Sequence[Field]) -> list[tuple[str, Field | None]]:
-    """The signed fields, from the bottom up (section 5.4.2). None signs that there is no further field of that name."""
+    """Return the names and header fields to sign, each name from the bottom up (RFC 6376 section 5.4.2).
+
+    A field of None oversigns the name: it asserts that there is no further field with that name.
+    """
     chosen: list[tuple[str, Field | None]] = []
     for name in SIGNED:
         present = [(name, field) for field in reversed(fields) if field.is_named(name)]
@@ -144,14 +153,14 @@ def choose_fields(fields: Sequence[Field]) -> list[tuple[str, Field | None]]:
 
 
 def canonical_field(field: Field) -> bytes:
-    """Section 3.4.2."""
+    """Return a header field in DKIM's relaxed canonical form (RFC 6376 section 3.4.2)."""
     name, _, value = field.raw.partition(b":")
     value = _BLANKS.sub(b" ", value.replace(b"\r\n", b"")).strip(b" \t")
     return name.rstrip(b" \t").lower() + b":" + value + b"\r\n"
 
 
 async def hash_body(chunks: AsyncIterable[bytes]) -> bytes:
-    """SHA-256 of the body, canonical as section 3.4.4 has it; in constant memory but for one line."""
+    """Return the SHA-256 of a body in relaxed canonical form (RFC 6376 section 3.4.4), buffering only one line."""
     digest, line, empty_count = hashlib.sha256(), bytearray(), 0
 
     def take(text: bytes) -> None:
@@ -175,7 +184,7 @@ async def hash_body(chunks: AsyncIterable[bytes]) -> bytes:
 
 
 def fold(value: str) -> str:
-    """Fold at blanks and colons into short lines."""
+    """Fold the value of a DKIM-Signature header into short lines, after semicolons and colons."""
     lines: list[str] = []
     line, room = "", LINE_MAX - len(NAME)
     for word in re.split(r"(?<=[;:]) ?", value):
@@ -187,5 +196,5 @@ def fold(value: str) -> str:
 
 
 def fold_tail(signature: str) -> str:
-    """The value of b=, folded."""
+    """Fold the base64 signature, the value of the `b=` tag, into continuation lines."""
     return "".join(f"\r\n {signature[at : at + LINE_MAX]}" for at in range(0, len(signature), LINE_MAX))

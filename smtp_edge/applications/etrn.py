@@ -26,35 +26,35 @@ from smtp_edge.sinks.api import Command, Reply, Sink, StoreError, Verb
 log = structlog.get_logger()
 
 DOMAINS_MAX = 10_000
-"""Number of domains whose last request is remembered."""
+"""Most domains for which the time of the last ETRN request is remembered."""
 ANSWER_S = 5.0
-"""The client waits no longer: well below the time limit of a sink."""
+"""The longest time that a client waits for its reply. It is well below the timeout of a sink."""
 _DOMAIN = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?)*")
 SYNTAX = Reply(501, "syntax: ETRN domain, or ETRN @domain", "5.5.4")
 NOT_ALLOWED = Reply(459, "not for this client", "4.7.1")
-NO_QUEUE = Reply(459, "no queue has a name here", "4.5.4")
-TOO_SOON = Reply(458, "that was asked for a moment ago", "4.7.0")
+NO_QUEUE = Reply(459, "named queues are not supported", "4.5.4")
+TOO_SOON = Reply(458, "requested too recently, try again later", "4.7.0")
 UNABLE = Reply(458, "unable to queue messages now", "4.3.0")
 
 
 class ETRN(Sink):
-    """ValueError for invalid settings."""
+    """A sink that lets clients trigger delivery of their queued mail. Raises ValueError for invalid settings."""
 
     def __init__(self, allow: Mapping[str, Sequence[str]], pause_s: float = 60.0) -> None:
         if not allow:
             raise ValueError('allow is empty: write allow = { "192.0.2.0/24" = ["example.org"] }')
         if pause_s < 0:
-            raise ValueError("pause_s is a number of seconds, 0 or more")
+            raise ValueError("pause_s must be 0 or more seconds")
         self._allowed = [_parse(network, domains) for network, domains in allow.items()]
         everyone = Networks([parse_network(network) for network in allow])
         self.verbs = (Verb("ETRN", "ETRN", 256, origins=everyone),)
         self._pause_s = pause_s
         self._flushed: dict[str, float] = {}
-        """Domain -> when; monotonic seconds."""
+        """The monotonic time of the last accepted request for each domain."""
         self._working = set[asyncio.Task[int]]()
 
     async def stop(self) -> None:
-        """Cancel searches of the queue. Mail that they have not reached is tried at its usual time."""
+        """Cancel running queue searches. Mail that they have not reached is retried at its usual time."""
         for task in self._working:
             task.cancel()
         await asyncio.gather(*self._working, return_exceptions=True)
@@ -82,7 +82,10 @@ class ETRN(Sink):
         return _answer(node, task.result() if task.done() else None)
 
     async def _flush(self, node: str, wanted: Sequence[str]) -> int:
-        """The number of deliveries; -1 if the store fails: then the pause does not apply."""
+        """Retry the waiting mail for the domains `wanted`, and return the number of deliveries.
+
+        If the store fails, return -1 and let the client repeat the request without a pause.
+        """
         try:
             return await self.node.flush(wanted)
         except StoreError as error:
@@ -91,7 +94,7 @@ class ETRN(Sink):
             return -1
 
     def _may(self, client: str, domain: str) -> bool:
-        """`.example.org` stands for all domains below it: a pattern must match every one of them."""
+        """Return True if the client may request a domain. For `.example.org`, it must be allowed every subdomain."""
         name = f"*{domain}" if domain.startswith(".") else domain
         found = (globs for networks, globs in self._allowed if networks.hold(client))
         return any(covers(glob, name) for globs in found for glob in globs)
@@ -104,7 +107,7 @@ class ETRN(Sink):
 
 
 def _answer(node: str, count: int | None) -> Reply:
-    """The reply. `count` None: not known yet."""
+    """Build the ETRN reply for `count` deliveries. None means that the search is still running, -1 that it failed."""
     if count is None:
         return Reply(250, f"queuing for {node} started", "2.0.0")
     if count < 0:
@@ -116,5 +119,5 @@ def _answer(node: str, count: int | None) -> Reply:
 
 def _parse(network: str, domains: Sequence[str]) -> tuple[Networks, tuple[str, ...]]:
     if isinstance(domains, str) or not domains:
-        raise ValueError(f'allow: {network} wants a list of domains, as ["example.org"]')
+        raise ValueError(f'allow: {network} needs a list of domains, such as ["example.org"]')
     return Networks([parse_network(network)]), tuple(domain.lower() for domain in domains)

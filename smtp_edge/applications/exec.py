@@ -1,8 +1,8 @@
-"""The `exec` sink: runs a program that reads the message from its standard input and judges it by its exit code.
+"""The `exec` sink, which pipes each message to a program and takes the verdict from its exit code.
 
-The exit codes are those of sysexits.h. Output that begins with an enhanced status code (`5.7.1 no spam`) takes
-precedence over an exit code other than 0, as with Postfix's pipe(8). Output beyond `OUTPUT_BYTES_MAX` is a failure, and
-so is a program that exceeds its time or closes its input without exiting; its whole process group is killed then.
+The exit codes are those of sysexits.h. As with Postfix's pipe(8), output that begins with an enhanced status code
+(`5.7.1 no spam`) takes precedence over a non-zero exit code. The sink fails if the program writes more than
+`OUTPUT_BYTES_MAX`, or does not exit before the timeout. The program's whole process group is then killed.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -33,25 +33,25 @@ class ExecError(Exception):
 
 
 class Exec(Sink):
-    """ValueError for invalid settings."""
+    """A sink that lets an external program filter each message. Raises ValueError for invalid settings."""
 
     def __init__(self, command: Sequence[str], processes_max: int = 10) -> None:
         if isinstance(command, str) or not command or not all(isinstance(word, str) for word in command):
-            raise ValueError('command is a list of words, as ["/usr/local/bin/judge", "--strict"]')
+            raise ValueError('command must be a list of strings, such as ["/usr/local/bin/judge", "--strict"]')
         if not os.path.isabs(command[0]):
-            raise ValueError(f"command begins with an absolute path, not {command[0]!r}")
+            raise ValueError(f"command must begin with an absolute path, not {command[0]!r}")
         if processes_max < 1:
-            raise ValueError("processes_max is at least 1")
+            raise ValueError("processes_max must be at least 1")
         self._command = tuple(command)
         self._turns = asyncio.Semaphore(processes_max)
 
     async def start(self) -> None:
-        """ExecError if the program cannot be executed."""
+        """Check that the program is executable. Raises ExecError."""
         if not os.access(self._command[0], os.X_OK):
-            raise ExecError(f"{self._command[0]} is no program that may be run")
+            raise ExecError(f"{self._command[0]} is not an executable program")
 
     async def data(self, message: Message) -> Verdict | None:
-        """Run it. ExecError, OSError."""
+        """Run the program on the message, and return its verdict or add its headers. Raises ExecError or OSError."""
         async with self._turns:
             code, output = await self._run(message)
         text = output.decode("utf-8", "replace").partition("\n")[0].strip()[:TEXT_MAX]
@@ -68,7 +68,9 @@ class Exec(Sink):
         text = output.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
         header = split_header(text)
         if text[header.length :].strip():
-            raise ExecError(f"{self._command[0]} wrote what is no header field: {text[header.length :][:80]!r}")
+            raise ExecError(
+                f"{self._command[0]} wrote something that is not a header field: {text[header.length :][:80]!r}"
+            )
         for field in reversed(header.fields):
             message.add_header(field.name, field.value)
 
@@ -101,7 +103,7 @@ class Exec(Sink):
 
 
 def _judge(code: int, text: str) -> Verdict | None:
-    """The verdict of a program that did not end with 0; None if it has failed."""
+    """Translate a non-zero exit code and the first output line into a verdict. None means that the program failed."""
     said = _STATUS.fullmatch(text)
     if said is not None:
         status, text = said.groups()

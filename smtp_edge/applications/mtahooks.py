@@ -1,7 +1,8 @@
-"""The `mtahooks` sink: asks an HTTP service about sessions and messages, by the protocol of Stalwart's MTA hooks.
+"""The `mtahooks` sink, which asks an HTTP service about sessions and messages with Stalwart's MTA Hooks protocol.
 
-Requests and modifications have the form and the effects that they have in Stalwart (crates/smtp/src/inbound/hooks).
-`message.raw`, the whole message in base64, is an addition: `contents` replaces bytes that are not UTF-8.
+Requests and modifications have the same form and effects as in Stalwart (crates/smtp/src/inbound/hooks). The field
+`message.raw`, the whole message in base64, is an extension. It exists because `contents` cannot carry bytes that are
+not UTF-8.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -44,20 +45,20 @@ MODIFICATIONS_MAX = 1000
 TEXT_MAX = 400
 REPLACE = "replaceContents"
 KEEPALIVE_S = 2.0
-"""Shorter than usual on servers: a request on a connection that the server closes gets no answer."""
+"""How long an idle connection is kept. It is short so that no request is sent just as the server closes it."""
 BASE64_BYTES = 57 * 1024
-"""Of the message in one piece of the body; a multiple of three, so that pieces join without padding."""
+"""The unit in which a message is base64-encoded. It is a multiple of 3, so that pieces join without padding."""
 
 
 REFUSE = "refuse"
 
 
 class HookError(Exception):
-    """The answer cannot be used; `str()` is the reason."""
+    """The hook's answer cannot be used. The exception's text gives the reason."""
 
 
 class MTAHooks(Sink):
-    """ValueError for invalid settings, OSError for files that cannot be read."""
+    """A sink that calls an MTA hook. Raises ValueError for invalid settings, or OSError for unreadable files."""
 
     def __init__(
         self,
@@ -70,11 +71,11 @@ class MTAHooks(Sink):
     ) -> None:
         choices = [REFUSE, *(choice.value for choice in Signed)]
         if signed not in choices:
-            raise ValueError(f"signed = {signed!r} is none of: {', '.join(choices)}")
+            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
         self._signed = None if signed == REFUSE else Signed(signed)
         unknown = [stage for stage in stages if stage not in STAGES]
         if isinstance(stages, str) or unknown or not stages:
-            raise ValueError(f"stages is a list of: {', '.join(STAGES)}")
+            raise ValueError(f"stages must be a list of: {', '.join(STAGES)}")
         self._url, self._contents = _parse_url(url), contents
         self.events = ["helo" if stage == "ehlo" else stage for stage in stages]
         self._header = {"Content-Type": "application/json", "User-Agent": "smtpmesh"}
@@ -98,27 +99,30 @@ class MTAHooks(Sink):
             await self._session.close()
 
     async def connect(self, client: Client) -> Verdict | None:
-        """Stage `connect`."""
+        """Ask the hook about a new connection (stage `connect`)."""
         return await self._ask("connect", client)
 
     async def helo(self, client: Client) -> Verdict | None:
-        """Stage `ehlo`."""
+        """Ask the hook about the client's EHLO or HELO (stage `ehlo`)."""
         return await self._ask("ehlo", client)
 
     async def auth(self, client: Client) -> Verdict | None:
-        """Stage `auth`."""
+        """Ask the hook about a client that has logged in (stage `auth`)."""
         return await self._ask("auth", client)
 
     async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
-        """Stage `mail`."""
+        """Ask the hook about the envelope sender (stage `mail`)."""
         return await self._ask("mail", client, envelope)
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
-        """Stage `rcpt`: the last address in `to` is the new one."""
+        """Ask the hook about a new recipient, which is the last address in the request's `to` (stage `rcpt`)."""
         return await self._ask("rcpt", client, envelope)
 
     async def data(self, message: Message) -> Verdict | None:
-        """Stage `data`. HookError, ProtectedError, StoreError, MailDataLost."""
+        """Ask the hook about the message and apply its modifications (stage `data`).
+
+        Raises HookError, ProtectedError, StoreError or MailDataLost.
+        """
         said = describe("data", message.client, self.node.hostname, message.envelope)
         answer = await self._post(_build_body(said, message, contents=self._contents))
         modify(message, answer.modifications)
@@ -148,7 +152,7 @@ class MTAHooks(Sink):
 
 
 def describe(stage: str, client: Client, hostname: str, envelope: Envelope | None = None) -> dict[str, Any]:
-    """The context and envelope of a request."""
+    """Build the `context` and `envelope` members of a hook request."""
     version, _, cipher = client.tls.partition(" ")
     context: dict[str, Any] = {
         "stage": stage,
@@ -174,7 +178,7 @@ def describe(stage: str, client: Client, hostname: str, envelope: Envelope | Non
 
 
 async def _build_body(said: dict[str, Any], message: Message, *, contents: bool) -> AsyncIterator[bytes]:
-    """The request in chunks: the message is never in memory as a whole."""
+    """Yield the JSON request for a message in chunks, so that the whole message is never in memory."""
     part: dict[str, Any] = {
         "headers": [[field.name, _raw_value(field)] for field in message.fields],
         "serverHeaders": [],
@@ -205,7 +209,7 @@ def _encode(said: dict[str, Any]) -> bytes:
 
 
 def _raw_value(field: Field) -> str:
-    """All that follows the colon, with its blanks and line ends."""
+    """Return everything after a header field's colon, including whitespace and line ends."""
     return field.raw.partition(b":")[2].decode("utf-8", "replace")
 
 
@@ -214,26 +218,26 @@ def _raw_value(field: Field) -> str:
 
 @dataclass(frozen=True, slots=True)
 class HookAnswer:
-    """The parsed answer."""
+    """A hook's answer: its verdict, and the modifications that it requests."""
 
     verdict: Verdict | None
     modifications: tuple[dict[str, Any], ...] = ()
 
 
 def parse_answer(text: bytes) -> HookAnswer:
-    """HookError."""
+    """Parse the JSON answer of a hook. Raises HookError."""
     try:
         said = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise HookError(f"the answer is no JSON: {error}") from None
+        raise HookError(f"the answer is not JSON: {error}") from None
     if not isinstance(said, dict):
-        raise HookError("the answer is no JSON object")
+        raise HookError("the answer is not a JSON object")
     action, response = said.get("action"), said.get("response") or {}
     modifications = said.get("modifications") or []
     if not isinstance(response, dict) or not isinstance(modifications, list):
-        raise HookError("response is no object, or modifications no list")
+        raise HookError("response must be an object, and modifications a list")
     if len(modifications) > MODIFICATIONS_MAX or not all(isinstance(item, dict) for item in modifications):
-        raise HookError(f"modifications are not up to {MODIFICATIONS_MAX} objects")
+        raise HookError(f"modifications must be at most {MODIFICATIONS_MAX} objects")
     return HookAnswer(_judge(action, response), tuple(modifications))
 
 
@@ -259,11 +263,11 @@ def _judge(action: object, response: dict[str, Any]) -> Verdict | None:
             except ValueError as error:
                 raise HookError(f"response: {error}") from None
         case _:
-            raise HookError(f"action is none of accept, discard, quarantine, reject: {str(action)[:40]!r}")
+            raise HookError(f"action must be one of accept, discard, quarantine, reject: {str(action)[:40]!r}")
 
 
 def modify(message: Message, modifications: Sequence[dict[str, Any]]) -> None:
-    """Apply modifications of header and envelope in their order. HookError for an invalid one."""
+    """Apply a hook's header and envelope modifications in order. Raises HookError if one is invalid."""
     for item in modifications:
         kind = item.get("type")
         try:
@@ -291,20 +295,23 @@ def _modify(message: Message, kind: object, item: dict[str, Any]) -> None:
         case "changeFrom":
             message.set_sender(_address(item))
         case "replaceContents":
-            _string(item, "value")  # after all others: `apply_body`
+            _string(item, "value")  # only validated here; `apply_body` applies it last
         case _:
             raise ValueError("there is no such modification")
 
 
 def _insert(fields: tuple[Field, ...], index: int, field: Field) -> tuple[Field, ...]:
-    """Before the field number `index` (from 1) of the same name, or the last such field; 0 = above all fields."""
+    """Insert `field` before the `index`-th field of the same name (from 1), or before the last if there are fewer.
+
+    If `index` is 0 or no field has that name, insert it at the top.
+    """
     places = [place for place, found in enumerate(fields) if found.is_named(field.name)][:index]
     place = places[-1] if places else 0
     return (*fields[:place], field, *fields[place:])
 
 
 def _replace(fields: tuple[Field, ...], name: str, index: int, field: Field | None) -> tuple[Field, ...]:
-    """Replace or remove the field number `index` (from 1) of a name, if it exists."""
+    """Replace the `index`-th field called `name` (from 1), or delete it if `field` is None. It need not exist."""
     places = [place for place, found in enumerate(fields) if found.is_named(name)]
     if not 1 <= index <= len(places):
         return fields
@@ -315,24 +322,24 @@ def _replace(fields: tuple[Field, ...], name: str, index: int, field: Field | No
 def _string(item: dict[str, Any], key: str) -> str:
     value = item[key]
     if not isinstance(value, str):
-        raise ValueError(f"{key} is no text")
+        raise ValueError(f"{key} is not a string")
     return value
 
 
 def _address(item: dict[str, Any]) -> str:
-    """Hooks may write angle brackets."""
+    """Return the address in a modification, without the angle brackets that some hooks add."""
     return _string(item, "value").strip().removeprefix("<").removesuffix(">").strip()
 
 
 def _value(item: dict[str, Any]) -> str:
-    """Without the blanks and line ends around it."""
+    """Return the header value in a modification, without surrounding whitespace."""
     return _string(item, "value").strip(" \t\r\n")
 
 
 def _index(item: dict[str, Any], least: int) -> int:
     index = item.get("index", least)
     if not isinstance(index, int) or isinstance(index, bool) or index < least:
-        raise ValueError(f"index is no number from {least}")
+        raise ValueError(f"index must be an integer of at least {least}")
     return index
 
 
@@ -343,11 +350,11 @@ def _parse_url(text: str) -> URL:
     try:
         url = URL(text)
     except ValueError as error:
-        raise ValueError(f"url = {text!r} is no URL: {error}") from None
+        raise ValueError(f"url = {text!r} is not a URL: {error}") from None
     if url.scheme not in ("https", "http") or not url.host:
-        raise ValueError(f"url = {text!r} is no https://host/path")
+        raise ValueError(f"url = {text!r} must have the form https://host/path")
     if url.user or url.password:
-        raise ValueError("url holds a user or a password: write them into auth_file")
+        raise ValueError("url contains a user or a password: write them into auth_file")
     if url.scheme == "http" and not _is_loopback(url.host):
         raise ValueError(f"url: http is for loopback only, and {url.host} is not; write https")
     return url

@@ -1,6 +1,6 @@
-"""The `ratelimit` sink: limits messages and recipients for each user, sender or client, with token buckets.
+"""The `ratelimit` sink, which throttles messages and recipients per user, sender or client with token buckets.
 
-A full bucket holds the allowance of the whole period, and it refills evenly. Refused mail is not counted.
+A full bucket holds the allowance for the whole period, and it refills at a steady rate. Refused mail is not counted.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -25,17 +25,17 @@ KEYS = ("user", "sender", "sender domain", "client")
 
 @dataclass(slots=True)
 class RateBuckets:
-    """Token buckets by key. Pure."""
+    """A set of token buckets of equal size, one for each key."""
 
     size: float
-    """Tokens of a full one."""
+    """The number of tokens in a full bucket."""
     per_s: float
-    """In which an empty one fills."""
+    """The number of seconds in which an empty bucket refills."""
     levels: dict[str, tuple[float, float]] = field(default_factory=dict)
-    """Key -> (tokens, when); a key that is not here has a full one."""
+    """For each key, its number of tokens and the time of that count. A missing key has a full bucket."""
 
     def take(self, key: str, now: float) -> float:
-        """Take a token; 0, or the seconds until there is one (then none is taken)."""
+        """Take a token from the key's bucket and return 0. If there is none, return the seconds until there is one."""
         tokens = self._at(key, now)
         if tokens < 1:
             return (1 - tokens) * self.per_s / self.size
@@ -49,13 +49,13 @@ class RateBuckets:
         return min(self.size, tokens + max(0.0, now - since) * self.size / self.per_s)
 
     def _make_room(self, now: float) -> None:
-        """A tenth goes, the fullest first: to forget a full one changes nothing."""
+        """Forget the fullest tenth of the buckets. Forgetting a full bucket changes nothing."""
         for key in heapq.nlargest(KEYS_MAX // 10, self.levels, key=lambda key: self._at(key, now)):
             del self.levels[key]
 
 
 class RateLimit(Sink):
-    """ValueError for invalid settings."""
+    """A sink that throttles senders with temporary refusals. Raises ValueError for invalid settings."""
 
     def __init__(
         self,
@@ -64,24 +64,24 @@ class RateLimit(Sink):
         recipients: int = 0,
         per_s: float = 3600,
     ) -> None:
-        """`messages`, `recipients`: 0 = any number."""
+        """Allow `messages` and `recipients` per `per_s` seconds for each `by`. A limit of 0 means unlimited."""
         if by not in KEYS:
-            raise ValueError(f"by = {by!r} is none of: {', '.join(KEYS)}")
+            raise ValueError(f"by = {by!r} must be one of: {', '.join(KEYS)}")
         if messages < 0 or recipients < 0 or not messages + recipients:
-            raise ValueError("say how many: messages or recipients, or both")
+            raise ValueError("set a positive limit for messages, recipients or both")
         if per_s <= 0:
-            raise ValueError("per_s is a number of seconds above 0")
+            raise ValueError("per_s must be a number of seconds above 0")
         self._by = by
         self._clients = ClientKeys(32, 64)
         self._messages = RateBuckets(messages, per_s) if messages else None
         self._recipients = RateBuckets(recipients, per_s) if recipients else None
 
     async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
-        """One message more."""
+        """Count a message, and refuse it temporarily if the limit is reached."""
         return self._take(self._messages, "messages", client, envelope)
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
-        """One recipient more."""
+        """Count a recipient, and refuse it temporarily if the limit is reached."""
         return self._take(self._recipients, "recipients", client, envelope)
 
     def _take(self, buckets: RateBuckets | None, what: str, client: Client, envelope: Envelope) -> Verdict | None:
@@ -95,7 +95,7 @@ class RateLimit(Sink):
         return TempFail(f"too many {what}, try again in {max(1, round(wait_s))} s", 450, "4.7.1")
 
     def _key(self, client: Client, envelope: Envelope) -> str:
-        """The key of a client or message; empty if there is none: such mail is not limited."""
+        """Return the key of the bucket to charge. If it is empty, the mail is not limited."""
         match self._by:
             case "user":
                 return client.user

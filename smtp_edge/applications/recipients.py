@@ -1,9 +1,9 @@
-"""The `recipients` sink: refuses unknown recipients at RCPT, so that no report goes to a forged sender later.
+"""The `recipients` sink, which refuses unknown recipients at RCPT so that no bounce goes to a forged sender later.
 
-    path    a file of valid addresses; in domains that do not occur in it every address is valid
-    ask     the mail store: it is asked with MAIL and RCPT, and its answers are remembered
+    path    a file of valid addresses; every address is valid in domains that the file does not mention
+    ask     a mail store that is asked with MAIL and RCPT; its answers are cached
 
-If the store cannot say now, the recipient is accepted, and the mail waits for it. Settings: docs/builtin-sinks.md.
+If the mail store cannot answer, the recipient is accepted and the mail is queued. Settings: docs/builtin-sinks.md.
 """
 
 from __future__ import annotations
@@ -27,29 +27,32 @@ log = structlog.get_logger()
 
 UNKNOWN = Reject("no such user", status="5.1.1")
 VALID_S, UNKNOWN_S = 3600.0, 300.0
-"""How long answers of the store are remembered; a new mailbox is found after the shorter time."""
+"""How long positive and negative answers are cached. A new mailbox is found after the shorter time."""
 ANSWERS_MAX = 20_000
 TIMEOUT_S = 10.0
 QUESTIONS_MAX = 10
-"""Simultaneous connections to the store."""
+"""Most simultaneous connections to the mail store."""
 OF_VALID_ADDRESSES = frozenset({"5.1.7", "5.1.8", "5.2.2", "5.2.3", "5.2.4"})
-"""Among the statuses of addresses and mailboxes: those of the sender, and of a mailbox that exists (RFC 3463)."""
+"""The 5.1.x and 5.2.x status codes that do not mean an unknown recipient (RFC 3463).
+
+They concern the sender, or a mailbox that exists.
+"""
 _STATUS = re.compile(r"5\.(\d{1,3})\.\d{1,3}\b")
 
 
 class AnswerCache:
-    """What the store said, by address. Pure; `now` in seconds."""
+    """Caches whether the mail store knows each address. `now` is a time in seconds."""
 
     def __init__(self) -> None:
         self._answers: dict[str, tuple[bool, float]] = {}
 
     def find(self, address: str, now: float) -> bool | None:
-        """True for a valid address, None if the store has to be asked."""
+        """Return whether the address is valid, or None if no unexpired answer is cached."""
         valid, until = self._answers.get(address, (False, 0.0))
         return valid if now < until else None
 
     def add(self, address: str, valid: bool, now: float) -> None:
-        """Remember an answer; with too many of them the oldest is dropped."""
+        """Cache an answer. If the cache is full, drop the oldest answer."""
         self._answers.pop(address, None)
         if len(self._answers) >= ANSWERS_MAX:
             del self._answers[next(iter(self._answers))]
@@ -57,7 +60,7 @@ class AnswerCache:
 
 
 class RecipientList:
-    """Valid addresses, the first word of each line. Pure. ValueError."""
+    """The valid addresses in a file, one at the start of each line. Raises ValueError for an invalid entry."""
 
     def __init__(self, text: str, plus: str = "") -> None:
         self._plus = plus
@@ -69,7 +72,7 @@ class RecipientList:
         self._domains = frozenset(word.rpartition("@")[2] for word in self._addresses)
 
     def holds(self, address: str) -> bool:
-        """True if the address is valid, or in a domain of which the list says nothing."""
+        """Return True if the address is listed, or is in a domain that the list does not mention."""
         local, _, domain = address.lower().rpartition("@")
         if domain not in self._domains:
             return True
@@ -78,16 +81,18 @@ class RecipientList:
 
 
 class Recipients(Sink):
-    """ValueError for invalid settings, OSError."""
+    """A sink that refuses unknown recipients. Raises ValueError for invalid settings, or OSError."""
 
     def __init__(self, path: str = "", ask: str = "", lmtp: bool = False, plus: str = "") -> None:
-        """`ask`: host:port of the mail store, which speaks SMTP, or LMTP with `lmtp`. `plus`: separates a name in the
-        file from its detail; empty = no details.
+        """Verify recipients against the file `path`, or by asking the mail store at `ask` (host:port).
+
+        The mail store speaks SMTP, or LMTP if `lmtp` is set. With `path`, `plus` is the character that starts an
+        address extension, as in ann+news.
         """
         if bool(path) == bool(ask):
             raise ValueError("either path or ask is required")
         if plus and (len(plus) != 1 or ask):
-            raise ValueError('plus is one character, as "+", and belongs to path')
+            raise ValueError('plus must be one character, such as "+", and needs path')
         self._file = TableFile(Path(path), lambda text: RecipientList(text, plus)) if path else None
         self._store = Endpoint.parse(ask, default_port=25) if ask else None
         self._hello = b"LHLO" if lmtp else b"EHLO"
@@ -107,7 +112,7 @@ class Recipients(Sink):
         return UNKNOWN if valid is False else None
 
     async def _ask(self, address: str) -> bool | None:
-        """Whether the store knows the address; None if it cannot say now."""
+        """Ask the mail store whether it knows the address. Return None if it cannot tell now."""
         assert self._store is not None
         server = aiosmtplib.SMTP(
             hostname=self._store.host, port=self._store.port, timeout=TIMEOUT_S, start_tls=False, use_tls=False
@@ -124,13 +129,13 @@ class Recipients(Sink):
             log.warning("recipients.store_silent", store=str(self._store), reason=str(error) or type(error).__name__)
             return None
         finally:
-            if server.transport is not None:  # to the store's log a connection without QUIT is an error
+            if server.transport is not None:  # the mail store would log a missing QUIT as an error
                 cast(asyncio.Transport, server.transport).write(b"QUIT\r\n")
             server.close()
 
 
 def _judge(code: int, text: str) -> bool | None:
-    """True for a valid address, None if the answer is not about the address but, for example, about this relay."""
+    """Return whether a reply to RCPT shows that the address exists, or None if the reply is about something else."""
     if code < 300:
         return True
     status = _STATUS.match(text)

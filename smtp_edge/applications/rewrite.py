@@ -26,11 +26,11 @@ SENDER_FIELDS = {
     "return-path", "return-receipt-to", "disposition-notification-to",
 }  # fmt: skip
 _ADDRESS = re.compile(r"""(?:"[^"\r\n]*"|(?<![^\s<>,;:()"@])[^\s<>,;:()"@]+)@[^\s<>,;:()"@]+""")
-"""The lookbehind tries each word once, not once for each of its characters."""
+"""Matches an address in a header. The lookbehind keeps the search linear by trying each word only once."""
 
 
 class RewriteTable:
-    """Old addresses and new ones. Pure. ValueError names the line of a mistake."""
+    """Maps old sender addresses to new ones. Raises ValueError, which names the line, for a mistake in `text`."""
 
     def __init__(self, text: str, masquerade: Sequence[str] = ()) -> None:
         self._exact: dict[str, str] = {}
@@ -47,7 +47,7 @@ class RewriteTable:
                 self._exact.setdefault(old, new)
 
     def replace(self, address: str) -> str:
-        """The new address; the same one if no line applies."""
+        """Return the rewritten address, or the address itself if no rule applies."""
         local, at, domain = address.rpartition("@")
         if not at:
             return address
@@ -61,7 +61,7 @@ class RewriteTable:
         return f"{local}@{self._hide_host(domain)}"
 
     def _hide_host(self, domain: str) -> str:
-        """As Postfix's masquerade_domains: the first one that fits counts."""
+        """Strip the subdomain as Postfix's masquerade_domains does. The first matching entry applies."""
         for entry in self._masquerade:
             parent = entry.removeprefix("!")
             if f".{domain}".lower().endswith(f".{parent}"):
@@ -69,7 +69,7 @@ class RewriteTable:
         return domain
 
     def replace_all(self, text: str) -> str:
-        """A header field with its addresses replaced."""
+        """Rewrite every address in the text of a header field."""
         return _ADDRESS.sub(lambda found: self.replace(found[0]), text)
 
 
@@ -81,21 +81,23 @@ def _is_usable(word: str) -> bool:
 
 
 class Rewrite(Sink):
-    """ValueError for invalid settings or a mistake in the file, OSError."""
+    """A sink that rewrites sender addresses. Raises ValueError for bad settings or entries, or OSError."""
 
     def __init__(self, path: str = "", masquerade: Sequence[str] = ()) -> None:
-        """`masquerade`: domains whose subdomains are removed: ann@web1.example.org becomes ann@example.org. With `!` in
-        front they remain.
+        """Read the rewrite table at `path`, if one is given.
+
+        `masquerade` lists domains whose subdomains are stripped, so that ann@web1.example.org becomes ann@example.org.
+        A domain with `!` in front is exempt.
         """
         if not path and not masquerade:
             raise ValueError("path or masquerade is required")
         if isinstance(masquerade, str):
-            raise ValueError('masquerade is a list of domains, as ["example.org"]')
+            raise ValueError('masquerade must be a list of domains, such as ["example.org"]')
         self._file = TableFile(Path(path), lambda text: RewriteTable(text, masquerade)) if path else None
         self._masquerade = RewriteTable("", masquerade)
 
     async def data(self, message: Message) -> None:
-        """Replace the addresses that the table names."""
+        """Rewrite the envelope sender and the sender addresses in the header."""
         table = self._file.current() if self._file is not None else self._masquerade
         sender = message.envelope.sender
         if sender and table.replace(sender) != sender:
@@ -106,7 +108,7 @@ class Rewrite(Sink):
 
 
 def _rewrite(field: Field, table: RewriteTable) -> Field:
-    """The field, folded as it was."""
+    """Rewrite the addresses in a header field if it is a sender field, keeping its line folding."""
     if field.name.lower() not in SENDER_FIELDS:
         return field
     text = field.raw.decode("utf-8", "surrogateescape")

@@ -1,4 +1,4 @@
-"""Shared secrets from files."""
+"""Loads the shared secrets and passwords of sinks from files."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ from smtp_edge.config.text_files import TextFileError, decode_text, find_encodin
 
 BYTES_MIN = 16
 BASE64 = b"whsec_"
-"""Before a secret in base64, as in Standard Webhooks."""
+"""The prefix that marks a secret as base64-encoded, as in Standard Webhooks."""
 
 
 def load_secret(path: str) -> bytes:
-    """The content of a file, without blanks around it; in base64 after `whsec_`. ValueError, OSError."""
+    """Read a secret from a file, decoding it as base64 if it begins with `whsec_`. Raises ValueError or OSError."""
     return _parse(path, _read(path))
 
 
 def load_webhook_secrets(path: str) -> tuple[bytes, ...]:
-    """The keys that sign a webhook: each line with `whsec_` is one, so that an endpoint can change its secret.
+    """Read the keys that sign webhook requests. Raises ValueError or OSError.
 
-    Without `whsec_` the file holds a single secret. If it could be base64 there are two keys: libraries of Standard
-    Webhooks decode it, other programs use it as it is. ValueError, OSError.
+    If every line begins with `whsec_`, each line is a key, which lets an endpoint rotate its secret. Otherwise the file
+    holds one secret. If that secret is valid base64, both forms are returned, because Standard Webhooks libraries
+    decode it and other programs use it as it is.
     """
     content = _read(path)
     lines = content.split()
@@ -36,7 +37,7 @@ def load_webhook_secrets(path: str) -> tuple[bytes, ...]:
 
 
 def load_password(path: str) -> str:
-    """The single line of a file; empty without a path. ValueError, OSError."""
+    """Read a password from a one-line file, or return "" if `path` is empty. Raises ValueError or OSError."""
     if not path:
         return ""
     try:
@@ -55,7 +56,7 @@ def _parse(path: str, secret: bytes) -> bytes:
         try:
             secret = base64.b64decode(secret.removeprefix(BASE64), validate=True)
         except ValueError:
-            raise ValueError(f"what stands behind whsec_ in {path} is not base64") from None
+            raise ValueError(f"the text after whsec_ in {path} is not base64") from None
     if len(secret) < BYTES_MIN:
-        raise ValueError(f"the secret in {path} has {len(secret)} bytes; it takes {BYTES_MIN} at least")
+        raise ValueError(f"the secret in {path} has {len(secret)} bytes; it needs at least {BYTES_MIN}")
     return secret

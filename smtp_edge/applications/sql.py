@@ -1,7 +1,7 @@
-"""The `sql` sink: stores messages in SQLite or PostgreSQL, by SQLAlchemy (the extra `sql`).
+"""The `sql` sink, which stores messages in SQLite or PostgreSQL. It needs SQLAlchemy (the `sql` extra).
 
-A message is stored once for each recipient, in one transaction: its `key` is unique, made of the message's key and the
-recipient. While the database is down, locked or slow, mail waits.
+Each recipient's copy is stored in one transaction. Its unique `key`, derived from the message's key and the recipient,
+prevents duplicates. While the database is down, locked or slow, mail waits in the queue.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -29,18 +29,18 @@ UNKNOWN = Reject("no such mailbox", 550, "5.1.1")
 TOO_LARGE = Reply(552, "the message is too large for this mailbox", "5.2.3")
 UNAVAILABLE = TempFail("the mail store is not available now", 451, "4.3.0")
 LOCK = 0x736D7471
-"""Advisory lock for creating the tables."""
+"""The key of the PostgreSQL advisory lock that is held while the tables are created."""
 FOR_PGBOUNCER: dict[str, Any] = {
     "statement_cache_size": 0,
     "prepared_statement_cache_size": 0,
     "prepared_statement_name_func": lambda: "",
 }
-"""No named prepared statements: in pool mode `transaction` the next transaction may have another connection."""
+"""Options that turn off named prepared statements, which PgBouncer's pool mode `transaction` would break."""
 DRIVERS = {"sqlite+aiosqlite": "aiosqlite", "postgresql+asyncpg": "asyncpg"}
 
 
 class Sql(Sink):
-    """ValueError for invalid settings, OSError for a password file that cannot be read."""
+    """A sink that stores mail in an SQL database. Raises ValueError for invalid settings, or OSError."""
 
     def __init__(
         self,
@@ -52,9 +52,9 @@ class Sql(Sink):
         connections_max: int = 5,
     ) -> None:
         if mailboxes not in ("listed", "any"):
-            raise ValueError(f"mailboxes = {mailboxes!r} is none of: any, listed")
+            raise ValueError(f"mailboxes = {mailboxes!r} must be one of: any, listed")
         if size_bytes_max < 0 or timeout_s <= 0 or connections_max < 1:
-            raise ValueError("size_bytes_max is at least 0, timeout_s more than 0, connections_max at least 1")
+            raise ValueError("size_bytes_max must be at least 0, timeout_s more than 0, connections_max at least 1")
         self._listed, self._size_bytes_max, self._timeout_s = mailboxes == "listed", size_bytes_max, timeout_s
         self._tables = _Tables()
         self._engine = _open(url, load_password(password_file), timeout_s, connections_max)
@@ -62,11 +62,11 @@ class Sql(Sink):
         self._tries: set[asyncio.Task[Reply]] = set()
 
     async def start(self) -> None:
-        """The tables are made with the first mail, if the database is not there yet."""
+        """Create the tables. If the database is unavailable now, they are created when the first mail arrives."""
         await self._try_to_prepare()
 
     async def stop(self) -> None:
-        """Close the connections, when what was begun has ended."""
+        """Wait for running deliveries to finish, then close the connections."""
         await asyncio.gather(*self._tries, return_exceptions=True)
         await self._engine.dispose()
 
@@ -83,11 +83,11 @@ class Sql(Sink):
         return None if known else UNKNOWN
 
     async def deliver(self, delivery: Delivery) -> list[Reply]:
-        """A copy for each recipient. MailDataLost."""
+        """Store a copy for each recipient, and return one reply for each. Raises MailDataLost."""
         return [await self._try(delivery, recipient) for recipient in delivery.envelope.recipients]
 
     async def _try(self, delivery: Delivery, recipient: Recipient) -> Reply:
-        """An attempt continues after its time limit: cancelled, its transaction would block the next one."""
+        """Deliver to one recipient, shielded from cancellation. A cancelled transaction would block the next one."""
         task = asyncio.create_task(self._deliver_to(delivery, recipient))
         self._tries.add(task)
         task.add_done_callback(self._end_try)
@@ -117,7 +117,7 @@ class Sql(Sink):
             return await self._tables.has_mailbox(connection, recipient.address)
 
     async def _store(self, delivery: Delivery, recipient: Recipient, limit: asyncio.Timeout) -> None:
-        """The time limit applies to each chunk, so that large messages succeed."""
+        """Store one recipient's copy. The timeout restarts after each chunk, so that large messages succeed."""
         await self._prepare()
         async with self._engine.begin() as connection:
             identity = await self._tables.begin(connection, delivery, recipient)
@@ -144,7 +144,7 @@ class Sql(Sink):
 
 
 class _Tables:
-    """The tables. SQLAlchemy, an extra, is imported only here."""
+    """The sink's table definitions and queries. SQLAlchemy is imported late because it is optional."""
 
     def __init__(self) -> None:
         try:
@@ -176,17 +176,17 @@ class _Tables:
 
     def create(self, connection: Any) -> None:
         """Create the tables that are missing."""
-        if connection.dialect.name == "postgresql":  # two relays at once would get in each other's way
+        if connection.dialect.name == "postgresql":  # two relays must not create them at the same time
             connection.execute(self._sa.select(self._sa.func.pg_advisory_xact_lock(LOCK)))
         self._meta.create_all(connection)
 
     async def has_mailbox(self, connection: AsyncConnection, address: str) -> bool:
-        """Letters count as small."""
+        """Return True if the mailbox table contains the address in lower case."""
         asked = self._sa.select(self.mailbox.c.address).where(self.mailbox.c.address == _clean(address).lower())
         return (await connection.execute(asked)).first() is not None
 
     async def begin(self, connection: AsyncConnection, delivery: Delivery, recipient: Recipient) -> int | None:
-        """The id of a new message; None if it is there."""
+        """Insert the row for a recipient's copy and return its id, or None if the copy is already stored."""
         from sqlalchemy.dialects import postgresql, sqlite
 
         insert = sqlite.insert if connection.dialect.name == "sqlite" else postgresql.insert
@@ -203,13 +203,13 @@ class _Tables:
         return None if found is None else int(found[0])
 
     async def append(self, connection: AsyncConnection, identity: int, number: int, piece: bytes) -> None:
-        """The next bytes of a message."""
+        """Store `piece` as chunk `number` of the message with the id `identity`."""
         values = {"message_id": identity, "number": number, "content": piece}
         await connection.execute(self.chunk.insert().values(**values))
 
 
 async def _pieces(delivery: Delivery) -> AsyncIterator[bytes]:
-    """The content in pieces of about `CHUNK_BYTES`."""
+    """Yield the message's content in pieces of about `CHUNK_BYTES`."""
     waiting: list[bytes] = []
     length = 0
     async for chunk in delivery.content():
@@ -232,9 +232,9 @@ def _open(url: str, password: str, timeout_s: float, connections_max: int) -> As
     except ArgumentError:
         parsed = None
     if parsed is None or parsed.drivername not in DRIVERS:
-        raise ValueError(f"url is none of: {', '.join(f'{name}://...' for name in DRIVERS)}")
+        raise ValueError(f"url must be one of: {', '.join(f'{name}://...' for name in DRIVERS)}")
     if parsed.password is not None:
-        raise ValueError("a password does not belong into url: name its file in password_file")
+        raise ValueError("url must not contain a password: name its file in password_file")
     options: dict[str, Any] = {"timeout": timeout_s}
     if parsed.drivername == "postgresql+asyncpg":
         options |= {"command_timeout": timeout_s, **FOR_PGBOUNCER}
@@ -258,11 +258,11 @@ def _open(url: str, password: str, timeout_s: float, connections_max: int) -> As
 
 
 async def _set_up_no_codec(_connection: object) -> None:
-    """The tables have no JSON. Setting up its codec asks the server outside of a transaction."""
+    """Skip setting up the JSON codec, which is not needed and would query the server outside a transaction."""
 
 
 def _tune_sqlite(connection: Any, _record: object) -> None:
-    """Readers do not wait for writers, and a commit is on stable storage."""
+    """Configure an SQLite connection so that readers do not wait for writers and commits are durable."""
     cursor = connection.cursor()
     for pragma in ("journal_mode = WAL", "synchronous = FULL"):
         cursor.execute(f"PRAGMA {pragma}")
@@ -270,7 +270,7 @@ def _tune_sqlite(connection: Any, _record: object) -> None:
 
 
 def _faults() -> tuple[type[Exception], ...]:
-    """Exceptions of a database that is down or does not answer."""
+    """Return the exception types which mean that the database is down or does not answer."""
     from sqlalchemy.exc import SQLAlchemyError
 
     return SQLAlchemyError, OSError, TimeoutError
@@ -281,5 +281,5 @@ def _note(event: str, error: Exception) -> None:
 
 
 def _clean(text: str) -> str:
-    """Text that a database accepts: characters that UTF-8 cannot encode become `?`."""
+    """Replace NUL and characters that UTF-8 cannot encode with `?`, so that a database accepts the text."""
     return text.encode("utf-8", "replace").decode().replace("\0", "?")

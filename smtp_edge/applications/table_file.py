@@ -1,4 +1,4 @@
-"""Tables that operators edit while the relay runs: a text file, read again when it changes."""
+"""Lookup tables in text files that operators can edit while the relay runs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ T = TypeVar("T")
 
 
 class TableFile(Generic[T]):
-    """What `parse` makes of the file. OSError, ValueError for a mistake in it."""
+    """A table that `parse` builds from a text file, and builds again when the file changes.
+
+    The constructor raises OSError if the file cannot be read, or ValueError if it has a mistake.
+    """
 
     def __init__(self, path: Path, parse: Callable[[str], T]) -> None:
         self._path, self._parse = path, parse
@@ -30,7 +33,10 @@ class TableFile(Generic[T]):
             raise ValueError(f"{self._path}: {error}") from None
 
     def current(self) -> T:
-        """The table. If the file now has a mistake or is gone, that is logged once, and the previous table stays."""
+        """Return the table, rereading the file if it has changed.
+
+        If the file now has a mistake or is gone, log that once and keep the previous table.
+        """
         version = _version(self._path)
         if version != self._version:
             self._version = version
@@ -51,8 +57,10 @@ def _version(path: Path) -> tuple[int, ...]:
 
 
 def join_lines(text: str) -> Iterator[tuple[int, str]]:
-    """(number of its first line, entry): a line that begins with a blank continues the one above it, as in all tables
-    of Postfix. Empty lines and lines with a comment are left out. ValueError.
+    """Yield each entry of a table with the number of its first line, skipping empty lines and comments.
+
+    As in Postfix's tables, a line that begins with whitespace continues the previous one. Raises ValueError if there is
+    no previous one.
     """
     began, entry = 0, ""
     for number, line in enumerate(text.splitlines(), 1):
@@ -65,6 +73,6 @@ def join_lines(text: str) -> Iterator[tuple[int, str]]:
         elif entry:
             entry += f" {line.strip()}"
         else:
-            raise ValueError(f"line {number}: it continues nothing")
+            raise ValueError(f"line {number}: it is indented, but there is no entry to continue")
     if entry:
         yield began, entry

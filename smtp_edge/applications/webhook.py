@@ -33,11 +33,11 @@ from smtp_edge.sinks.api import Delivery, Quarantine, Recipient, Reply, Sink
 log = structlog.get_logger()
 
 ANSWER_BYTES_MAX = 4096
-"""Of its body: a line of it goes into the log and to the operator."""
+"""Most bytes that are read of a response body. Its first line is logged and shown to the operator."""
 TEXT_MAX = 120
 RETRY_AFTER_MAX_S = 3600.0
 KEEPALIVE_S = 2.0
-"""Shorter than usual on servers: a request on a connection that the server closes gets no answer."""
+"""How long an idle connection is kept. It is short so that no request is sent just as the server closes it."""
 NOT_NOW = frozenset({408, 425, 429})
 DELIVERED = Reply(250, "delivered", "2.0.0")
 UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
@@ -45,32 +45,32 @@ UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
 
 @dataclass(frozen=True, slots=True)
 class WebhookAnswer:
-    """The answer of the endpoint."""
+    """The HTTP response of a webhook endpoint."""
 
     status: int
     text: str = ""
-    """The first line of its body."""
+    """The first line of the response body."""
     wait_s: float = 0.0
-    """From Retry-After."""
+    """The delay that the Retry-After header asks for, or 0."""
 
     @property
     def delivered(self) -> bool:
-        """2xx."""
+        """True if the endpoint accepted the message with a 2xx status."""
         return 200 <= self.status < 300
 
     @property
     def later(self) -> bool:
-        """The endpoint may take it at another time."""
+        """True if the request failed temporarily and should be retried."""
         return not self.delivered and (not 400 <= self.status < 500 or self.status in NOT_NOW)
 
 
 def build_id(key: str) -> str:
-    """The Webhook-Id of a delivery: the same for every attempt, without the recipient's address or a full stop."""
+    """Build the Webhook-Id for a delivery key. It is equal for all retries, and contains no address and no dot."""
     return f"msg_{hashlib.sha256(key.encode('utf-8', 'surrogateescape')).hexdigest()[:40]}"
 
 
 class Webhook(Sink):
-    """ValueError for invalid settings, OSError for files that cannot be read."""
+    """A sink that posts mail to an HTTP endpoint. Raises ValueError for invalid settings, or OSError."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class Webhook(Sink):
         if refused not in ("quarantine", "bounce"):
             raise ValueError(f"refused = {refused!r} is neither quarantine nor bounce")
         if timeout_s <= 0:
-            raise ValueError("timeout_s is a number of seconds above 0")
+            raise ValueError("timeout_s must be a number of seconds above 0")
         self._url, self._secrets = parse_url(url), load_webhook_secrets(secret_file)
         self._tls = ssl.create_default_context(cafile=ca_file or None)
         self._refused, self._timeout_s, self._now = refused, timeout_s, now
@@ -106,7 +106,7 @@ class Webhook(Sink):
             await self._session.close()
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply | Quarantine]:
-        """One POST for each recipient. MailDataLost."""
+        """Post the message once for each recipient, stopping at the first temporary failure. Raises MailDataLost."""
         answers: list[Reply | Quarantine] = []
         for recipient in delivery.envelope.recipients:
             answer = await self._deliver(delivery, recipient)
@@ -159,7 +159,7 @@ class Webhook(Sink):
 
 
 def decide(answer: WebhookAnswer, refused: str) -> Reply | Quarantine:
-    """What an answer means for the delivery."""
+    """Translate an HTTP response into the delivery's result. `refused` chooses between bounce and quarantine."""
     if answer.delivered:
         return DELIVERED
     if answer.later:
@@ -170,7 +170,7 @@ def decide(answer: WebhookAnswer, refused: str) -> Reply | Quarantine:
 
 
 def parse_retry_after(text: str, now: float) -> float:
-    """Seconds, of what RFC 9110 section 10.2.3 allows: seconds or a date; 0 for anything else."""
+    """Return the delay in seconds that a Retry-After header asks for (RFC 9110 section 10.2.3), or 0 if invalid."""
     text = text.strip()
     if text.isascii() and text.isdecimal():
         return min(float(text[:10]), RETRY_AFTER_MAX_S)
@@ -183,7 +183,10 @@ def parse_retry_after(text: str, now: float) -> float:
 
 
 async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) -> AsyncIterator[bytes]:
-    """The two parts (RFC 7578), the same bytes each time. MailDataLost."""
+    """Yield the form data (RFC 7578) with the envelope and the message. Raises MailDataLost.
+
+    Repeated calls yield the same bytes, which the signature relies on.
+    """
     envelope = {
         "queue_id": delivery.queue_id,
         "sender": delivery.envelope.sender,
@@ -209,15 +212,15 @@ def _timestamp(at: datetime) -> str:
 
 
 def parse_url(text: str) -> URL:
-    """https, or http to this machine. ValueError."""
+    """Parse the endpoint's URL, which must be https, or http to a loopback address. Raises ValueError."""
     try:
         url = URL(text)
     except ValueError as error:
-        raise ValueError(f"url = {text!r} is no URL: {error}") from None
+        raise ValueError(f"url = {text!r} is not a URL: {error}") from None
     if url.scheme not in ("https", "http") or not url.host or url.fragment:
-        raise ValueError(f"url = {text!r} is no https://host/path")
+        raise ValueError(f"url = {text!r} must have the form https://host/path")
     if url.user or url.password:
-        raise ValueError("url holds a user or a password: what authenticates us is the signature")
+        raise ValueError("url contains a user or a password: remove them, the signature authenticates requests")
     if url.scheme == "http" and not _is_loopback(url.host):
         raise ValueError(f"url: http is for loopback only, and {url.host} is not; write https")
     return url

@@ -42,19 +42,19 @@ _NOT_VISIBLE = re.compile(r"[^!-~]")
 
 
 class AttributeFault(ValueError):
-    """The attributes are not understood; `str()` repeats nothing of them."""
+    """An XCLIENT or XFORWARD attribute is invalid. The exception's text never quotes the client's input."""
 
 
 @dataclass(frozen=True, slots=True)
 class Override:
-    """The attributes of XCLIENT, which replace those of the connection. None = not given; empty = unknown."""
+    """The attributes of an XCLIENT command. None means not given, and an empty value means unknown."""
 
     name: str | None = None
     address: str | None = None
     port: int | None = None
     helo: str | None = None
     protocol: str | None = None
-    """ESMTP or SMTP."""
+    """The protocol that the original client spoke: ESMTP or SMTP."""
     user: str | None = None
     local_address: str | None = None
     """The address that the client connected to."""
@@ -62,14 +62,14 @@ class Override:
 
 
 class XClient(Sink):
-    """ValueError for invalid settings."""
+    """A sink that offers XCLIENT and XFORWARD to trusted networks. Raises ValueError for invalid settings."""
 
     def __init__(self, networks: Sequence[str]) -> None:
         if isinstance(networks, str) or not networks:
-            raise ValueError('networks is a list of the filters\' networks, as ["192.0.2.10/32"]')
+            raise ValueError('networks must be a list of the filters\' networks, such as ["192.0.2.10/32"]')
         parsed = [parse_network(text) for text in networks]
         if any(network.prefixlen == 0 for network in parsed):
-            raise ValueError("networks holds every address: anybody could say that he is anybody")
+            raise ValueError("networks includes every address, so any client could impersonate another")
         trusted = Networks(parsed)
         xclient, xforward = (f"{verb} {' '.join(names)}" for verb, names in ATTRIBUTES.items())
         self.verbs = (
@@ -78,7 +78,7 @@ class XClient(Sink):
         )
 
     async def command(self, command: Command) -> Reply | Become:
-        """Continue the session as another client's, or remember the forwarded attributes."""
+        """Handle XCLIENT by restarting the session as the named client, or XFORWARD by storing its attributes."""
         try:
             if command.verb == "XFORWARD":
                 forwarded = parse_xforward(command.argument, command.client.forwarded)
@@ -90,7 +90,11 @@ class XClient(Sink):
 
 
 def apply_override(before: Client, said: Override) -> Client:
-    """The client with the given attributes; others are unchanged, except for HELO and LOGIN: a login was another's."""
+    """Return the client with the XCLIENT attributes applied.
+
+    Attributes that are not given stay unchanged, except that HELO and LOGIN are cleared: they belonged to another
+    client.
+    """
     return replace(
         before,
         address=(said.address or "unknown") if said.address is not None else before.address,
@@ -106,7 +110,7 @@ def apply_override(before: Client, said: Override) -> Client:
 
 
 def parse_xclient(argument: str) -> Override:
-    """AttributeFault for any invalid attribute: none of them is used then."""
+    """Parse the argument of XCLIENT. Raises AttributeFault if any attribute is invalid."""
     given = _parse_attributes(argument, ATTRIBUTES["XCLIENT"])
     login = given.get("LOGIN")
     if login is not None and not login.isprintable():
@@ -124,7 +128,7 @@ def parse_xclient(argument: str) -> Override:
 
 
 def parse_xforward(argument: str, before: Forwarded) -> Forwarded:
-    """`before` with the given attributes. AttributeFault."""
+    """Parse the argument of XFORWARD, and return `before` updated with its attributes. Raises AttributeFault."""
     given = _parse_attributes(argument, ATTRIBUTES["XFORWARD"])
     source = given.get("SOURCE", before.source).upper()
     if source not in ("", "LOCAL", "REMOTE"):
@@ -161,7 +165,7 @@ def _parse_attributes(argument: str, known: tuple[str, ...]) -> dict[str, str]:
 
 
 def decode_xtext(text: str) -> str:
-    """xtext as UTF-8; what is none is returned as it is."""
+    """Decode xtext as UTF-8. Return the text unchanged if it is not valid xtext."""
     if not _XTEXT.fullmatch(text):
         return text
     try:
@@ -178,7 +182,7 @@ def _host(given: dict[str, str], key: str) -> str | None:
 
 
 def _clean(given: dict[str, str], key: str) -> str | None:
-    """What a stranger said about itself, such as a HELO with blanks: no reason to refuse its mail."""
+    """Return an attribute with `?` for spaces and unprintable characters. An odd HELO is no reason to refuse mail."""
     value = given.get(key)
     return value and _NOT_VISIBLE.sub("?", value)
 

@@ -1,4 +1,4 @@
-"""The text of an aliases(5) file as entries. Pure.
+"""Parses the text of an aliases(5) file into entries. This module does no I/O.
 
     name: target, target            a line that begins with a blank continues the one above it
     "quoted name": "Ann" <ann@example.org>, \\root
@@ -18,9 +18,9 @@ from smtp_edge.applications.table_file import join_lines
 from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
 
 TARGETS_MAX = 10_000
-"""Addresses that one alias leads to."""
+"""Most addresses that one alias may expand to."""
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|\\.|.', re.DOTALL)
-"""A quoted string, a character after a backslash, or one character."""
+"""Matches a quoted string, a backslash with the character after it, or any single character."""
 _UNSUPPORTED = {
     "|": "a program; this relay does not run programs",
     "/": "a file; this relay does not append to files",
@@ -30,7 +30,7 @@ _ATOMS = re.compile(r"[\w!#$%&'*+/=?^`{|}~-]+(?:\.[\w!#$%&'*+/=?^`{|}~-]+)*")
 
 
 class AliasError(ValueError):
-    """A mistake in the file; `str()` names the line."""
+    """The alias file has a mistake, or an alias expands to too many addresses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,19 +39,19 @@ class AliasEntry:
 
     line: int
     name: str
-    """As `canonical` gives it; `@domain` for all addresses of a domain."""
+    """The alias in `canonical` form. `@domain` stands for all addresses of a domain."""
     targets: tuple[str, ...]
-    """Mailboxes; without a domain those of the alias's own domain."""
+    """The addresses that the alias expands to. A target without a domain is in the alias's own domain."""
 
 
 def canonical(address: str) -> str:
-    """A form for comparison: in lower case, and without the quotation marks of a quoted local part."""
+    """Normalize an address for comparison: convert it to lower case and unquote its local part."""
     local, at, domain = split_address(address)
     return f"{_unquote(local)}{at}{domain}".lower()
 
 
 def split_address(address: str) -> tuple[str, str, str]:
-    """Local part, `@`, domain; the last two are empty for a name alone."""
+    """Split an address into local part, `@` and domain. The last two are empty if there is no domain."""
     if address.startswith('"') and (end := address.rfind('"')) == len(address) - 1 and end:
         return address, "", ""
     local, at, domain = address.rpartition("@")
@@ -59,11 +59,11 @@ def split_address(address: str) -> tuple[str, str, str]:
 
 
 def parse_entries(text: str) -> Iterator[AliasEntry]:
-    """All entries, in their order. AliasError."""
+    """Yield the entries of an alias file in order. Raises AliasError."""
     for line, entry in _join_lines(text):
         tokens = _TOKEN.findall(entry)
         if ":" not in tokens:
-            raise AliasError(f"line {line}: it is not `name: target, target`")
+            raise AliasError(f"line {line}: expected `name: target, target`")
         colon = tokens.index(":")
         name = canonical("".join(tokens[:colon]).strip())
         if not _is_name(name):
@@ -82,7 +82,7 @@ def _join_lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _split(tokens: list[str]) -> Iterator[str]:
-    """The texts between commas, without comments in parentheses."""
+    """Yield the comma-separated targets in `tokens`, without comments in parentheses."""
     depth, target = 0, ""
     for token in tokens:
         depth += (token == "(") - (token == ")" and depth > 0)
@@ -99,7 +99,7 @@ def _split(tokens: list[str]) -> Iterator[str]:
 
 
 def _parse_target(line: int, text: str) -> str:
-    """The mailbox of a target. AliasError."""
+    """Return the address in one target of an alias. Raises AliasError, which names `line`."""
     bare = text.strip('"')
     reason = next((reason for begin, reason in _UNSUPPORTED.items() if bare.lower().startswith(begin)), "")
     if reason:
@@ -115,7 +115,7 @@ def _parse_target(line: int, text: str) -> str:
         local = _quote(_unquote(local)) if local.startswith('"') else local
         return parse_mailbox(f"{local}@{domain}") if at else parse_mailbox(f"{local}@domain").removesuffix("@domain")
     except SyntaxFault:
-        raise AliasError(f"line {line}: {text!r} is no address") from None
+        raise AliasError(f"line {line}: {text!r} is not an address") from None
 
 
 def _is_name(name: str) -> bool:
@@ -134,7 +134,7 @@ def _unquote(local: str) -> str:
 
 
 def _quote(local: str) -> str:
-    """The local part, quoted only if necessary."""
+    """Quote a local part if it contains characters that require quoting."""
     if _ATOMS.fullmatch(local):
         return local
     return '"' + re.sub(r'(["\\])', r"\\\1", local) + '"'

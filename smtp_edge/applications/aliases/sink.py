@@ -1,8 +1,9 @@
-"""The `aliases` sink: replaces recipients by the entries of a file like Postfix's aliases(5).
+"""The `aliases` sink, which replaces recipients according to a file like Postfix's aliases(5).
 
-The most specific entry applies: the whole address, with `plus` the address without its detail, the name, the catch-all
-of the domain, and at last `*`: every other address but the targets of `*` themselves.
-ORCPT and NOTIFY are kept, so that reports name the address that the sender wrote (RFC 3461 sections 5.2.7.1, 5.2.7.2).
+The most specific entry applies. The order is: the whole address, the address without its `plus` extension, the name
+without a domain, the domain's catch-all, and finally `*`. The entry `*` matches every address except its own targets.
+
+ORCPT and NOTIFY are kept, so that bounces name the address that the sender wrote (RFC 3461 sections 5.2.7.1, 5.2.7.2).
 
 Settings: docs/builtin-sinks.md.
 """
@@ -37,13 +38,13 @@ _ORCPT_PLAIN = re.compile(r"[!-*,-<>-~]")
 
 
 class AliasTable:
-    """Looks up addresses in the entries of a file. Pure. AliasError for a mistake in the file."""
+    """The entries of an alias file, for looking up addresses. Raises AliasError if the text has a mistake."""
 
     def __init__(self, text: str, domains: Iterable[str] = (), plus: str = "") -> None:
         self._domains, self._plus = frozenset(map(str.lower, domains)), plus
         self._entries: dict[str, AliasEntry] = {}
         self.repeated: list[AliasEntry] = []
-        """Entries that do not count, because an earlier one has the same name."""
+        """The entries that are ignored because an earlier entry has the same name."""
         for entry in parse_entries(text):
             if entry.name == EVERYBODY and not all(split_address(target)[1] for target in entry.targets):
                 raise AliasError(f"line {entry.line}: the targets of * need a domain")
@@ -58,7 +59,7 @@ class AliasTable:
         return len(self._entries)
 
     def lookup(self, address: str) -> tuple[str, ...] | None:
-        """The targets of its entry; None if it is not an alias."""
+        """Return the direct targets of an address, or None if the address is not an alias."""
         found = self._find(address)
         if found is None:
             return None
@@ -66,7 +67,10 @@ class AliasTable:
         return tuple(target if split_address(target)[1] else f"{target}@{domain}" for target in found.targets)
 
     def resolve(self, address: str) -> tuple[str, ...] | None:
-        """The addresses that get its mail after all steps; None if it is not an alias. AliasError for too many."""
+        """Expand an address recursively and return the final addresses, or None if it is not an alias.
+
+        Raises AliasError if there are more than `TARGETS_MAX`.
+        """
         if self.lookup(address) is None:
             return None
         ends, seen, waiting = dict[str, str](), set[str](), [address]
@@ -100,7 +104,7 @@ class AliasTable:
         return None if canonical(address) in map(canonical, everybody.targets) else everybody
 
     def _check_loops(self) -> None:
-        """Depth first, from every target: each loop has one."""
+        """Raise AliasError if aliases form a loop. Every loop contains a target, so search from each target."""
         done = set[str]()
         for start in self._all_targets():
             way: dict[str, Iterator[str]] = {}
@@ -114,7 +118,7 @@ class AliasTable:
                 elif target in way and target != last:
                     found = self._find(target)
                     line = found.line if found else 0
-                    raise AliasError(f"line {line}: {target} leads back to itself, by way of {', '.join(way)}")
+                    raise AliasError(f"line {line}: {target} leads back to itself through {', '.join(way)}")
                 elif target not in way:
                     self._step_into(target, way, done)
 
@@ -133,14 +137,18 @@ class AliasTable:
 
 
 class Aliases(Sink):
-    """ValueError for invalid settings or a mistake in the file, OSError."""
+    """A sink that expands recipients from an alias file. Raises ValueError for bad settings or entries, or OSError."""
 
     def __init__(self, path: str, domains: Sequence[str] = (), plus: str = "") -> None:
-        """`domains`: those of names without one. `plus`: separates a name from its detail; empty = no details."""
+        """Read the alias file at `path`.
+
+        Aliases without a domain apply in each of `domains`. `plus` is the character that starts an address extension,
+        as in ann+news; if it is empty, extensions are not recognised.
+        """
         if isinstance(domains, str) or not all(isinstance(item, str) and _is_mailbox(f"x@{item}") for item in domains):
-            raise ValueError('domains is a list of domains, as ["example.org"]')
+            raise ValueError('domains must be a list of domains, such as ["example.org"]')
         if plus and (len(plus) != 1 or plus.isalnum() or not _is_mailbox(f"{plus}@domain")):
-            raise ValueError(f'plus is one character, as "+", not {plus!r}')
+            raise ValueError(f'plus must be one character, such as "+", not {plus!r}')
         self._path, self._domains, self._plus = Path(path), tuple(domains), plus
         self._version = _version(self._path)
         self._table = self._read()
@@ -159,7 +167,7 @@ class Aliases(Sink):
         return table
 
     async def expand(self, message: Message) -> Expansion | None:
-        """Replace the recipient if it is an alias. AliasError for too many targets."""
+        """Replace the recipient if it is an alias. Raises AliasError if there are too many targets."""
         await self._refresh()
         (recipient,) = message.envelope.recipients
         ends = self._table.resolve(recipient.address)
@@ -169,7 +177,7 @@ class Aliases(Sink):
         return Expansion(tuple(replace(recipient, address=address, orcpt=orcpt) for address in ends))
 
     async def _refresh(self) -> None:
-        """Read the file again if it has changed. A mistake is logged once for each change."""
+        """Read the alias file again if it has changed. A mistake is logged once, and the old entries stay in use."""
         try:
             version = await asyncio.to_thread(_version, self._path)
             if version == self._version:
@@ -195,7 +203,7 @@ def _is_mailbox(text: str) -> bool:
 
 
 def _orcpt(address: str) -> str:
-    """The ORCPT parameter in xtext (RFC 3461 section 4); empty for addresses beyond ASCII."""
+    """Build the ORCPT parameter for an address, in xtext (RFC 3461 section 4). Return "" if it is not ASCII."""
     if not address.isascii():
         return ""
     return "rfc822;" + "".join(

@@ -1,1 +1,1 @@
-"""Sender authentication: SPF, DKIM, DMARC and ARC, in an Authentication-Results field (`sink.py`)."""
+"""The `authres` sink, which checks SPF, DKIM, DMARC and ARC and adds an Authentication-Results header."""

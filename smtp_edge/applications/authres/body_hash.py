@@ -1,7 +1,7 @@
-"""Body hashes of signatures (RFC 6376 sections 3.4.3 to 3.4.5), in constant memory.
+"""Computes the body hashes of DKIM signatures in constant memory (RFC 6376 sections 3.4.3 to 3.4.5).
 
-`simple` ignores empty lines at the end of a body; `relaxed` also reduces blanks to one space and removes those at the
-end of a line. A length (`l=`) limits the octets that are hashed.
+The `simple` form ignores empty lines at the end of a body. The `relaxed` form also reduces runs of whitespace to one
+space and removes whitespace at the end of a line. The tag `l=` limits the number of octets that are hashed.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ _ENDS_AT_ONCE = 4096
 
 @dataclass(frozen=True, slots=True)
 class BodyHashParameters:
-    """The parameters of a hash."""
+    """How a signature hashes the body: the canonical form and the length limit."""
 
     relaxed: bool
     length: int | None = None
-    """Octets that are hashed; None = all."""
+    """The number of octets to hash, or None to hash the whole body."""
 
 
 class BodyHash:
-    """Hash of a body that arrives in chunks."""
+    """Computes the DKIM hash of a body that arrives in chunks."""
 
     def __init__(self, key: BodyHashParameters) -> None:
         self._key, self._digest = key, hashlib.sha256()
         self._tail = b""
-        """The end of the input whose meaning depends on the next chunk: blanks, a CR."""
+        """Trailing whitespace or a CR that is held back because its meaning depends on the next chunk."""
         self._line_ends = 0
-        """Line ends that count only if more content follows."""
+        """The number of trailing line ends that are hashed only if more content follows."""
         self.size_bytes = 0
-        """Octets of the canonical body, also beyond the length."""
+        """The size of the canonical body so far, including octets beyond the length limit."""
 
     def feed(self, piece: bytes) -> None:
-        """Add a chunk."""
+        """Add the next chunk of the body to the hash."""
         text = self._tail + piece
         if self._key.relaxed:
             text = _BLANKS.sub(b" ", text).replace(b" \r\n", b"\r\n")
@@ -53,7 +53,7 @@ class BodyHash:
         self._line_ends += (kept - end) // 2
 
     def finish(self) -> bytes:
-        """The hash. Once."""
+        """Return the SHA-256 digest of the body. Call this only once."""
         rest = self._tail.replace(b" ", b"") if self._key.relaxed else self._tail
         if rest:
             self._hash_line_ends()
@@ -78,8 +78,8 @@ class BodyHash:
 
 @dataclass(frozen=True, slots=True)
 class BodyDigest:
-    """A body's hash."""
+    """The finished hash of a message body, with the body's size."""
 
     digest: bytes
     size_bytes: int
-    """Of the body, canonical."""
+    """The size of the body in its canonical form."""

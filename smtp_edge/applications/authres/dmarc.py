@@ -1,6 +1,6 @@
-"""DMARC (RFC 7489): a domain's policy in the DNS, and identifier alignment. Pure.
+"""Finds a domain's DMARC policy and checks identifier alignment (RFC 7489). This module does no I/O itself.
 
-A record without a valid policy is ignored; if it requests reports, its policy is `none`.
+A record without a valid policy is refused, unless it requests reports: then its policy is `none`.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ _VERSION = re.compile(rb"[ \t]*[Vv][ \t]*=[ \t]*DMARC1[ \t]*")
 
 
 class BadRecord(ValueError):
-    """An invalid record."""
+    """A DMARC record has no valid policy."""
 
 
 @dataclass(frozen=True, slots=True)
 class DmarcPolicy:
-    """The policy of a domain."""
+    """The settings that a domain publishes in its DMARC record."""
 
     policy: str = "none"
     subdomains: str = "none"
     strict_dkim: bool = False
     strict_spf: bool = False
     percent: int = 100
-    """Percentage of failing mail that the policy applies to; the rest gets the next weaker one."""
+    """The percentage of failing mail that the policy applies to. The rest gets the next weaker policy."""
 
 
 def parse_record(record: bytes) -> DmarcPolicy:
-    """BadRecord. Unknown and invalid tags are ignored (section 6.3)."""
+    """Parse a DMARC record, ignoring unknown and invalid tags (RFC 7489 section 6.3). Raises BadRecord."""
     pairs = [part.partition("=") for part in record[:RECORD_BYTES_MAX].decode("ascii", "replace").split(";")]
     tags = {name.strip().lower(): value.strip() for name, _, value in reversed(pairs)}
     lower = {name: value.lower() for name, value in tags.items()}
@@ -56,7 +56,10 @@ def parse_record(record: bytes) -> DmarcPolicy:
 def find_policy(
     domain: str, text: Callable[[str], Sequence[bytes]], organizational: Callable[[str], str]
 ) -> DmarcPolicy | None:
-    """Of a domain, or of its organization (section 6.6.3); None if there is none. BadRecord, and what `text` raises."""
+    """Return the DMARC policy of a domain or its organizational domain, or None (RFC 7489 section 6.6.3).
+
+    `text` looks up TXT records. Raises BadRecord, and any exception that `text` raises.
+    """
     for place in dict.fromkeys((domain, organizational(domain))):
         records = [record for record in text(f"_dmarc.{place}") if is_record(record)]
         if len(records) > 1:
@@ -70,7 +73,7 @@ def find_policy(
 
 
 def is_record(record: bytes) -> bool:
-    """Its first tag is the version (section 6.4)."""
+    """Return True if a TXT record begins with the DMARC version tag (RFC 7489 section 6.4)."""
     return _VERSION.fullmatch(record.partition(b";")[0]) is not None
 
 
@@ -81,7 +84,11 @@ def judge(
     dkim: Sequence[MethodResult],
     organizational: Callable[[str], str],
 ) -> MethodResult:
-    """One aligned pass is enough (section 4.2). A temporary error may hide one."""
+    """Compute the DMARC result for an author's domain from the SPF and DKIM results.
+
+    One aligned pass is enough (RFC 7489 section 4.2). Without one, an aligned temporary error gives `temperror`,
+    because that check might have passed.
+    """
 
     def is_aligned(other: str, strict: bool) -> bool:
         if strict or not other:
@@ -96,7 +103,7 @@ def judge(
 
 
 def build(domain: str, result: str, policy: str = "", reason: str = "") -> MethodResult:
-    """The result of the method."""
+    """Build the DMARC entry of an Authentication-Results header for an author's domain."""
     assert result in (PASS, FAIL, NONE, TEMPERROR, PERMERROR)
     properties = (("header.from", domain), ("policy.dmarc", policy if result == FAIL else ""))
     return MethodResult("dmarc", result, properties, reason or (f"p={policy}" if policy else ""), domain)

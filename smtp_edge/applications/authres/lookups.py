@@ -1,6 +1,6 @@
-"""DNS queries for libraries that block, with a choice of servers and a time limit for each message.
+"""Blocking DNS queries for the SPF and DKIM libraries, with configurable servers and a deadline per message.
 
-A missing name or record is an empty answer; a server that refuses, fails or is silent is a LookupFailed.
+A missing name or record gives an empty answer. A server that refuses, fails or times out raises LookupFailed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import dns.resolver
 from smtp_edge.config.endpoints import DNS_PORT, Endpoint
 
 QUESTION_S_MAX = 5.0
-"""Time limit of a query with its retries."""
+"""The timeout of one DNS query, including its retries."""
 NO_NAME = (
     dns.name.LabelTooLong,
     dns.name.NameTooLong,
@@ -30,11 +30,11 @@ NO_NAME = (
 
 
 class LookupFailed(Exception):
-    """There was no answer; a later query may get one."""
+    """A DNS query failed temporarily. A later query may succeed."""
 
 
 def parse_servers(servers: Sequence[str]) -> list[dns.nameserver.Nameserver]:
-    """`address`, `address:port`, `[address]:port`. ValueError."""
+    """Parse DNS servers given as `address`, `address:port` or `[address]:port`. Raises ValueError."""
     found: list[dns.nameserver.Nameserver] = []
     for text in servers:
         try:
@@ -42,40 +42,43 @@ def parse_servers(servers: Sequence[str]) -> list[dns.nameserver.Nameserver]:
         except ValueError:
             server = Endpoint()
         if server.address is None or not server.port:
-            raise ValueError(f"dns_servers: {text!r} is no address, with or without a port")
+            raise ValueError(f"dns_servers: {text!r} is not an IP address with an optional port")
         found.append(dns.nameserver.Do53Nameserver(server.host, server.port))
     return found
 
 
 def build_resolver(servers: Sequence[str]) -> dns.resolver.Resolver:
-    """A resolver with these servers, or those of the machine. ValueError for invalid or missing servers."""
+    """Build a resolver that uses `servers`, or the system's servers if that is empty.
+
+    Raises ValueError if a server is invalid or there is none.
+    """
     if not servers:
         try:
             return dns.resolver.Resolver()
         except dns.resolver.NoResolverConfiguration as error:
-            raise ValueError(f"dns_servers: say which, this machine has none: {error}") from None
+            raise ValueError(f"dns_servers: must be set, because this machine has no DNS servers: {error}") from None
     resolver = dns.resolver.Resolver(configure=False)
     resolver.nameservers = parse_servers(servers)
     return resolver
 
 
 class Lookups:
-    """The queries for one message. Answers are cached. Thread-safe."""
+    """Makes and caches the DNS queries for one message. It is thread-safe."""
 
     def __init__(self, resolver: dns.resolver.Resolver, deadline: float) -> None:
-        """`deadline`: of `time.monotonic`."""
+        """Prepare queries that must end by `deadline`, a value of `time.monotonic`."""
         self._resolver, self._deadline = resolver, deadline
         self._known: dict[tuple[str, str], tuple[dns.rdata.Rdata, ...]] = {}
 
     def ask(self, name: str, kind: str) -> tuple[dns.rdata.Rdata, ...]:
-        """The records of a type, CNAMEs followed. LookupFailed."""
+        """Return the DNS records of type `kind` for a name, following CNAMEs. Raises LookupFailed."""
         key = name.lower().rstrip("."), kind
         if key not in self._known:
             self._known[key] = self._ask(name, kind)
         return self._known[key]
 
     def text(self, name: str) -> list[bytes]:
-        """TXT records, their strings joined. LookupFailed."""
+        """Return the TXT records of a name, each with its strings joined. Raises LookupFailed."""
         return [b"".join(record.strings) for record in self.ask(name, "TXT")]  # type: ignore[attr-defined]
 
     def _ask(self, name: str, kind: str) -> tuple[dns.rdata.Rdata, ...]:

@@ -1,6 +1,7 @@
-"""Results of authentication methods and their header field (RFC 8601). Pure.
+"""Builds and inspects Authentication-Results headers (RFC 8601). This module does no I/O.
 
-Values chosen by others (domains, addresses, selectors) are tokens or quoted strings: they cannot end a value.
+Values that a sender controls (domains, addresses, selectors) are written as tokens or quoted strings, so they cannot
+inject other results.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ VALUE_MAX = 255
 PASS, FAIL, NONE, NEUTRAL, POLICY = "pass", "fail", "none", "neutral", "policy"
 TEMPERROR, PERMERROR = "temperror", "permerror"
 TOO_MANY_AUTHORS = "too many authors"
-"""The reason of a result."""
+"""The reason given in the DMARC result when the From header names too many domains."""
 _TOKEN = r"[A-Za-z0-9!#$%&'*+.^_`{|}~-]+"
 _PLAIN = re.compile(rf"(?:{_TOKEN})?@?{_TOKEN}")
 _VERSION = re.compile(r'["\s](\d+)$')
@@ -26,20 +27,20 @@ _UNSEEN = re.compile(r"[^ -~]")
 
 @dataclass(frozen=True, slots=True)
 class MethodResult:
-    """The result of a method."""
+    """The result of one authentication method, such as SPF or DKIM."""
 
     method: str
     result: str
     properties: tuple[tuple[str, str], ...] = ()
-    """`smtp.mailfrom`, `header.d`, ... and their values."""
+    """Pairs of a property name, such as `smtp.mailfrom` or `header.d`, and its value."""
     reason: str = ""
-    """For people: without parentheses, and nothing from the message."""
+    """A comment for human readers. It must not contain parentheses or text from the message."""
     domain: str = ""
     """The domain that was checked, in lower case."""
 
 
 def quote(value: str) -> str:
-    """A text as a value of the field (RFC 8601 section 2.2, pvalue)."""
+    """Make text safe as a property value in Authentication-Results (RFC 8601 section 2.2, pvalue)."""
     value = _UNSEEN.sub("?", value[:VALUE_MAX])
     if _PLAIN.fullmatch(value):
         return value
@@ -47,7 +48,7 @@ def quote(value: str) -> str:
 
 
 def build_value(authserv_id: str, results: Sequence[MethodResult]) -> str:
-    """The value of the field, with each result on a line."""
+    """Build the value of an Authentication-Results header, with each result on its own line."""
     lines = [quote(authserv_id)]
     for result in results:
         words = [f"{result.method}={result.result}"]
@@ -58,7 +59,7 @@ def build_value(authserv_id: str, results: Sequence[MethodResult]) -> str:
 
 
 def claims(value: str, authserv_id: str) -> bool:
-    """The field claims this authserv-id; true in doubt."""
+    """Return True if an Authentication-Results value claims to come from `authserv_id`, or might do so."""
     ours = to_dns_name(authserv_id)
     stripped = strip_comments(value)
     if stripped is None:
@@ -70,7 +71,10 @@ def claims(value: str, authserv_id: str) -> bool:
 
 
 def is_foreign_version(value: str) -> bool:
-    """The field has another version of the syntax than 1, which section 5 wants removed."""
+    """Return True if an Authentication-Results value has a version other than 1.
+
+    RFC 8601 section 5 asks for such headers to be removed.
+    """
     said = (strip_comments(value) or "").partition(";")[0].strip()
     version = _VERSION.search(said)
     return version is not None and version[1].lstrip("0") != "1"

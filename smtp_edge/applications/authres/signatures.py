@@ -1,7 +1,7 @@
-"""DKIM (RFC 6376, RFC 8463) and ARC (RFC 8617) by the library dkimpy, with the DNS of `lookups`; the body is a stream.
+"""Verifies DKIM (RFC 6376, RFC 8463) and ARC (RFC 8617) with the dkimpy library, while the body is streamed.
 
-The library expects a whole message in memory; it gets the header only, and body hashes are compared before. The length
-of signatures and keys, and the number of fields, signatures and sets, are limited.
+dkimpy expects the whole message in memory. Here it gets only the header, and this module compares the body hashes
+itself. The sizes of signatures and keys, and the numbers of fields, signatures and ARC sets, are limited.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ from smtp_edge.smtp.address import to_dns_name
 log = structlog.get_logger()
 
 SIGNATURES_MAX = 10
-"""Signatures of a message that are verified."""
+"""Most DKIM signatures that are verified in one message."""
 ARC_SETS_MAX = 50
-"""RFC 8617 section 4.2.1."""
+"""Most ARC sets in one message (RFC 8617 section 4.2.1)."""
 FIELDS_MAX = 1000
 SIGNED_FIELDS_MAX = 200
-"""Names in `h=`."""
+"""Most header names in the `h=` tag of a signature."""
 SIGNATURE_BYTES_MAX = 8192
 BLANKS_MAX = 100
-"""Blanks in a row in a signature: the time of the library's expressions grows with their square."""
+"""A signature with this much consecutive whitespace is invalid, because dkimpy would take quadratic time on it."""
 KEY_RECORD_BYTES_MAX = 2048
 RSA_BITS_MAX = 4096
 RSA_EXPONENT_BITS_MAX = 64
-"""Larger keys are not used: they take too long. RFC 8301 section 3.2 requires support up to 4096 bits."""
+"""Larger RSA keys or exponents are refused as too slow. RFC 8301 section 3.2 requires keys of up to 4096 bits."""
 _BLANKS = re.compile(rb"\s{%d}" % BLANKS_MAX)
 _ALGORITHMS = (b"rsa-sha256", b"ed25519-sha256")
 Hashes = Mapping[BodyHashParameters, BodyDigest]
@@ -61,7 +61,7 @@ class PartlySigned(dkim.ValidationError):  # type: ignore[misc]
 
 
 class Verifier(dkim.DomainSigner):  # type: ignore[misc]
-    """Common parts of both kinds of signatures. The library calls `verify_sig` for each."""
+    """The base class of the DKIM and ARC verifiers. dkimpy calls `verify_sig` for each signature."""
 
     def __init__(self, header: Sequence[Field], hashes: Hashes) -> None:
         super().__init__()
@@ -69,7 +69,7 @@ class Verifier(dkim.DomainSigner):  # type: ignore[misc]
         self._hashes = hashes
 
     def verify_sig(self, sig: dict[bytes, bytes], include_headers: list[bytes], sig_header: Any, dnsfunc: Any) -> bool:
-        """True if it verifies. dkim.DKIMException, LookupFailed."""
+        """Return True if the signature is valid. Raises dkim.DKIMException or LookupFailed."""
         name = b"%s._domainkey.%s" % (sig[b"s"], sig[b"d"])
         record = dnsfunc(name)
         self.pk, self.keysize, self.ktag, self.seqtlsrpt = _load_key(name, record)
@@ -93,18 +93,18 @@ class Verifier(dkim.DomainSigner):  # type: ignore[misc]
 
 
 class DkimVerifier(Verifier, dkim.DKIM):  # type: ignore[misc]
-    """DKIM-Signature fields."""
+    """Verifies the DKIM-Signature headers of a message."""
 
 
 class ArcVerifier(Verifier, dkim.ARC):  # type: ignore[misc]
-    """A chain of ARC sets."""
+    """Verifies the chain of ARC sets of a message."""
 
 
 # -- before the body is read -------------------------------------------------------------------------------------------
 
 
 def body_key(sig: Mapping[bytes, bytes]) -> BodyHashParameters:
-    """The parameters of the body hash of a signature."""
+    """Return the parameters with which a signature's body hash is computed, given the signature's tags."""
     canonical = sig.get(b"c", b"simple/simple").split(b"/")
     length = sig.get(b"l", b"")
     return BodyHashParameters(
@@ -113,7 +113,7 @@ def body_key(sig: Mapping[bytes, bytes]) -> BodyHashParameters:
 
 
 def find_body_keys(header: Sequence[Field]) -> set[BodyHashParameters]:
-    """All hashes that `verify_dkim` and `verify_arc` need."""
+    """Return the parameters of all body hashes that `verify_dkim` and `verify_arc` will need."""
     if len(header) > FIELDS_MAX:
         return set()
     keys = {body_key(sig) for sig in map(_parse, _signatures(header)) if sig}
@@ -122,12 +122,12 @@ def find_body_keys(header: Sequence[Field]) -> set[BodyHashParameters]:
 
 
 def _signatures(header: Sequence[Field]) -> list[Field]:
-    """The signature fields. A name with a blank before the colon is another name for the library."""
+    """Return the DKIM-Signature fields to verify. Like dkimpy, skip those with a space before the colon."""
     return [field for field in header if field.raw.lower().startswith(b"dkim-signature:")][:SIGNATURES_MAX]
 
 
 def _parse(field: Field) -> dict[bytes, bytes]:
-    """The tags of a signature; empty if it is too long or invalid."""
+    """Return the tags of a signature field, or an empty dict if the field is too long or invalid."""
     raw = field.raw.partition(b":")[2]
     if len(raw) > SIGNATURE_BYTES_MAX or _BLANKS.search(raw):
         return {}
@@ -142,7 +142,10 @@ def _parse(field: Field) -> dict[bytes, bytes]:
 
 
 def verify_dkim(header: Sequence[Field], hashes: Hashes, lookups: Lookups) -> list[MethodResult]:
-    """A result for each signature, the uppermost first; a single `none` if there is none. Blocks."""
+    """Verify the DKIM signatures from the top down, and return one result for each. Blocks on DNS queries.
+
+    A message without signatures gets the single result `none`.
+    """
     signatures = _signatures(header)
     if len(header) > FIELDS_MAX and signatures:
         return [MethodResult("dkim", NEUTRAL, reason="too many fields")]
@@ -171,7 +174,7 @@ def _verify_one(header: Sequence[Field], number: int, field: Field, hashes: Hash
 
 
 def _judge(verify: Any, method: str) -> tuple[str, str]:
-    """MethodResult and reason."""
+    """Call `verify`, and translate its outcome or exception into a result keyword and a reason."""
     try:
         return (PASS, "") if verify() else (FAIL, "the signature does not verify")
     except LookupFailed:
@@ -185,13 +188,13 @@ def _judge(verify: Any, method: str) -> tuple[str, str]:
     except dkim.ValidationError as error:
         expired = str(error).startswith("x= value is past")
         return (FAIL, "the signature has expired") if expired else (NEUTRAL, "the signature cannot be read")
-    except Exception as error:  # the library may fail at invalid signatures
+    except Exception as error:  # the library may crash on invalid signatures
         log.info("authres.signature_failed", method=method, reason=f"{type(error).__name__}: {error}"[:200])
         return NEUTRAL, "the signature cannot be read"
 
 
 def verify_arc(header: Sequence[Field], hashes: Hashes, lookups: Lookups) -> tuple[MethodResult, frozenset[str]]:
-    """The result of the chain, and the domains of its seals if it passes. Blocks."""
+    """Verify the ARC chain. Return the result and, if it passes, the sealing domains. Blocks on DNS queries."""
     sets = [field for field in header if field.name.lower().encode() in dkim.ARC.ARC_HEADERS]
     if not sets:
         return MethodResult("arc", NONE), frozenset()
@@ -202,7 +205,7 @@ def verify_arc(header: Sequence[Field], hashes: Hashes, lookups: Lookups) -> tup
         status, found, _ = ArcVerifier(header, hashes).verify(_asking(lookups))
     except LookupFailed:
         return MethodResult("arc", TEMPERROR, reason="no key for now"), frozenset()
-    except Exception as error:  # the library may fail at invalid chains
+    except Exception as error:  # the library may crash on invalid chains
         log.info("authres.signature_failed", method="arc", reason=f"{type(error).__name__}: {error}"[:200])
         return MethodResult("arc", FAIL, reason="the chain cannot be read"), frozenset()
     if status != dkim.CV_Pass:
@@ -224,7 +227,7 @@ def _asking(lookups: Lookups) -> Any:
 
 
 def _load_key(name: bytes, record: bytes | None) -> Any:
-    """The key as the library returns it: key, bits, type, whether it is for TLS reports. dkim.KeyFormatError."""
+    """Parse a DKIM key record into (key, bits, key type, is for TLS reports). Raises dkim.KeyFormatError."""
     if record is None or len(record) > KEY_RECORD_BYTES_MAX:
         raise dkim.KeyFormatError("no key, or too large a record")
     try:
@@ -237,7 +240,7 @@ def _load_key(name: bytes, record: bytes | None) -> Any:
 
 
 def _is_exact(record: bytes) -> bool:
-    """Flag `s` (RFC 6376 section 3.6.1): no subdomain in `i=`."""
+    """Return True if a key record has the flag `s`, which forbids subdomains in `i=` (RFC 6376 section 3.6.1)."""
     return b"s" in [flag.strip() for flag in parse_tag_value(record).get(b"t", b"").split(b":")]
 
 

@@ -41,11 +41,11 @@ T = TypeVar("T")
 
 
 class AuthResError(Exception):
-    """The DNS gave no answer."""
+    """A DNS query failed, so a check ended with a temporary error."""
 
 
 class AuthRes(Sink):
-    """ValueError for invalid settings and for missing libraries."""
+    """A sink that checks SPF, DKIM, DMARC and ARC. Raises ValueError for invalid settings or missing libraries."""
 
     def __init__(
         self,
@@ -62,14 +62,14 @@ class AuthRes(Sink):
     ) -> None:
         for name, value in (("temperror", temperror), ("header", header), ("remove", remove)):
             if value not in CHOICES[name]:
-                raise ValueError(f"{name} = {value!r} is none of: {', '.join(CHOICES[name])}")
+                raise ValueError(f"{name} = {value!r} must be one of: {', '.join(CHOICES[name])}")
         for name, listed in (("dns_servers", dns_servers), ("arc_trusted", arc_trusted)):
             if isinstance(listed, str) or not all(isinstance(item, str) for item in listed):
-                raise ValueError(f"{name} is a list of words")
+                raise ValueError(f"{name} must be a list of strings")
         if not 0 < timeout_s <= 120 or threads_max < 1:
-            raise ValueError("timeout_s is above 0 and at most 120, threads_max at least 1")
+            raise ValueError("timeout_s must be above 0 and at most 120, and threads_max at least 1")
         if any(character in authserv_id for character in ' \t\r\n"();'):
-            raise ValueError(f"authserv_id = {authserv_id!r} is no name")
+            raise ValueError(f"authserv_id = {authserv_id!r} is not a valid name")
         try:
             from smtp_edge.applications.authres.verify import MessageVerifier
         except ImportError as error:
@@ -82,23 +82,23 @@ class AuthRes(Sink):
         self.owns = (FIELD,) if remove == "all" else ()
 
     async def start(self) -> None:
-        """Start the threads."""
+        """Load the public suffix list and start the threads that run the checks."""
         self._authserv_id = self._authserv_id or self.node.hostname
         self._judge = await asyncio.to_thread(self._make_judge, self._authserv_id)
         self._threads = ThreadPoolExecutor(2 * self._threads_max, "authres")
         self._turns = asyncio.Semaphore(self._threads_max)
 
     async def stop(self) -> None:
-        """Queries in progress end by their time limit."""
+        """Shut down the threads without waiting. DNS queries in progress end at their timeout."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def data(self, message: Message) -> Verdict | None:
-        """Check the message, remove forged fields, add the results. AuthResError."""
+        """Check the message, remove forged result headers, and add the real results. Raises AuthResError."""
         case = self._judge.begin(message, self._timeout_s)
         async with self._turns:
             found, dmarc, results = await self._check(message, case)
         if self._fails and any(result.result == TEMPERROR for result in results):
-            raise AuthResError("there was no answer from the DNS to a question that matters")
+            raise AuthResError("a DNS query that a check needs got no answer")
         left = tuple(one for one in message.fields if not (one.is_named(FIELD) and self._is_forged(one.value)))
         if len(left) < len(message.fields):
             message.fields = left

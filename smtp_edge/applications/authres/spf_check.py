@@ -1,6 +1,6 @@
-"""SPF (RFC 7208) by the library pyspf, with `lookups` as its DNS.
+"""Checks SPF (RFC 7208) with the pyspf library, which makes its DNS queries through `lookups`.
 
-With the null reverse-path the HELO domain is checked (section 2.4).
+If the sender is the null reverse-path, the HELO domain is checked instead (section 2.4).
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ NAME_BYTES_MAX = 253
 
 
 class SpfQuery(spf.query):  # type: ignore[misc]
-    """The library's evaluation of one message."""
+    """A pyspf query for one message that uses `Lookups` for DNS."""
 
     def __init__(self, lookups: Lookups, address: str, sender: str, helo: str, receiver: str) -> None:
         super().__init__(i=address, s=sender, h=helo, receiver=receiver)
-        if sender:  # the library divides at the first @, which can be in a quoted local part
+        if sender:  # the library splits at the first @, which can be in a quoted local part
             self.l, _, self.o = sender.rpartition("@")
             self.d = self.o
         self._lookups = lookups
 
     def dns(self, name: str, qtype: str, cnames: object = None, ignore_void: bool = False) -> list[object]:
-        """Called by the library for each query. spf.TempError, spf.PermError."""
+        """Answer a DNS query for pyspf. Raises spf.TempError or spf.PermError."""
         name = str(name).rstrip(".")
         if not name or len(name) > NAME_BYTES_MAX or not all(0 < len(label) < 64 for label in name.split(".")):
             return []
@@ -55,7 +55,7 @@ class SpfQuery(spf.query):  # type: ignore[misc]
 
 
 def check_spf(lookups: Lookups, address: str, sender: str, helo: str, receiver: str) -> MethodResult:
-    """The result for a client and sender. Blocks."""
+    """Check whether the client at `address` may send mail for `sender`. Blocks on DNS queries."""
     name, domain = ("smtp.mailfrom", sender.rpartition("@")[2]) if sender else ("smtp.helo", helo)
     domain = to_dns_name(domain)
     properties = ((name, domain),)  # SPF says nothing about the local part (RFC 8601 section 2.7.2)
@@ -68,14 +68,14 @@ def check_spf(lookups: Lookups, address: str, sender: str, helo: str, receiver: 
     whole = f"{sender.rpartition('@')[0]}@{domain}" if sender else ""
     try:
         result, _, _ = SpfQuery(lookups, address, whole, to_dns_name(helo) or "unknown", receiver).check()
-    except Exception as error:  # the library may fail at invalid records
+    except Exception as error:  # the library may crash on invalid records
         log.info("authres.spf_failed", domain=domain, reason=f"{type(error).__name__}: {error}"[:200])
         result = PERMERROR
     return MethodResult("spf", result if result in KNOWN else PERMERROR, properties, domain=domain)
 
 
 def _as_pyspf(record: object, kind: str) -> object:
-    """A record in the form that the library expects."""
+    """Convert a dnspython record to the form that pyspf expects."""
     match kind:
         case "A" | "AAAA":
             return record.address  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""The work that blocks, for one message: SPF, signatures, DMARC. It runs in threads of the sink's own."""
+"""The blocking checks of one message: SPF, signatures and DMARC. They run in the sink's own threads."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from smtp_edge.sinks.message.mailboxes import find_mailboxes
 from smtp_edge.smtp.address import to_dns_name
 
 AUTHORS_MAX = 10
-"""Domains in From."""
+"""Most author domains in the From header for which DMARC is checked."""
 _WORST_FIRST = (FAIL, PERMERROR, TEMPERROR, NONE, PASS)
 
 
@@ -40,7 +40,7 @@ class Signatures:
     dkim: list[MethodResult]
     arc: MethodResult
     sealers: frozenset[str] = frozenset()
-    """Domains of a chain that passes."""
+    """The domains that sealed the ARC chain. Empty unless the chain passes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,14 +52,14 @@ class AuthenticationVerdict:
 
 
 class MessageVerifier:
-    """Verifies messages."""
+    """Holds what the checks of all messages share: the resolver and the public suffix list."""
 
     def __init__(self, resolver: dns.resolver.Resolver, receiver: str) -> None:
         self._resolver, self._receiver = resolver, receiver
         self._suffixes = PublicSuffixList()
 
     def begin(self, message: Message, timeout_s: float) -> MessageEvidence:
-        """Begin a message, with a time limit."""
+        """Start checking a message. All its DNS queries must finish within `timeout_s`."""
         return MessageEvidence(self, message, Lookups(self._resolver, time.monotonic() + timeout_s))
 
     @property
@@ -68,7 +68,7 @@ class MessageVerifier:
         return self._receiver
 
     def organizational(self, domain: str) -> str:
-        """The domain below the public suffix (RFC 7489 section 3.2); a public suffix is its own."""
+        """Return the organizational domain (RFC 7489 section 3.2). A public suffix is returned unchanged."""
         return self._suffixes.privatesuffix(domain) or domain
 
 
@@ -84,11 +84,11 @@ class MessageEvidence:
 
     @property
     def wants_body(self) -> bool:
-        """Some signature covers the body."""
+        """True if a signature covers the body, so that the body must be passed to `feed`."""
         return bool(self._bodies)
 
     def feed(self, piece: bytes) -> None:
-        """A chunk of the body."""
+        """Add the next chunk of the body to all body hashes."""
         for body in self._bodies.values():
             body.feed(piece)
 
@@ -107,7 +107,7 @@ class MessageEvidence:
         return Signatures(dkim, *verify_arc(self._header, found, self._lookups))
 
     def check_dmarc(self, spf: MethodResult, dkim: Sequence[MethodResult]) -> AuthenticationVerdict:
-        """The worst result of all authors (RFC 7489 section 6.6.1)."""
+        """Check DMARC for every author domain, and return the worst result (RFC 7489 section 6.6.1)."""
         if not self._authors or len(self._authors) > AUTHORS_MAX:
             return AuthenticationVerdict(
                 dmarc.build("", PERMERROR, reason=TOO_MANY_AUTHORS if self._authors else "no author")
@@ -129,7 +129,7 @@ class MessageEvidence:
 
 
 def find_authors(values: Sequence[str]) -> tuple[str, ...]:
-    """Domains of all addresses in all From fields, in lower case."""
+    """Return the distinct domains of the addresses in the given From headers, in lower case."""
     return tuple(dict.fromkeys(to_dns_name(address.rpartition("@")[2]) for address in find_mailboxes(values)))
 
 

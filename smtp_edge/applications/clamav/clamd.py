@@ -29,11 +29,11 @@ _UNSCANNED = {
     "Heuristics.Encrypted.": "encrypted",
     "Heuristics.Limits.Exceeded": "beyond the limits of clamd",
 }
-"""How the names begin that clamd gives to content which it did not scan (clamd.conf(5)), and the reasons."""
+"""Maps the prefixes of the names that clamd reports for unscanned content (clamd.conf(5)) to a reason."""
 CONNECT_S = 5.0
-"""Time limit for one of the addresses of a host."""
+"""The timeout for connecting to each address of clamd's host."""
 NESTED_ZIPS = 30
-"""More than MaxRecursion, which is 17 by default."""
+"""The depth of the test archive. It exceeds clamd's MaxRecursion, which is 17 by default."""
 
 
 class ClamdError(Exception):
@@ -42,16 +42,16 @@ class ClamdError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """The result of a scan."""
+    """The result of a virus scan."""
 
     malware: str = ""
-    """Name of the malware; empty = none was found."""
+    """The name of the malware, or an empty string if none was found."""
     unscanned: str = ""
-    """Why it was not scanned completely; empty = it was."""
+    """The reason why the content was not scanned completely, or an empty string if it was."""
 
 
 def parse_address(text: str) -> tuple[str, int] | str:
-    """`unix:/path` or host:port. ValueError."""
+    """Parse `unix:/path` into a path, or `host:port` into a pair. Raises ValueError."""
     endpoint = Endpoint.find(text)
     if endpoint is None:
         raise ValueError(f"{text!r} is neither unix:/path nor host:port")
@@ -59,22 +59,22 @@ def parse_address(text: str) -> tuple[str, int] | str:
 
 
 async def scan(address: tuple[str, int] | str, chunks: AsyncIterable[bytes]) -> Scan:
-    """Scan a stream. ClamdError. The caller sets a time limit."""
+    """Have clamd scan a stream of bytes. The caller must set a timeout. Raises ClamdError."""
     loop = asyncio.get_running_loop()
     try:
         asked = await _connect(loop, address)
     except OSError as error:
         raise ClamdError(f"clamd cannot be reached: {error.strerror or error}") from error
     with asked:
-        with contextlib.suppress(ConnectionError):  # its answer to a stream that is too long is still to be read
+        with contextlib.suppress(ConnectionError):  # clamd hangs up on an overlong stream, but has answered
             await _send(loop, asked, chunks)
         return parse_answer(await _read(loop, asked))
 
 
 async def _connect(loop: asyncio.AbstractEventLoop, address: tuple[str, int] | str) -> socket.socket:
-    """Connect to the first address that answers. OSError.
+    """Connect to the first of clamd's addresses that answers. Raises OSError.
 
-    Not an asyncio stream: that loses received data when a write fails.
+    This uses a plain socket, because an asyncio stream loses received data when a write fails.
     """
     if isinstance(address, str):
         return await _connect_to(loop, socket.AF_UNIX, address)
@@ -122,7 +122,7 @@ async def _read(loop: asyncio.AbstractEventLoop, asked: socket.socket) -> bytes:
 
 
 def parse_answer(answer: bytes) -> Scan:
-    """ClamdError for any other answer."""
+    """Parse clamd's answer to INSTREAM. Raises ClamdError if the answer is not a scan result."""
     text = answer.rstrip(b"\0\r\n").decode("ascii", "replace")
     if text == "stream: OK":
         return Scan()
@@ -137,7 +137,10 @@ def parse_answer(answer: bytes) -> Scan:
 
 
 async def reports_limits(address: tuple[str, int] | str) -> bool:
-    """clamd reports content beyond its limits (AlertExceedsMax). It is asked about a deeply nested, empty archive."""
+    """Return True if clamd reports content that exceeds its limits (AlertExceedsMax).
+
+    The test is a scan of a deeply nested, empty archive.
+    """
     archive = b""
     for _ in range(NESTED_ZIPS):
         archive = _zip(archive)

@@ -20,7 +20,7 @@ from smtp_edge.sinks.message.fields import make_field
 log = structlog.get_logger()
 
 STREAM_BYTES_MAX = 100 * 1024 * 1024
-"""StreamMaxLength of clamd in Debian."""
+"""The default size limit for scanning, which is clamd's StreamMaxLength in Debian."""
 CHECK_S = 3.0
 """Time limit for the check of clamd's settings."""
 INFECTED = {"reject", "quarantine", "discard"}
@@ -30,7 +30,7 @@ _PKCS7 = ("application/pkcs7-mime", "application/x-pkcs7-mime")
 
 
 class ClamAV(Sink):
-    """ValueError for invalid settings."""
+    """A sink that scans messages for viruses with clamd. Raises ValueError for invalid settings."""
 
     def __init__(
         self,
@@ -40,17 +40,17 @@ class ClamAV(Sink):
         header: str = "X-Virus-Status",
         stream_bytes_max: int = STREAM_BYTES_MAX,
     ) -> None:
-        """`stream_bytes_max`: clamd's StreamMaxLength; larger messages are not sent to it."""
+        """Check the settings. Messages above `stream_bytes_max` (clamd's StreamMaxLength) are not sent to clamd."""
         for name, value, known in (("infected", infected, INFECTED), ("unscanned", unscanned, UNSCANNED)):
             if value not in known:
-                raise ValueError(f"{name} = {value!r} is none of: {', '.join(sorted(known))}")
+                raise ValueError(f"{name} = {value!r} must be one of: {', '.join(sorted(known))}")
         make_field(header, "Clean")
         self._address = parse_address(address)
         self._infected, self._unscanned, self._header = infected, unscanned, header
         self._stream_bytes_max = stream_bytes_max
         self.owns = (header,)
         self._check: asyncio.Task[None] | None = None
-        """Begins with the first answer of clamd, which may start later than the node."""
+        """The task that checks clamd's settings. It starts after the first scan, as clamd may start after the node."""
 
     async def stop(self) -> None:
         """End the check of clamd's settings."""
@@ -59,7 +59,7 @@ class ClamAV(Sink):
             self._check.cancel()
 
     async def _check_settings(self) -> None:
-        """Log a warning if clamd does not report what exceeds its limits: the sink would call that clean."""
+        """Log a warning if clamd does not report content beyond its limits, which would then pass as clean."""
         try:
             async with asyncio.timeout(CHECK_S):
                 reported = await reports_limits(self._address)
@@ -70,7 +70,7 @@ class ClamAV(Sink):
             log.warning("clamav.limits_not_reported", advice="set AlertExceedsMax yes in clamd.conf")
 
     async def data(self, message: Message) -> Verdict | None:
-        """Scan the message. ClamdError."""
+        """Scan the message, and return the configured verdict if it is infected or unscanned. Raises ClamdError."""
         found = await self._scan(message)
         if found.malware:
             client, sender = message.client.address, message.envelope.sender
@@ -101,7 +101,7 @@ class ClamAV(Sink):
             case "tempfail":
                 return TempFail("the message could not be scanned", 451, "4.7.1")
             case "reject":
-                return Reject("messages that cannot be scanned are not taken", 550, "5.7.1")
+                return Reject("messages that cannot be scanned are not accepted", 550, "5.7.1")
             case "quarantine":
                 return Quarantine(f"not scanned: {why}")
             case _:
@@ -109,7 +109,7 @@ class ClamAV(Sink):
 
 
 def is_encrypted(content_type: str) -> bool:
-    """The whole message is encrypted by PGP/MIME or S/MIME."""
+    """Return True if the Content-Type says that the whole message is encrypted with PGP/MIME or S/MIME."""
     kind, _, parameters = content_type.lower().partition(";")
     kind = kind.strip()
     return kind in _OPAQUE or (kind in _PKCS7 and "signed-data" not in parameters and "certs-only" not in parameters)

@@ -1,8 +1,8 @@
-"""Appends a text to the text parts of a message, and keeps their charset and transfer encoding where possible. Pure.
+"""Appends a footer to the text parts of a message, keeping their charset and transfer encoding if possible.
 
-In plain text it follows the last line; in HTML it is put before the end of the body, or of the document. Text that the
-charset does not have makes the part UTF-8; text that 7bit or 8bit cannot carry, such as a paragraph on a single line,
-makes it quoted-printable.
+In plain text the footer follows the last line. In HTML it goes before the end of the body, or of the document. If the
+charset lacks a character of the footer, the part becomes UTF-8. If 7bit or 8bit cannot carry the result, for example
+because of a long line, the part becomes quoted-printable. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from smtp_edge.sinks.message.mime import (
 TEXT_BYTES_MAX = 1024 * 1024
 """Larger text parts are not changed, because a part is held in memory."""
 LINE_BYTES_MAX = 998
-"""Without its end (RFC 2045 section 2.7)."""
+"""The longest line that 7bit and 8bit allow, not counting CRLF (RFC 2045 section 2.7)."""
 SEPARATOR = "-- "
-"""Above a signature (RFC 3676 section 4.3): without the blank mail programs do not know it."""
+"""The line above a signature (RFC 3676 section 4.3). Mail clients recognise it only with the trailing space."""
 KINDS = ("text/plain", "text/html")
 _HTML_END = re.compile(r"</body\s*>|</html\s*>", re.IGNORECASE)
 _CHARSET = re.compile(r"[!#$%&'*+.0-9A-Za-z^_`{|}~-]+")
@@ -40,15 +40,15 @@ _CHARSET = re.compile(r"[!#$%&'*+.0-9A-Za-z^_`{|}~-]+")
 
 @dataclass(frozen=True, slots=True)
 class Footer:
-    """The text to append."""
+    """The footer to append to messages, as plain text and as HTML."""
 
     plain: str
-    """Lines end in LF."""
+    """The footer as plain text, with LF between lines."""
     html: str
 
     @classmethod
     def build(cls, plain: str, html: str = "") -> Footer:
-        """Without `html` it is the escaped plain text."""
+        """Build a footer from the configured texts. If `html` is empty, derive it from the plain text."""
         lines = [line.rstrip() for line in plain.strip("\n").splitlines()]
         shown = [f"{line} " if line == SEPARATOR.rstrip() else line for line in lines]
         return cls("\n".join(shown), html or "<p>" + "<br>\n".join(map(escape, lines)) + "</p>")
@@ -56,14 +56,14 @@ class Footer:
 
 @dataclass(frozen=True, slots=True)
 class TextPart:
-    """A text part: the fields that describe it, and its body as it is encoded."""
+    """A MIME text part: its header fields and its body, still in the transfer encoding."""
 
     fields: tuple[Field, ...]
     body: bytes
 
 
 def is_text(fields: Sequence[Field]) -> bool:
-    """A text part that is not an attachment."""
+    """Return True if the header fields describe a plain text or HTML part that is not an attachment."""
     media_type = media_type_of(fields)
     shown = parse_media_type(find_value(fields, "content-disposition"))
     named = media_type.get("name") or shown.get("filename")
@@ -71,7 +71,7 @@ def is_text(fields: Sequence[Field]) -> bool:
 
 
 def append(part: TextPart, footer: Footer) -> TextPart | None:
-    """The part with the footer; None if it cannot be decoded."""
+    """Return a copy of the part with the footer appended, or None if the part cannot be decoded."""
     media_type = media_type_of(part.fields)
     encoding = find_value(part.fields, "content-transfer-encoding").lower() or "7bit"
     charset = media_type.get("charset") or "us-ascii"
@@ -80,7 +80,7 @@ def append(part: TextPart, footer: Footer) -> TextPart | None:
     except (LookupError, binascii.Error):
         return None
     try:
-        codecs.lookup(charset)  # an empty text is decoded in any
+        codecs.lookup(charset)  # decoding empty text would not check the charset
         text = _join(raw.decode(charset), footer, media_type)
     except (LookupError, ValueError):
         return _append_blindly(part, raw, footer, media_type, encoding)
@@ -100,7 +100,10 @@ def _has_long_line(text: bytes) -> bool:
 def _append_blindly(
     part: TextPart, raw: bytes, footer: Footer, media_type: MediaType, encoding: str
 ) -> TextPart | None:
-    """Append to a part with a wrong charset: only ASCII, which is the same in nearly all charsets."""
+    """Append the footer to a part whose declared charset is wrong. Return None unless the footer is ASCII.
+
+    ASCII is safe because nearly all charsets encode it alike.
+    """
     if not (footer.plain + footer.html).isascii():
         return None
     return TextPart(part.fields, _encode(_join(raw.decode("latin-1"), footer, media_type).encode("latin-1"), encoding))
@@ -145,7 +148,7 @@ def _into_html(text: str, footer: str) -> str:
 
 
 def _describe(fields: tuple[Field, ...], media_type: MediaType, charset: str, encoding: str) -> tuple[Field, ...]:
-    """The fields with the new charset and transfer encoding."""
+    """Return the header fields of a part, updated to declare `charset` and `encoding`."""
     if (media_type.get("charset") or "us-ascii").lower() != charset.lower():
         others = {name: value for name, value in media_type.parameters.items() if name != "charset"}
         words = [media_type.kind, f"charset={charset}", *(f"{name}={_quote(value)}" for name, value in others.items())]
@@ -168,30 +171,31 @@ def _with(fields: tuple[Field, ...], new: Field) -> tuple[Field, ...]:
 
 @dataclass(slots=True)
 class FooterAppender:
-    """The body of a multipart as it streams by, with the footer in the texts that a reader sees first.
+    """Adds the footer to a multipart body while it is streamed.
 
-    That is the first text part, and, if it is one of alternatives, the first of each kind among them.
+    The footer goes into the first text part. If that part has alternatives, the first plain text and the first HTML
+    alternative both get it.
     """
 
     media_type: MediaType
     footer: Footer
     added: int = 0
-    """Parts so far that have it."""
+    """The number of parts that have received the footer so far."""
     _walker: Walker = field(init=False)
     _head: MultipartPiece | None = None
     _held: bytearray = field(default_factory=bytearray)
     _seen: dict[str, tuple[tuple[str, int], ...]] = field(default_factory=dict)
-    """Kind of text -> where the first one was."""
+    """For each media type, the enclosing multiparts of the first text part of that type."""
 
     def __post_init__(self) -> None:
         self._walker = Walker(self.media_type)
 
     def feed(self, chunk: bytes) -> bytes:
-        """The output so far."""
+        """Process the next chunk of the body, and return the output that is ready."""
         return b"".join(map(self._take, self._walker.feed(chunk)))
 
     def finish(self) -> bytes:
-        """The rest."""
+        """Return the remaining output after the last chunk of the body."""
         return b"".join(map(self._take, self._walker.finish()))
 
     def _take(self, token: MultipartPiece) -> bytes:
@@ -214,7 +218,7 @@ class FooterAppender:
         if not is_text(head.fields) or media_type_of(head.fields).kind in self._seen:
             return False
         if b"".join(item.raw for item in head.fields) + b"\r\n" != head.raw:
-            return False  # no empty line, or lines among them that are no field
+            return False  # the header lacks its empty line, or has a line that is not a field
         if head.inside[-1][0] == "multipart/digest" and not find_value(head.fields, "content-type"):
             return False  # RFC 2046 section 5.1.5: it is a message
         alternatives = {place for place in head.inside if place[0] == "multipart/alternative"}
@@ -225,10 +229,10 @@ class FooterAppender:
         head, self._head = self._head, None
         held, self._held = bytes(self._held), bytearray()
         part = append(TextPart(head.fields, held), self.footer)
-        if part is None or self._walker.is_cut_by(part.body):  # what was encoded may be a delimiter in clear
+        if part is None or self._walker.is_cut_by(part.body):  # re-encoding may have exposed a boundary
             return head.raw + held
         self.added += 1
         body = part.body
-        if held and not held.endswith(b"\r\n"):  # its last line end is the delimiter's; that of an empty one has none
+        if held and not held.endswith(b"\r\n"):  # the final CRLF belongs to the boundary that follows
             body = body.removesuffix(b"\r\n")
         return b"".join(item.raw for item in part.fields) + b"\r\n" + body

@@ -30,26 +30,26 @@ LEFT_ALONE = ("multipart/report", "multipart/encrypted")
 
 
 class NothingToAppendTo(Exception):
-    """The message remains unchanged; `str()` is the reason."""
+    """The footer cannot be added, so the message stays unchanged. The exception's text gives the reason."""
 
 
 class Disclaimer(Sink):
-    """ValueError for invalid settings, OSError for a key that cannot be read."""
+    """A sink that appends a footer. Raises ValueError for invalid settings, or OSError for an unreadable key."""
 
     def __init__(self, text: str, html: str = "", signed: str = SKIP, certificate: str = "", key: str = "") -> None:
         if not text.strip():
             raise ValueError("text is empty: there is nothing to append")
         choices = [SKIP, *(choice.value for choice in Signed)]
         if signed not in choices:
-            raise ValueError(f"signed = {signed!r} is none of: {', '.join(choices)}")
+            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
         if bool(certificate) != bool(key) or (key and signed != Signed.RESIGN.value):
-            raise ValueError('certificate and key belong together, and to signed = "resign"')
+            raise ValueError('certificate and key must be set together, and need signed = "resign"')
         self._footer = Footer.build(text, html)
         self._choice = None if signed == SKIP else Signed(signed)
         self._key = SmimeIdentity.load(Path(certificate), Path(key)) if key else None
 
     async def data(self, message: Message) -> None:
-        """Append. ProtectedError, StoreError, MailDataLost."""
+        """Append the footer, or log why that is not possible. Raises ProtectedError, StoreError or MailDataLost."""
         found = await message.inspect()
         try:
             if message.envelope.body_type is BodyType.BINARY_MIME:
@@ -90,7 +90,7 @@ class Disclaimer(Sink):
         await message.replace_body(body, signed=choice, key=self._key, content=content, reason="disclaimer added")
 
     async def _through(self, entity: Entity, media_type: MediaType) -> AsyncIterator[bytes]:
-        """The parts with the text; at the end NothingToAppendTo if no part got it."""
+        """Yield a multipart body with the footer added. Raises NothingToAppendTo at the end if no part got it."""
         appender = FooterAppender(media_type, self._footer)
         async with aclosing(entity.body()) as chunks:
             async for chunk in chunks:
@@ -100,7 +100,7 @@ class Disclaimer(Sink):
             raise NothingToAppendTo("it has no text part")
 
     async def _put_beside(self, message: Message) -> None:
-        """Wrap the signed content, unchanged, as the first of two parts."""
+        """Wrap the signed content, unchanged, in a new multipart whose second part is the footer."""
         boundary = f"smtpmesh-{secrets.token_hex(16)}"
         header = join_header(tuple(field for field in message.fields if field.name.lower().startswith("content-")))
 
@@ -118,7 +118,7 @@ class Disclaimer(Sink):
 
 
 async def _read_text(entity: Entity) -> TextPart:
-    """The text of a message that is a single part. NothingToAppendTo if it is not text, or too large."""
+    """Read the text of a single-part message. Raises NothingToAppendTo if it is not text or is too large."""
     if not is_text(entity.fields):
         raise NothingToAppendTo(f"it is {media_type_of(entity.fields).kind}")
     text = bytearray()
@@ -131,6 +131,6 @@ async def _read_text(entity: Entity) -> TextPart:
 
 
 def _value(field: Field) -> str:
-    """With its folds."""
+    """Return the value of a header field with its line folding intact."""
     text = field.raw.partition(b":")[2].decode("utf-8", "surrogateescape")
     return text.removesuffix("\r\n").strip(" \t")

@@ -1,1 +1,1 @@
-"""Mailing lists: who is on them, what may be posted, commands by mail, bounces (`sink.py` says how to set them up)."""
+"""The `lists` sink: mailing lists with members, moderation, commands by mail and bounce handling."""

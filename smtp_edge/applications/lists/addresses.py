@@ -1,4 +1,4 @@
-"""Lists as they are configured, and the addresses of each. Pure.
+"""The settings of mailing lists, and the addresses that belong to each list. This module does no I/O.
 
 talk@lists.example.org                       posts
 talk-request@                                commands, in the subject or line by line in the text
@@ -21,7 +21,7 @@ from smtp_edge.sinks.message.fields import make_field
 from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
 
 NAME_MAX = 32
-"""Octets of a list's local part: with `-confirm+` or `-bounces+` and 16 more it has at most 64 (RFC 5321)."""
+"""Most octets in a list's local part. This leaves room for `-confirm+` and a token within RFC 5321's 64 octets."""
 
 
 class Role(enum.StrEnum):
@@ -50,75 +50,75 @@ _CHOICES = {
 
 @dataclass(frozen=True, slots=True)
 class MailingList:
-    """The settings of a list. ValueError for invalid ones."""
+    """The settings of one mailing list. Raises ValueError if they are invalid."""
 
     address: str
     owners: tuple[str, ...]
     title: str = ""
-    """For people; empty = the local part of its address."""
+    """The list's display name. If it is empty, the local part of the list's address is used."""
     posts: str = "members"
     """Who can post without approval: `anyone`, `members` or `owners`. Owners always can."""
     others: str = "hold"
-    """Posts of others: `hold` for the owners, or `refuse`."""
+    """What happens to posts from senders who may not post: `hold` them for approval, or `refuse` them."""
     joins: str = "open"
-    """`open`, or `closed`: the owners approve new members."""
+    """Who can join: anyone if `open`, or only those whom an owner approves if `closed`."""
     unsubscribe_url: str = ""
-    """An `https:` page where members can leave, in List-Unsubscribe."""
+    """An `https:` page where members can unsubscribe. It appears in the List-Unsubscribe header."""
     bounces_max: int = 5
-    """Days with permanent bounces, of `store.BOUNCE_DAYS`, after which a member gets no more mail."""
+    """A member is suspended after hard bounces on this many of the last `store.BOUNCE_DAYS` days."""
 
     def __post_init__(self) -> None:
         for name, known in _CHOICES.items():
             if getattr(self, name) not in known:
-                raise ValueError(f"{name} = {getattr(self, name)!r} is none of: {', '.join(known)}")
+                raise ValueError(f"{name} = {getattr(self, name)!r} must be one of: {', '.join(known)}")
         if not self.owners:
-            raise ValueError("owners names nobody")
+            raise ValueError("owners must not be empty")
         for owner in self.owners:
             _check_address("owners", owner)
         if not isinstance(self.bounces_max, int) or self.bounces_max < 1:
-            raise ValueError("bounces_max is at least 1")
+            raise ValueError("bounces_max must be at least 1")
         url = self.unsubscribe_url
         if url and not (url.startswith("https://") and url.isascii() and not set(url) & set(" <>,\r\n")):
-            raise ValueError(f"unsubscribe_url is an https URL, not {url!r}")
+            raise ValueError(f"unsubscribe_url must be an https URL, not {url!r}")
         if set(self.title) & set('<>"\r\n'):
-            raise ValueError("title is one line without <, > and quotation marks")
+            raise ValueError("title must be one line without <, > and quotation marks")
         make_field("List-Id", f"{self.title} <{self.list_id}>")
 
     @property
     def local(self) -> str:
-        """Before the `@`."""
+        """The local part of the list's address."""
         return self.address.rpartition("@")[0]
 
     @property
     def domain(self) -> str:
-        """Behind it."""
+        """The domain of the list's address."""
         return self.address.rpartition("@")[2]
 
     @property
     def name(self) -> str:
-        """The list's name, for people."""
+        """The list's display name: its title, or else the local part of its address."""
         return self.title or self.local
 
     @property
     def list_id(self) -> str:
-        """RFC 2919, without angle brackets."""
+        """The identifier in the List-Id header (RFC 2919), without angle brackets."""
         return f"{self.local}.{self.domain}"
 
     def address_of(self, role: Role, detail: str = "") -> str:
-        """One of its addresses."""
+        """Return the list's address for a role, such as `talk-confirm+DETAIL@example.org`."""
         if role is Role.POST:
             return self.address
         return f"{self.local}-{role.value}{'+' if detail else ''}{detail}@{self.domain}"
 
     def is_owner(self, *addresses: str) -> bool:
-        """One of the addresses is an owner's."""
+        """Return True if any of the addresses belongs to an owner of the list."""
         known = set(map(fold, self.owners))
         return any(fold(address) in known for address in addresses)
 
 
 @dataclass(frozen=True, slots=True)
 class ListAddress:
-    """A list with the purpose of one of its addresses."""
+    """A recognised address of a list: the list, the address's role, and the text after `+`."""
 
     of: MailingList
     role: Role
@@ -126,12 +126,12 @@ class ListAddress:
 
 
 class ListDirectory:
-    """All lists of a binding."""
+    """The mailing lists of one `lists` sink, for lookup by address."""
 
     def __init__(self, lists: Mapping[str, Mapping[str, object]]) -> None:
-        """ValueError names the list and its mistake."""
+        """Parse the settings of each list, given by address. Raises ValueError, which names the faulty list."""
         if not isinstance(lists, Mapping) or not lists:
-            raise ValueError("lists names no list")
+            raise ValueError("lists must not be empty")
         self._lists = {fold(address): _parse_list(address, found) for address, found in lists.items()}
         self.domains = frozenset(one.domain.lower() for one in self._lists.values())
         for one in self._lists.values():
@@ -144,7 +144,7 @@ class ListDirectory:
                 raise ValueError(f"lists: {other} cannot be a list: {one.address} has that address")
 
     def find(self, address: str) -> ListAddress | None:
-        """None if it is not an address of a list."""
+        """Return the list and role that an address belongs to, or None if it belongs to no list."""
         local, _, domain = fold(address).rpartition("@")
         whole = self._lists.get(f"{local}@{domain}")
         if whole is not None:
@@ -158,7 +158,7 @@ class ListDirectory:
 
 
 def fold(address: str) -> str:
-    """An address in lower case, for comparison."""
+    """Normalize an address for comparison, to Unicode NFC and lower case."""
     return unicodedata.normalize("NFC", address).lower()
 
 
@@ -167,17 +167,17 @@ def _parse_list(address: str, found: Mapping[str, object]) -> MailingList:
         _check_address("the list", address)
         local = address.rpartition("@")[0]
         if "+" in local or '"' in local or len(local.encode()) > NAME_MAX:
-            raise ValueError(f"a list's name has neither + nor quotation marks, and at most {NAME_MAX} bytes")
+            raise ValueError(f"a list's name must have no + or quotation marks, and at most {NAME_MAX} bytes")
         known = [field.name for field in dataclasses.fields(MailingList)][1:]
         unknown = sorted(set(found) - set(known))
         if unknown:
-            raise ValueError(f"{unknown[0]} is no setting of a list; these are: {', '.join(known)}")
+            raise ValueError(f"{unknown[0]} is not a setting of a list; the settings are: {', '.join(known)}")
         owners = found.get("owners", ())
         if not isinstance(owners, list | tuple):
-            raise ValueError('owners is a list of addresses, as ["ann@example.org"]')
+            raise ValueError('owners must be a list of addresses, such as ["ann@example.org"]')
         for name in ("title", "posts", "others", "joins", "unsubscribe_url"):
             if not isinstance(found.get(name, ""), str):
-                raise ValueError(f"{name} is a text")
+                raise ValueError(f"{name} must be a string")
         settings = {**found, "owners": tuple(owners)}
         return MailingList(address=address, **settings)  # type: ignore[arg-type]
     except ValueError as error:
@@ -190,4 +190,4 @@ def _check_address(name: str, address: object) -> None:
     except SyntaxFault:
         whole = False
     if not whole:
-        raise ValueError(f"{name}: {address!r} is no address")
+        raise ValueError(f"{name}: {address!r} is not an address")

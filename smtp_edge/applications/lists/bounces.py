@@ -1,7 +1,7 @@
-"""Bounces of members' mail (RFC 3464): which of them mean that an address no longer accepts mail. Pure.
+"""Decides which bounces (RFC 3464) mean that a member's address no longer accepts mail.
 
-Reports can be forged. One counts only at the reverse-path of its member, whose tag is known only to those who have seen
-one of the member's copies.
+Bounces can be forged. A bounce counts only if it is sent to the member's own reverse-path, whose tag is known only to
+those who have seen a post that was sent to that member.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from smtp_edge.applications.lists.store import Effect, State
 from smtp_edge.sinks.api import verp_tag
 
 _NOT_OF_THE_ADDRESS = ("5.2.3", "5.3.4", "5.6.", "5.7.")
-"""Status codes about the message, not about the address (RFC 3463)."""
+"""Prefixes of the status codes that blame the message rather than the address (RFC 3463)."""
 
 
 def find_member(tag: str, key: str, members: Iterable[str]) -> str:
-    """The member with this tag in the reverse-path; empty if there is none."""
+    """Return the member whose VERP tag under `key` equals `tag`, or an empty string if there is none."""
     known = tag.encode("utf-8", "surrogateescape")
     return next((member for member in members if hmac.compare_digest(verp_tag(key, member).encode(), known)), "")
 
 
 def is_hard(report: bytes) -> bool:
-    """A report of a permanent failure of the address. The end of the report may be missing."""
+    """Return True if a bounce message reports a permanent failure of the address. `report` may be truncated."""
     return any(_is_hard(fields) for fields in _delivery_fields(parse_message(report)))
 
 
@@ -48,7 +48,7 @@ def _is_hard(fields: email.message.Message) -> bool:
 
 
 def take_bounce(state: State, of: MailingList, member: str) -> list[Effect]:
-    """A hard bounce of a member's mail."""
+    """Count a hard bounce for a member, and suspend the member at the list's limit. Return the effects."""
     if not state.gets_mail(member) or state.count_bounce(member) < of.bounces_max:
         return []
     state.disable(member)

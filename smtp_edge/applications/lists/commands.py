@@ -1,4 +1,4 @@
-"""Commands by mail: parsing, and their effects on the state of a list.
+"""Parses the commands that people mail to a list, and applies them to the list's state.
 
     command                       who            what it does
     help, info                    anyone         how to, about the list
@@ -24,12 +24,12 @@ from smtp_edge.applications.lists.store import Effect, State
 from smtp_edge.smtp.address import parse_mailbox
 
 COMMANDS_MAX = 10
-"""Lines of a mail; more are not read."""
+"""Most commands that are executed from one message, unless an owner sent it."""
 OWNER_COMMANDS_MAX = 2000
 ANSWERS_MAX = 10
-"""Answers to an address in a day, unless it is an owner's: From can be forged, and programs may answer, too."""
+"""Most replies per day to one address, except an owner's. This limits forged requests and mail loops."""
 WAITING_MAX = 10_000
-"""Pending confirmations of a list; further requests get no answer."""
+"""Most pending confirmations for one list. Further requests get no reply."""
 TEXT_BYTES_MAX = 64 * 1024
 """How much of a text is searched for commands. The sender chooses the charset, and some codecs are very slow."""
 _WORDS = {
@@ -43,14 +43,14 @@ _REPLY = re.compile(r"(?:\w{1,5}\s*:\s*)+", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class ListCommand:
-    """One of the table above."""
+    """One command that was mailed to a list, such as `join` or `confirm TOKEN`."""
 
     word: str
     argument: str = ""
 
 
 def read_commands(role: Role, detail: str, content: bytes, subject: str) -> list[ListCommand]:
-    """The commands in a message to an address of a list. `content` may be truncated."""
+    """Return the commands in a message that was sent to a list's address of `role`. `content` may be truncated."""
     match role:
         case Role.JOIN | Role.LEAVE:
             return [ListCommand(role.value)]
@@ -73,7 +73,7 @@ def _parse_lines(lines: Sequence[str]) -> Iterator[ListCommand]:
 
 
 def _read_text(content: bytes) -> str:
-    """The first part that is plain text."""
+    """Return the decoded text of a message's first text/plain part, or an empty string."""
     for part in parse_message(content).walk():
         if part.get_content_type() == "text/plain":
             return _decode(part)
@@ -90,7 +90,7 @@ def _decode(part: email.message.Message) -> str:
 
 
 def obey(state: State, of: MailingList, author: str, commands: Sequence[ListCommand]) -> list[Effect]:
-    """The effects of the commands in a message."""
+    """Execute the commands that `author` sent in one message, and return their effects."""
     owner = of.is_owner(author)
     confirms = all(command.word == "confirm" for command in commands)
     if not (owner or confirms) and (state.waiting_count() >= WAITING_MAX or not state.may_answer(author, ANSWERS_MAX)):
@@ -148,7 +148,7 @@ def _is_address(text: str) -> bool:
 
 
 def confirm(state: State, author: str, token: str) -> list[Effect]:
-    """Perform the confirmed action."""
+    """Carry out the action that `token` confirms, and return its effects."""
     found = state.take_token(token)
     if found is None:
         return [("note", author, "no-token")] if state.may_answer(author, ANSWERS_MAX) else []

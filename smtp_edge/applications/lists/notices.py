@@ -31,15 +31,15 @@ from smtp_edge.sinks.message.fields import make_field
 from smtp_edge.smtp.address import to_dns_name
 
 EXCERPT_BYTES_MAX = 16 * 1024
-"""Length of the excerpt of a held post."""
+"""Most bytes of a held post that are attached to the notice for the owners."""
 _OF_NOTICES = ("Precedence", "List-Id", "List-Help", "X-Loop")
-"""Fields of the list that notices have."""
+"""The list headers that are also added to notices."""
 _FOOT = "\n\n-- \n{name} <{address}>\nHelp: {request}, Subject: help\nPeople: {owner}\n"
 _ASKS = {
-    "join": "Somebody, probably you, asked that this address joins the list.",
-    "leave": "Somebody, probably you, asked that this address leaves the list.",
-    "add": "As an owner of the list you asked that these addresses are added:\n\n{what}",
-    "remove": "As an owner of the list you asked that these addresses are removed:\n\n{what}",
+    "join": "Somebody, probably you, asked to subscribe this address to the list.",
+    "leave": "Somebody, probably you, asked to unsubscribe this address from the list.",
+    "add": "As an owner of the list you asked to add these addresses:\n\n{what}",
+    "remove": "As an owner of the list you asked to remove these addresses:\n\n{what}",
 }
 _NOTES = {
     "help": (
@@ -48,21 +48,21 @@ _NOTES = {
         "  join, leave          join or leave the list\n"
         "  confirm TOKEN        confirm what you have asked for\n"
         "  add ADDRESS, remove ADDRESS, members      for owners\n\n"
-        f"At most {COMMANDS_MAX} lines are read; a line that is no command ends them."
+        f"At most {COMMANDS_MAX} lines are read; reading stops at a line that is not a command."
     ),
     "info": "{name} <{address}>\n\nPosts are taken from {posts}; those of others are {others}.\nJoining is {joins}.",
     "member": "This address is a member of the list already.",
-    "no-member": "This address is no member of the list.",
-    "no-token": "What you have confirmed is not known, is done already, or was asked for too long ago.",
-    "no-address": "This is no address: {what}",
+    "no-member": "This address is not a member of the list.",
+    "no-token": "This confirmation is unknown, has already been used, or has expired.",
+    "no-address": "This is not an address: {what}",
     "for-owners": "Only owners of the list may do that.",
     "owners-decide": "The owners of the list have been asked whether you may join.",
-    "held": "Your mail waits for an owner of the list, who decides about it: {what}",
+    "held": "Your mail is waiting for approval by an owner of the list: {what}",
 }
 
 
 class ListNotices:
-    """Writes the mail of one list. `reply_to`: the Message-ID that they answer; empty if there is none."""
+    """Composes the notices of one list. `reply_to` is the Message-ID that they reply to, or an empty string."""
 
     def __init__(self, of: MailingList, reply_to: str = "") -> None:
         self._of, self._reply_to = of, reply_to
@@ -77,7 +77,7 @@ class ListNotices:
         }
 
     def write(self, effect: Effect, excerpt: bytes = b"") -> Mail:
-        """The mail for an effect. `excerpt`: of a held post."""
+        """Compose the notice for an effect. `excerpt` is the beginning of the post, if the effect is a held post."""
         match effect:
             case ("confirm", action, to, what, token):
                 return self._confirm([to], token, _ASKS[action].format(what=what))
@@ -88,7 +88,7 @@ class ListNotices:
                 return self._send([address], f"Welcome to {self._of.name}", text)
             case ("goodbye", address):
                 return self._send(
-                    [address], f"You have left {self._of.name}", "You are no member of the list any more."
+                    [address], f"You have left {self._of.name}", "You are no longer a member of the list."
                 )
             case ("note", to, kind, *what):
                 text = _NOTES[kind].format(**self._words, what=" ".join(what))
@@ -105,14 +105,14 @@ class ListNotices:
                     f"  From:     {author}\n  Subject:  {subject}\n\n"
                     f"To approve it, write to\n  {self._of.address_of(Role.CONFIRM, approve)}\n"
                     f"To refuse it, write to\n  {self._of.address_of(Role.CONFIRM, refuse)}\n\n"
-                    "If nobody does either, it is removed in a month. How it begins is attached."
+                    "If nobody does either, it is removed in a month. Its beginning is attached."
                 )
                 return self._send(self._of.owners, f"{self._of.name}: a post waits", text, excerpt=excerpt)
             case ("refused", author, subject, message_id):
                 text = f"The owners of the list have refused your post.\n\n  Subject:  {subject}"
                 return self._send([author], f"{self._of.name}: your post was refused", text, reply_to=message_id)
             case ("disabled", member):
-                text = f"Mail to {member} comes back. The list sends it none, until it joins again."
+                text = f"Mail to {member} bounces. The address is suspended until it joins again."
                 return self._send(self._of.owners, f"{self._of.name}: a member cannot be reached", text)
         raise ValueError(f"no letter for {effect[0]}")
 

@@ -7,7 +7,7 @@ from email.message import Message
 from typing import Any
 
 DEPTH_MAX = 10
-"""Deeper parts are not looked into: the parser recurses, and checks each line against every open boundary."""
+"""The deepest MIME nesting that is parsed. The parser recurses, and checks each line against every open boundary."""
 VALUE_CHARACTERS_MAX = 2000
 """Longer header values are cut: parameters and encoded words are parsed in quadratic time."""
 

@@ -1,9 +1,11 @@
-"""Posts: their author, loops, and the header of the copies. Pure.
+"""Finds the author of a post, detects loops, and builds the header that members receive.
 
-Fields of the list: RFC 2919 (List-Id), RFC 2369 (List-Help, List-Post, ...). They replace those of another list (RFC
-2369 section 4); X-Loop is kept. There is no List-Unsubscribe-Post: RFC 8058 section 3.1 requires a URL for each member.
-Requests for receipts are removed, because each member's program would answer them. Subject and text are unchanged, so
-that signatures remain valid.
+The list adds List-Id (RFC 2919) and List-Help, List-Post and the like (RFC 2369). These replace the headers of another
+list (RFC 2369 section 4), but X-Loop headers are kept. List-Unsubscribe-Post is not added, because RFC 8058 section 3.1
+requires a URL for each member.
+
+Requests for read receipts are removed, because every member's mail client would answer them. The subject and body stay
+unchanged, so that signatures remain valid.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _ROBOTS = re.compile(r"(?:mailer-daemon|owner-.*|.*-(?:request|bounces|owner)|no
 
 
 def find_author(headers: Headers, sender: str) -> str:
-    """The author: the address in From, or without one the reverse-path; empty if there is neither."""
+    """Return the first valid address in the From header, or else the envelope sender, which may be empty."""
     for address in find_mailboxes([headers.get("from")]):
         try:
             if "@" in parse_mailbox(address):
@@ -45,7 +47,7 @@ def find_author(headers: Headers, sender: str) -> str:
 
 
 def is_automatic(headers: Headers, sender: str) -> bool:
-    """It comes from a program: it gets no answer (RFC 3834 section 2)."""
+    """Return True if a message was sent by a program and must not get an automatic reply (RFC 3834 section 2)."""
     if not sender or _ROBOTS.fullmatch(sender) or _is_marked(headers):
         return True
     if headers.get("precedence").lower() in ("bulk", "list", "junk"):
@@ -59,7 +61,7 @@ def _is_marked(headers: Headers) -> bool:
 
 
 def is_reply_of_a_program(headers: Headers, sender: str) -> bool:
-    """A bounce or an automatic reply, not a post."""
+    """Return True if a message is a bounce or an automatic reply rather than a post."""
     return not sender or _first_word(headers.get("auto-submitted")) in ("auto-replied", "auto-notified")
 
 
@@ -68,20 +70,20 @@ def _first_word(value: str) -> str:
 
 
 def has_been_here(headers: Headers, of: MailingList) -> bool:
-    """The list has sent it before."""
+    """Return True if the headers show that the list `of` has already sent this message, which means a loop."""
     ids = [match[1] for match in map(_LIST_ID.search, headers.all("list-id")) if match is not None]
     loops = [value.strip() for value in headers.all("x-loop")]
     return fold(of.list_id) in map(fold, ids) or fold(of.address) in map(fold, loops)
 
 
 def dress(fields: tuple[Field, ...], of: MailingList) -> tuple[Field, ...]:
-    """A post's header as members get it."""
+    """Return a post's header fields as members receive them, with the list's own headers added."""
     kept = tuple(field for field in fields if field.name.lower() not in _REPLACED)
     return (*kept, *(make_field(name, value) for name, value in list_fields(of)))
 
 
 def list_fields(of: MailingList) -> list[tuple[str, str]]:
-    """Fields that all mail of a list has."""
+    """Return the names and values of the headers that a list adds to its posts."""
     leave = f"<{build_mailto(of.address_of(Role.LEAVE))}>"
     return [
         ("X-Loop", of.address),
@@ -96,7 +98,7 @@ def list_fields(of: MailingList) -> list[tuple[str, str]]:
 
 
 def encode_phrase(text: str) -> str:
-    """A phrase (RFC 5322 section 3.2.5) as words, a quoted string, or encoded words (RFC 2047 section 5)."""
+    """Encode text as a header phrase (RFC 5322 section 3.2.5), quoted or in RFC 2047 words if necessary."""
     if not text.isascii():
         return email.header.Header(text, "utf-8").encode(linesep="\r\n")
     if _WORDS.fullmatch(text):
@@ -106,12 +108,12 @@ def encode_phrase(text: str) -> str:
 
 
 def build_mailto(address: str) -> str:
-    """A URI (RFC 6068)."""
+    """Build the mailto: URI of an address (RFC 6068)."""
     return f"mailto:{quote(address, safe='@+!$*,:')}"
 
 
 def read_subject(headers: Headers) -> str:
-    """Decoded, one line, for people."""
+    """Return the decoded subject as one printable line of at most `SUBJECT_MAX` characters."""
     raw = headers.get("subject")[:VALUE_CHARACTERS_MAX]
     try:
         text = str(email.header.make_header(email.header.decode_header(raw)))
@@ -122,6 +124,6 @@ def read_subject(headers: Headers) -> str:
 
 
 def read_message_id(headers: Headers) -> str:
-    """Empty if there is none, or an invalid one."""
+    """Return the Message-ID with its angle brackets, or an empty string if it is missing or invalid."""
     found = _MESSAGE_ID.search(headers.get("message-id"))
     return found[0] if found is not None else ""

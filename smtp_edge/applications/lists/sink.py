@@ -59,33 +59,36 @@ from smtp_edge.sinks.message.fields import join_header, split_header
 log = structlog.get_logger()
 
 READ_BYTES_MAX = 256 * 1024
-"""Bytes of a command or report that are read."""
+"""Most bytes that are read of a command message or a bounce."""
 HELD_MAX = 1000
-"""Held posts of a list; above that, posts get a transient refusal."""
+"""Most held posts for one list. Further posts that would be held get a temporary refusal."""
 ENDED = Expansion()
 
 
 class Lists(Sink):
-    """ValueError for invalid settings."""
+    """A sink that runs mailing lists. Raises ValueError for invalid settings."""
 
     alone = True
 
     def __init__(
         self, lists: Mapping[str, Mapping[str, object]], unknown: Literal["refuse", "pass"] = "refuse"
     ) -> None:
-        """`lists`: settings by address. `unknown`: other recipients in their domains."""
+        """Set up the lists, whose settings `lists` gives by address.
+
+        `unknown` says whether to refuse or pass other recipients in the lists' domains.
+        """
         if unknown not in ("refuse", "pass"):
-            raise ValueError(f"unknown = {unknown!r} is none of: refuse, pass")
+            raise ValueError(f"unknown = {unknown!r} must be one of: refuse, pass")
         self._book, self._refuses = ListDirectory(lists), unknown == "refuse"
         self.clock: Callable[[], float] = time.time
         self._tidied_at = 0.0
 
     async def start(self) -> None:
-        """Open the database. sqlite3.Error, OSError."""
+        """Open the database of the lists. Raises sqlite3.Error or OSError."""
         self.store = await offload(Store, self.node.data_dir)
 
     async def stop(self) -> None:
-        """Close the file."""
+        """Close the database of the lists."""
         await offload(self.store.close)
 
     # -- before the 250 ------------------------------------------------------------------------------------------------
@@ -114,7 +117,7 @@ class Lists(Sink):
     # -- after it ------------------------------------------------------------------------------------------------------
 
     async def expand(self, message: Message) -> Expansion | None:
-        """A post, a command, a bounce, or mail to the owners. sqlite3.Error, OSError."""
+        """Handle a post, a command, a bounce or mail to the owners. Raises sqlite3.Error or OSError."""
         (recipient,) = message.envelope.recipients
         target = self._book.find(recipient.address)
         if target is None:
@@ -162,7 +165,7 @@ class Lists(Sink):
         return Expansion(copies, of.address_of(Role.BOUNCES), verp=True, verp_key=key)
 
     async def _is_repeat(self, message: Message, of: MailingList) -> bool:
-        """The list had the same post in another message. A question about the same message again does not count."""
+        """Return True if the list has already received this post in a different message. A retry does not count."""
         message_id = read_message_id(message.headers)
         if not message_id:
             return False
@@ -173,7 +176,7 @@ class Lists(Sink):
         return first != [("post", message.key)]
 
     async def _recipients(self, of: MailingList) -> tuple[Recipient, ...]:
-        """The members, without delivery reports to the author (RFC 3461 section 5.2.7.3)."""
+        """Return the active members as recipients that request only failure DSNs (RFC 3461 section 5.2.7.3)."""
         addresses = await offload(self.store.recipients, of.address)
         return tuple(Recipient(address, notify=Notify.FAILURE) for address in addresses)
 
@@ -193,7 +196,7 @@ class Lists(Sink):
         return await self._answer(of, await self._change(of, identity, decide), message_id, excerpt)
 
     async def _release(self, of: MailingList, identity: str) -> Mail | None:
-        """A held post as members get it."""
+        """Build the mail that sends an approved post to the members. Return None if there are no active members."""
         copies = await self._recipients(of)
         content = await offload(self.store.held_path(identity).read_bytes)
         header = split_header(content)
@@ -246,7 +249,7 @@ def _begin_identity(message: Message) -> hashlib._Hash:
 
 
 async def _read(message: Message) -> tuple[str, bytes]:
-    """(identity of the message, its first bytes)."""
+    """Return a hash that identifies the message, and its first `READ_BYTES_MAX` bytes."""
     identity, begun = _begin_identity(message), bytearray()
     async for chunk in message.content():
         identity.update(chunk)
@@ -255,7 +258,7 @@ async def _read(message: Message) -> tuple[str, bytes]:
 
 
 async def _keep(message: Message, path_of: Callable[[str], Path]) -> tuple[str, bytes]:
-    """As `_read`, and store the message durably. A repetition changes nothing."""
+    """Store a held message durably, and return its identifying hash and an excerpt. Storing it twice is harmless."""
     identity, begun = await _read(message)
     path = path_of(identity)
     partial = path.with_suffix(f".{os.urandom(4).hex()}")

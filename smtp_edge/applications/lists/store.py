@@ -1,9 +1,9 @@
-"""What lists remember: members, what waits for a confirmation, held posts, bounces. SQLite, one file, one transaction.
+"""Stores the members, pending confirmations, held posts and bounces of mailing lists in one SQLite file.
 
-After a crash the node may ask about the same message again. Therefore the effects of each message are stored in the
-transaction that changes the list: a repeated question gets the same answer and changes nothing.
+After a crash the node may pass the same message to the sink again. The effects of each message are therefore stored in
+the transaction that changes the list: a repeated call returns the same effects and changes nothing.
 
-Blocking: callers use a thread. Any thread, one at a time.
+All calls block, so callers use a thread. A lock lets any thread make them.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from pathlib import Path
 from smtp_edge.applications.lists.addresses import fold
 
 Effect = tuple[str, ...]
-"""An effect of a message: a word and its arguments (`notices.py` lists them)."""
+"""Something that a list must do because of a message: a keyword and its arguments (see `notices.py`)."""
 
 DAY_S = 86_400
 TOKEN_LIFE_S = 7 * DAY_S
 HELD_LIFE_S = 30 * DAY_S
 JOURNAL_LIFE_S = 45 * DAY_S
-"""Longer than a queue keeps a message."""
+"""How long the effects of a message are remembered. This is longer than a queue keeps a message."""
 BOUNCE_DAYS = 14
 VERSION = 2
 BUSY_S = 20.0
@@ -45,7 +45,7 @@ SCHEMA_2 = "CREATE TABLE secrets (list TEXT PRIMARY KEY, key TEXT NOT NULL) WITH
 
 
 class State:
-    """The state of a list within a transaction."""
+    """Reads and changes the stored state of one list within a transaction."""
 
     def __init__(self, connection: sqlite3.Connection, list_id: str, now: float) -> None:
         self._connection, self._list, self.now = connection, list_id, now
@@ -56,16 +56,16 @@ class State:
     # -- members -------------------------------------------------------------------------------------------------------
 
     def members(self) -> list[str]:
-        """All members, including suspended ones."""
+        """Return the addresses of all members, including suspended ones."""
         return [address for (address,) in self._run("SELECT address FROM members WHERE list = ?", self._list)]
 
     def is_member(self, address: str) -> bool:
-        """A member, possibly suspended."""
+        """Return True if the address is a member, even a suspended one."""
         asked = self._run("SELECT 1 FROM members WHERE list = ? AND key = ?", self._list, fold(address))
         return asked.fetchone() is not None
 
     def gets_mail(self, address: str) -> bool:
-        """A member that is not suspended."""
+        """Return True if the address is a member and is not suspended."""
         statement = "SELECT 1 FROM members WHERE list = ? AND key = ? AND disabled_at IS NULL"
         return self._run(statement, self._list, fold(address)).fetchone() is not None
 
@@ -77,13 +77,13 @@ class State:
         self._run("DELETE FROM bounces WHERE list = ? AND key = ?", self._list, key)
 
     def remove(self, address: str) -> bool:
-        """False if it was not a member."""
+        """Remove a member. Return False if the address was not a member."""
         key = fold(address)
         self._run("DELETE FROM bounces WHERE list = ? AND key = ?", self._list, key)
         return self._run("DELETE FROM members WHERE list = ? AND key = ?", self._list, key).rowcount > 0
 
     def count_bounce(self, address: str) -> int:
-        """Number of days with bounces, including today."""
+        """Record a bounce for today, and return on how many of the last `BOUNCE_DAYS` days the address bounced."""
         key, day = fold(address), int(self.now // DAY_S)
         self._run("INSERT OR IGNORE INTO bounces VALUES (?, ?, ?)", self._list, key, day)
         statement = "SELECT count(*) FROM bounces WHERE list = ? AND key = ? AND day > ?"
@@ -98,7 +98,7 @@ class State:
     # -- what waits ----------------------------------------------------------------------------------------------------
 
     def make_token(self, action: str, argument: str, life_s: float = TOKEN_LIFE_S) -> str:
-        """The token of an action; the same while it is pending."""
+        """Return a confirmation token for an action. If the action is already pending, renew its existing token."""
         statement = (
             "INSERT INTO tokens VALUES (?, ?, ?, ?, ?) "
             "ON CONFLICT (list, action, argument) DO UPDATE SET expires_at = excluded.expires_at RETURNING token"
@@ -108,23 +108,23 @@ class State:
         return str(token)
 
     def take_token(self, token: str) -> tuple[str, str] | None:
-        """Use a token: (action, argument); None if it is unknown, used or expired."""
+        """Consume a token and return its action and argument, or None if it is unknown, used or expired."""
         statement = "DELETE FROM tokens WHERE token = ? AND list = ? AND expires_at > ? RETURNING action, argument"
         found = self._run(statement, token.lower(), self._list, self.now).fetchone()
         return None if found is None else (str(found[0]), str(found[1]))
 
     def waiting_count(self) -> int:
-        """Number of unused tokens."""
+        """Return the number of confirmation tokens that have not been used yet."""
         (count,) = self._run("SELECT count(*) FROM tokens WHERE list = ?", self._list).fetchone()
         return int(count)
 
     def hold(self, identity: str, author: str, subject: str, message_id: str) -> None:
-        """Record a held post. `author` is told about a refusal; empty = nobody is."""
+        """Record a held post. `author` is notified if the post is refused; pass "" to notify nobody."""
         statement = "INSERT OR IGNORE INTO held VALUES (?, ?, ?, ?, ?, ?, NULL)"
         self._run(statement, identity, self._list, author, subject, message_id, self.now)
 
     def decide(self, identity: str) -> Effect | None:
-        """Decide about a held post: (author, subject, Message-ID); None if it was decided before."""
+        """Mark a held post as decided. Return its author, subject and Message-ID, or None if it is not pending."""
         statement = (
             "UPDATE held SET decided_at = ? WHERE id = ? AND list = ? AND decided_at IS NULL "
             "RETURNING author, subject, message_id"
@@ -134,13 +134,13 @@ class State:
         return None if found is None else tuple(map(str, found))
 
     def held_count(self) -> int:
-        """Posts that wait."""
+        """Return the number of held posts that wait for an owner's decision."""
         statement = "SELECT count(*) FROM held WHERE list = ? AND decided_at IS NULL"
         (count,) = self._run(statement, self._list).fetchone()
         return int(count)
 
     def may_answer(self, address: str, answers_max: int) -> bool:
-        """Count an answer; False if the address had its maximum for today."""
+        """Count one more reply to an address. Return False if that exceeds `answers_max` for today."""
         statement = (
             "INSERT INTO answers VALUES (?, ?, ?, 1) ON CONFLICT DO UPDATE SET count = count + 1 RETURNING count"
         )
@@ -149,7 +149,7 @@ class State:
 
 
 class Store:
-    """The members, held posts and pending confirmations of all lists. sqlite3.Error."""
+    """The database of members, held posts and pending confirmations of all lists. Methods raise sqlite3.Error."""
 
     def __init__(self, folder: Path) -> None:
         self._lock = threading.Lock()
@@ -181,14 +181,17 @@ class Store:
             raise
 
     def close(self) -> None:
-        """Not usable afterwards."""
+        """Close the database. The store cannot be used afterwards."""
         with self._lock:
             self._connection.close()
 
     def change(
         self, list_id: str, identity: str, now: float, decide: Callable[[State], Sequence[Effect]]
     ) -> list[Effect]:
-        """Run a decision about a message once, and return its effects; repeated calls return the same."""
+        """Call `decide` in a transaction and return its effects.
+
+        If the message `identity` was handled before, return the stored effects instead.
+        """
         with self._lock:
             self._connection.execute("BEGIN IMMEDIATE")
             try:
@@ -209,7 +212,7 @@ class Store:
         return effects
 
     def add_members(self, list_id: str, addresses: Iterable[str], now: float) -> None:
-        """Add many members."""
+        """Add several members to a list in one transaction, skipping existing ones."""
         with self._lock:
             self._connection.execute("BEGIN IMMEDIATE")
             rows = ((list_id, fold(address), address, now) for address in addresses)
@@ -222,13 +225,13 @@ class Store:
                 raise
 
     def recipients(self, list_id: str) -> list[str]:
-        """Members that get mail, in the order of their addresses."""
+        """Return the sorted addresses of a list's members who are not suspended."""
         statement = "SELECT address FROM members WHERE list = ? AND disabled_at IS NULL ORDER BY key"
         with self._lock:
             return [str(address) for (address,) in self._connection.execute(statement, (list_id,))]
 
     def verp_key(self, list_id: str) -> str:
-        """The key of the tags in a list's reverse-paths. It is created once."""
+        """Return the secret key for the VERP tags in a list's reverse-paths, creating it on first use."""
         with self._lock:
             fresh = secrets.token_hex(16)
             self._connection.execute("INSERT OR IGNORE INTO secrets VALUES (?, ?)", (list_id, fresh))
@@ -236,15 +239,15 @@ class Store:
         return str(key)
 
     def ask(self, list_id: str) -> Reading:
-        """Questions outside of a transaction."""
+        """Return a read-only view of a list, for queries outside a transaction."""
         return Reading(self._lock, State(self._connection, list_id, 0))
 
     def held_path(self, identity: str) -> Path:
-        """The file of a held post."""
+        """Return the path of the file that stores a held post."""
         return self._held / identity
 
     def forget(self, now: float) -> None:
-        """Remove expired entries."""
+        """Delete expired tokens, journal entries, counters and held posts."""
         with self._lock:
             self._connection.execute("DELETE FROM tokens WHERE expires_at < ?", (now,))
             self._connection.execute("DELETE FROM journal WHERE at < ?", (now - JOURNAL_LIFE_S,))
@@ -259,17 +262,17 @@ class Store:
 
 
 class Reading:
-    """Two questions that RCPT asks."""
+    """A read-only view of one list, with the queries that are needed at RCPT."""
 
     def __init__(self, lock: threading.Lock, state: State) -> None:
         self._lock, self._state = lock, state
 
     def is_member(self, *addresses: str) -> bool:
-        """One of these."""
+        """Return True if any of the addresses is a member of the list."""
         with self._lock:
             return any(self._state.is_member(address) for address in addresses)
 
     def held_count(self) -> int:
-        """Posts that wait for an owner."""
+        """Return the number of held posts that wait for an owner's decision."""
         with self._lock:
             return self._state.held_count()

@@ -1,4 +1,4 @@
-"""One message on its way into a Maildir folder, step by step as the disk sees it. Blocking: for threads.
+"""Writes a message into a Maildir folder in crash-safe steps. All calls block, so callers use a thread.
 
     look in new and cur -> tmp, write, fsync -> link into new -> fsync of new -> unlink tmp
 
@@ -25,17 +25,17 @@ _NO_LINKS = {errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK}
 
 
 def base_name(key: str, received_at: datetime) -> str:
-    """Name of the message's file. It begins with the time, by which readers of Maildirs sort."""
+    """Return the file name for a message. It begins with the time, because Maildir readers sort by name."""
     return f"{int(received_at.timestamp())}.{digest_of(key)}.smtpmesh"
 
 
 def digest_of(key: str) -> str:
-    """The part of the name that identifies the message. The time before it may differ between relays."""
+    """Return the part of a file name that identifies the message. Unlike the time, it is equal on all relays."""
     return hashlib.sha256(key.encode("utf-8", "surrogateescape")).hexdigest()[:32]
 
 
 def find(folder: Path, digest: str) -> Path | None:
-    """The message from an earlier delivery, with any flags."""
+    """Return the file that an earlier delivery of the message left in a Maildir folder, or None."""
     for part in (folder / "new", folder / "cur"):  # in the order in which mail moves
         for _ in range(_LOOKS_MAX):
             before = _changed(part)
@@ -43,12 +43,12 @@ def find(folder: Path, digest: str) -> Path | None:
                 if name.split(".", 2)[1:2] == [digest]:
                     return part / name
             if _changed(part) == before:
-                break  # else a file that was renamed meanwhile may have been missed
+                break  # a change may have hidden a renamed file from the listing
     return None
 
 
 def remove_leftovers(folder: Path, digest: str) -> None:
-    """Remove the remains of earlier attempts at the message in tmp. An attempt that is still in progress fails."""
+    """Delete the files that earlier attempts at a message left in tmp. An attempt that is still running fails."""
     for name in _names(folder / "tmp"):
         if name.split(".", 2)[1:2] == [digest]:
             with contextlib.suppress(FileNotFoundError):
@@ -56,7 +56,7 @@ def remove_leftovers(folder: Path, digest: str) -> None:
 
 
 def find_folder(mailbox: Path, name: str) -> Path | None:
-    """The folder with this directory name; if there is none, case is ignored."""
+    """Return the subfolder `name` of a mailbox, or None. If there is no exact match, case is ignored."""
     exact = mailbox / name
     if exact.is_dir():
         return exact
@@ -65,15 +65,15 @@ def find_folder(mailbox: Path, name: str) -> Path | None:
 
 
 def used_bytes(mailbox: Path) -> int:
-    """The size of all messages in all folders."""
+    """Return the total size of the messages in all folders of a mailbox."""
     folders = [mailbox, *(mailbox / name for name in _names(mailbox) if name[:1] == "." and name.strip("."))]
     return sum(_size(folder / part) for folder in folders for part in ("new", "cur"))
 
 
 def add_to_maildirsize(mailbox: Path, size_bytes: int) -> None:
-    """Add a message to the count that IMAP servers with Maildir++ quotas keep, if there is one.
+    """Add a message to the mailbox's Maildir++ quota file, if there is one.
 
-    They count again from time to time, so a line that is missing after a failure is none.
+    Errors are ignored, because IMAP servers recalculate the file from time to time.
     """
     with contextlib.suppress(OSError):
         file = os.open(mailbox / "maildirsize", os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -84,7 +84,7 @@ def add_to_maildirsize(mailbox: Path, size_bytes: int) -> None:
 
 
 def make_folder(folder: Path, mode: int) -> None:
-    """Create a folder with its subdirectories, where they are missing. OSError."""
+    """Create a Maildir folder with tmp, new and cur, as far as they are missing. Raises OSError."""
     _make_directory(folder, mode)
     for part in PARTS:
         _make_directory(folder / part, mode)
@@ -93,10 +93,10 @@ def make_folder(folder: Path, mode: int) -> None:
 
 
 class Incoming:
-    """A message that is being written. `mode`: permissions of its file.
+    """A message file that is being written into a Maildir folder, with the permissions `mode`.
 
-    Each attempt has its own name in tmp: one that was given up, and still hangs in a thread, can neither write into the
-    file of the next one nor make it visible too early.
+    Each attempt has its own name in tmp. An abandoned attempt that still hangs in a thread can therefore neither write
+    into the next attempt's file nor publish it too early.
     """
 
     def __init__(self, folder: Path, name: str, mode: int) -> None:
@@ -108,7 +108,7 @@ class Incoming:
         self._turn = threading.Lock()  # abort() does not wait for a write that hangs
 
     def begin(self) -> None:
-        """Create the file in tmp. OSError, also after `abort`."""
+        """Create the file in tmp. Raises OSError if that fails or `abort` was already called."""
         with self._turn:
             if self._given_up:
                 raise OSError(errno.ECANCELED, os.strerror(errno.ECANCELED))
@@ -117,7 +117,7 @@ class Incoming:
             os.fchmod(self._file, self._mode)
 
     def write(self, chunk: bytes) -> None:
-        """Append. OSError."""
+        """Append `chunk` to the file. Raises OSError."""
         with self._turn:
             self.size_bytes += len(chunk)
             view = memoryview(chunk)
@@ -125,7 +125,7 @@ class Incoming:
                 view = view[os.write(self._file, view) :]
 
     def commit(self) -> None:
-        """Visible, and on stable storage. OSError."""
+        """Sync the file and move it into `new`, where readers see it. Raises OSError."""
         with self._turn:
             os.fsync(self._file)
             os.close(self._file)

@@ -1,8 +1,8 @@
-"""Maps addresses to mailboxes and Maildir++ folders on disk. Pure.
+"""Maps addresses to mailboxes and Maildir++ folders on disk. This module does no I/O.
 
-A part of an address becomes a single component of a path, or the address has no mailbox: slashes, control characters,
-a dot at the beginning and names that are too long are refused. Case is ignored, and quoted local parts are unquoted
-(RFC 5321 section 4.1.2).
+Each part of an address must be usable as one path component, or else the address has no mailbox. Slashes, control
+characters, a leading dot and overlong names are refused. Case is ignored, and quoted local parts are unquoted (RFC 5321
+section 4.1.2).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 NAME_BYTES_MAX = 255
-"""Of a component of a path."""
+"""Most bytes in one component of a path."""
 INBOX = ""
 _PLACEHOLDER = re.compile(r"\{(\w*)\}")
 _QUOTED_PAIR = re.compile(r"\\(.)")
@@ -26,32 +26,34 @@ class MailboxFolder:
     """A mailbox and a folder in it."""
 
     mailbox: tuple[str, ...]
-    """Components of the path below the root."""
+    """The components of the mailbox's path below the root folder."""
     folder: str = INBOX
-    """Levels separated by dots: `lists.python`."""
+    """The folder's name with dots between levels, such as `lists.python`. Empty for the inbox."""
 
 
 @dataclass(frozen=True, slots=True)
 class MailboxLayout:
-    """The path of a mailbox, `{domain}/{local}`, and the delimiter between user and folder."""
+    """The template for mailbox paths, such as `{domain}/{local}`, and the delimiter between user and folder."""
 
     components: tuple[str, ...]
     delimiter: str
 
     @classmethod
     def parse(cls, layout: str, delimiter: str) -> MailboxLayout:
-        """ValueError for an invalid layout, or one that does not distinguish local parts."""
+        """Parse the settings `layout` and `delimiter`. Raises ValueError if one is invalid or `{local}` is missing."""
         components = tuple(layout.split("/"))
         unknown = {name for name in _PLACEHOLDER.findall(layout) if name not in ("domain", "local")}
         plain = _PLACEHOLDER.sub("x", layout)
         if "{local}" not in layout or unknown or not all(map(is_name, plain.split("/"))) or re.search(r"[{}]", plain):
-            raise ValueError(f"layout = {layout!r} is no relative path with {{local}} in it, as {{domain}}/{{local}}")
+            raise ValueError(
+                f"layout = {layout!r} must be a relative path with {{local}}, such as {{domain}}/{{local}}"
+            )
         if delimiter and not re.fullmatch(r"[!#$%&*+=?^_|~-]", delimiter):
-            raise ValueError(f"delimiter = {delimiter!r} is none of the characters that may separate a folder, as +")
+            raise ValueError(f"delimiter = {delimiter!r} is not a valid folder delimiter, such as +")
         return cls(components, delimiter)
 
     def places(self, address: str) -> list[MailboxFolder]:
-        """Possible mailboxes, best first: the whole local part comes before the one without its detail."""
+        """Return the candidate mailboxes of an address: first for its whole local part, then without the extension."""
         local, _, domain = address.rpartition("@") if "@" in address else (address, "", "")
         local = unicodedata.normalize("NFC", _unquote(local))
         cut = [(local, INBOX)]
@@ -70,7 +72,7 @@ class MailboxLayout:
 
 
 def is_name(name: str) -> bool:
-    """The text can safely be a component of a path."""
+    """Return True if the text is safe to use as one component of a path."""
     try:
         length = len(name.encode())
     except UnicodeEncodeError:
@@ -79,8 +81,9 @@ def is_name(name: str) -> bool:
 
 
 def folder_name(folder: str) -> str:
-    """Its directory in a Maildir++: `.lists.python`, other letters than ASCII in the encoding of IMAP (RFC 3501
-    section 5.1.3). Empty: that is no folder, or the inbox.
+    """Return the Maildir++ directory name of a folder, such as `.lists.python`, or "" if it is the inbox or invalid.
+
+    Non-ASCII characters are written in IMAP's modified UTF-7 (RFC 3501 section 5.1.3).
     """
     if folder.lower() == "inbox" or not all(folder.split(".")) or any(map(_is_forbidden, folder)):
         return ""

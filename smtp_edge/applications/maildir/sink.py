@@ -1,8 +1,8 @@
-"""The `maildir` sink: delivers to Maildir++ mailboxes, and refuses unknown recipients at `rcpt`.
+"""The `maildir` sink, which delivers to Maildir++ mailboxes and refuses unknown recipients at RCPT.
 
-A message is stored exactly once, and durably before the reply, whenever the node crashes. The only exception: a reader
-moves or removes the message before the node is up again and asks about it. Lines end with LF, as readers of Maildirs
-expect; only a message with BINARYMIME remains as it is.
+A message is synced to disk before the reply, and is stored exactly once even if the node crashes. The only exception is
+when a reader moves or deletes the message before the restarted node retries it. Lines end with LF, as Maildir readers
+expect, except in BINARYMIME messages, which stay unchanged.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -39,7 +39,7 @@ from smtp_edge.sinks.api import Delivery, Reject, Sink, TempFail, Verdict
 log = structlog.get_logger()
 
 WRITE_BYTES = 256 * 1024
-"""Bytes of a write."""
+"""The approximate number of bytes that are written to a file at once."""
 MODES = {"0600": 0o600, "0640": 0o640, "0660": 0o660}
 STORED = Reply(250, "stored", "2.0.0")
 UNKNOWN = Reject("no such mailbox", 550, "5.1.1")
@@ -53,14 +53,14 @@ _BY_ERRNO = {
     errno.EDQUOT: FULL_FOR_NOW,
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.ELOOP), ODD),
 }
-"""Failures that concern a single mailbox."""
+"""The replies for specific file system errors. Any other error gets `UNAVAILABLE`."""
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
 class Maildir(Sink):
-    """ValueError for invalid settings."""
+    """A sink that delivers mail to Maildir++ mailboxes. Raises ValueError for invalid settings."""
 
     def __init__(
         self,
@@ -74,20 +74,20 @@ class Maildir(Sink):
         threads_max: int = 4,
     ) -> None:
         if not Path(root).is_absolute():
-            raise ValueError(f"root = {root!r} is no absolute path")
+            raise ValueError(f"root = {root!r} is not an absolute path")
         if quota_bytes < 0 or threads_max < 1:
-            raise ValueError("quota_bytes is at least 0, threads_max at least 1")
+            raise ValueError("quota_bytes must be at least 0, threads_max at least 1")
         if over_quota not in ("tempfail", "reject"):
-            raise ValueError(f"over_quota = {over_quota!r} is none of: reject, tempfail")
+            raise ValueError(f"over_quota = {over_quota!r} must be one of: reject, tempfail")
         if mode not in MODES:
-            raise ValueError(f"mode = {mode!r} is none of: {', '.join(MODES)}")
+            raise ValueError(f"mode = {mode!r} must be one of: {', '.join(MODES)}")
         self._root, self._layout = Path(root), MailboxLayout.parse(layout, delimiter)
         self._create_folders, self._mode = create_folders, MODES[mode]
         self._quota_bytes, self._full = quota_bytes, FULL if over_quota == "reject" else FULL_FOR_NOW
         self._threads = ThreadPoolExecutor(threads_max, "maildir")
 
     async def stop(self) -> None:
-        """Does not wait for threads that hang on a disk."""
+        """Shut down the threads without waiting, because one may hang on a disk."""
         self._threads.shutdown(wait=False)
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
@@ -100,7 +100,7 @@ class Maildir(Sink):
         return None if found else UNKNOWN
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
-        """A copy for each recipient. MailDataLost."""
+        """Store a copy for each recipient, and return one reply for each. Raises MailDataLost."""
         return [await self._deliver_to(delivery, recipient) for recipient in delivery.envelope.recipients]
 
     async def _deliver_to(self, delivery: Delivery, recipient: Recipient) -> Reply:
@@ -140,7 +140,10 @@ class Maildir(Sink):
         incoming.begin()
 
     def _find_mailbox(self, address: str) -> tuple[Path, Path] | None:
-        """The mailbox of an address and its folder, which may not exist yet. OSError, also if the root is missing."""
+        """Return the mailbox of an address and the folder to deliver to, or None if there is no mailbox.
+
+        The folder may not exist yet. Raises OSError, for example if the root folder is missing.
+        """
         if not self._root.is_dir():
             raise FileNotFoundError(errno.ENOENT, "there is no root", str(self._root))
         for place in self._layout.places(address):
@@ -159,7 +162,10 @@ class Maildir(Sink):
 
 
 def _is_there(digest: str, mailbox: Path, folder: Path) -> bool:
-    """The message is there, or in the inbox if its folder was created later. Removes remains of earlier attempts."""
+    """Return True if the message is already in the folder or the inbox. Also delete leftovers of earlier attempts.
+
+    The inbox counts because the folder may have been created after the first delivery.
+    """
     places = dict.fromkeys((folder, mailbox))
     for place in places:
         remove_leftovers(place, digest)
@@ -170,7 +176,7 @@ def _is_there(digest: str, mailbox: Path, folder: Path) -> bool:
 
 
 async def _pieces(delivery: Delivery, recipient: Recipient) -> AsyncGenerator[bytes, None]:
-    """The file, in pieces of about `WRITE_BYTES`. MailDataLost."""
+    """Yield the content of a recipient's message file in pieces of about `WRITE_BYTES`. Raises MailDataLost."""
     fields = f"Return-Path: <{delivery.envelope.sender}>\r\nDelivered-To: {recipient.address}\r\n"
     binary = delivery.envelope.body_type is BodyType.BINARY_MIME
     piece = [fields.encode("utf-8", "surrogateescape")]

@@ -1,1 +1,1 @@
-"""The MTA's side of the milter protocol: filters made for Sendmail and Postfix as a sink (`sink`)."""
+"""The `milter` sink, which speaks the MTA's side of the milter protocol to filters made for Sendmail and Postfix."""

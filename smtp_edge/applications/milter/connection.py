@@ -1,6 +1,6 @@
-"""A connection to a filter. The caller sets a time limit.
+"""Connects to a milter and exchanges packets with it. The caller must set a timeout.
 
-All failures of the filter and of the network are a `MilterError`.
+Every failure of the filter or the network raises `MilterError`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from smtp_edge.applications.milter.replies import decode, decode_length
 from smtp_edge.applications.milter.wire import LENGTH_BYTES, Answer, MilterCommand, MilterError, encode
 
 Address = tuple[str, int] | str
-"""(host, port), or the path of a socket."""
+"""The address of a milter: (host, port), or the path of a Unix socket."""
 _INET = re.compile(r"inet6?:(?:(?P<port>\d{1,5})@(?P<host>.+)|(?P<first>.+):(?P<last>\d{1,5}))")
 
 
 def parse_address(text: str) -> Address:
-    """`inet:PORT@HOST`, `inet6:PORT@HOST`, `inet:HOST:PORT` (as Postfix has it), `unix:/PATH`, `local:/PATH`.
+    """Parse the address of a milter. Raises ValueError.
 
-    ValueError.
+    The forms are `inet:PORT@HOST`, `inet6:PORT@HOST`, Postfix's `inet:HOST:PORT`, `unix:/PATH` and `local:/PATH`.
     """
     kind, _, path = text.partition(":")
     if kind in ("unix", "local") and path.startswith("/"):
@@ -29,7 +29,7 @@ def parse_address(text: str) -> Address:
     found = _INET.fullmatch(text)
     if found is not None and 0 < (port := int(found["port"] or found["last"])) < 65536:
         return (found["host"] or found["first"]).strip("[]"), port
-    raise ValueError(f"address = {text!r} is none of inet:PORT@HOST, inet6:PORT@HOST, inet:HOST:PORT, unix:/PATH")
+    raise ValueError(f"address = {text!r} must be one of inet:PORT@HOST, inet6:PORT@HOST, inet:HOST:PORT, unix:/PATH")
 
 
 class MilterConnection:
@@ -39,7 +39,7 @@ class MilterConnection:
         self._reader, self._writer = reader, writer
 
     async def send(self, packets: bytes) -> None:
-        """MilterError."""
+        """Send encoded packets to the filter. Raises MilterError."""
         try:
             self._writer.write(packets)
             await self._writer.drain()
@@ -47,7 +47,7 @@ class MilterConnection:
             raise MilterError(f"the filter is gone: {error.strerror or error}") from error
 
     async def receive(self) -> Answer:
-        """The next answer. MilterError."""
+        """Read and decode the filter's next packet. Raises MilterError."""
         try:
             length = decode_length(await self._reader.readexactly(LENGTH_BYTES))
             return decode(await self._reader.readexactly(length))
@@ -59,7 +59,7 @@ class MilterConnection:
 
 @contextlib.asynccontextmanager
 async def connect(address: Address) -> AsyncIterator[MilterConnection]:
-    """A connection that ends with QUIT, or is aborted after an exception. MilterError."""
+    """Connect to a filter. On exit, send QUIT, or abort the connection after an exception. Raises MilterError."""
     try:
         if isinstance(address, str):
             reader, writer = await asyncio.open_unix_connection(address)

@@ -1,15 +1,15 @@
-"""The dialogue with a filter about one message. Pure.
+"""The state machine of the dialogue with a milter about one message. This module does no I/O.
 
-    answer        before the end                            at the end of the message
-    CONTINUE      the next step is told                     it goes on, changed
-    SKIP          the same, without the rest of the body    (a fault)
-    ACCEPT        it goes on, nothing more is told          as CONTINUE
-    REJECT ...    refused, nothing more is told             refused, its changes are forgotten
-    DISCARD       dropped; at CONNECT and HELO a fault      dropped
-    PROGRESS      the answer is still to come               the same
-    a change      (a fault)                                 another answer comes
+    answer        before the end of the message             at the end of the message
+    CONTINUE      the next command is sent                  the message passes, with the changes
+    SKIP          the rest of the body is not sent          protocol error
+    ACCEPT        the message passes, nothing more is sent  as CONTINUE
+    REJECT ...    refused, nothing more is sent             refused, and the changes are dropped
+    DISCARD       dropped; an error at CONNECT and HELO     dropped
+    PROGRESS      another answer follows                    another answer follows
+    a change      protocol error                            another answer follows
 
-A fault, and a change that was not agreed on, is a `MilterError`.
+A protocol error, or a change that was not negotiated, raises `MilterError`.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Discard, Disconnect, Reject, TempFail, Verdict
 
 CHANGES_MAX = 10_000
-"""Of one message. Lists of recipients are the longest that filters make."""
+"""Most changes that a filter may make to one message. It allows for long lists of added recipients."""
 CHANGED_BYTES_MAX = 4 * 1024 * 1024
-"""Of one message, without its body; they are kept in memory until it ends."""
+"""Most bytes of changes to one message, not counting the body. They are kept in memory until the dialogue ends."""
 NEW_BODY_BYTES_MAX = 256 * 1024 * 1024
-"""Of the body that a filter sends; a filter that writes without end is stopped here."""
+"""The largest replacement body that a filter may send. This stops a filter that writes endlessly."""
 TEXT_MAX = 400
-"""Characters of a reply's text: with code and status it is one line (RFC 5321 section 4.5.3.1.5)."""
+"""Most characters of a reply text, so that the reply fits on one line (RFC 5321 section 4.5.3.1.5)."""
 
 UNWANTED: Mapping[MilterCommand, MilterStep] = {
     MilterCommand.CONNECT: MilterStep.NO_CONNECT,
@@ -84,7 +84,7 @@ NEEDS: Mapping[type, MilterAction] = {
     ReplaceBody: MilterAction.CHANGE_BODY,
     QuarantineMessage: MilterAction.QUARANTINE,
 }
-"""Any one of them."""
+"""For each kind of change, the actions that permit it. Any one of those actions is enough."""
 STAGES: Mapping[MilterCommand, MilterStage] = {
     MilterCommand.CONNECT: MilterStage.CONNECT,
     MilterCommand.HELO: MilterStage.HELO,
@@ -103,11 +103,11 @@ USUAL: Mapping[MilterStage, tuple[str, ...]] = {
     MilterStage.EOH: ("i",),
     MilterStage.END: ("i",),
 }
-"""As Postfix has them (milter_connect_macros and the like), of those that a sink knows."""
+"""The macros that are sent at each stage by default: Postfix's defaults, as far as a sink knows their values."""
 
 
 class Dialogue:
-    """One session with a filter. `offered`: the changes that the filter may make."""
+    """The state of one session with a milter. `offered` is the set of changes that the filter may make."""
 
     def __init__(self, offered: MilterAction) -> None:
         self._offered = offered
@@ -116,20 +116,20 @@ class Dialogue:
         self._body_skipped = False
         self._changed_bytes = 0
         self.changes: list[Modification] = []
-        """In their order, but for the body; complete when it has ended, empty if the message is not to go on."""
+        """The filter's changes in order, except for a new body. Emptied if the message is refused or discarded."""
         self.new_body_bytes: int | None = None
-        """Length of the new body so far, whose chunks the caller keeps; None = unchanged."""
+        """The size of the new body so far, or None if the body is unchanged. The caller stores the chunks."""
         self.verdict: Verdict | None = None
         self.ended = False
-        """The dialogue is over."""
+        """True once the filter has given its final answer."""
 
     @property
     def leading_space(self) -> bool:
-        """Values of fields keep the blank behind the colon, in both directions."""
+        """True if header values keep the space after the colon, both to and from the filter."""
         return bool(self._steps & MilterStep.LEADING_SPACE)
 
     def agree(self, answer: Answer) -> None:
-        """The filter's reply to the options: both sides use what they have in common."""
+        """Process the filter's answer to option negotiation, keeping what both sides support. Raises MilterError."""
         if not isinstance(answer, Options):
             raise MilterError("no options in answer to ours")
         if not VERSION_MIN <= answer.version <= VERSION:
@@ -139,17 +139,17 @@ class Dialogue:
         self._macros.update(answer.macros)
 
     def wants(self, command: MilterCommand) -> bool:
-        """The filter wants this command."""
+        """Return True if `command` should be sent to the filter now."""
         if self.ended or (command is MilterCommand.BODY and self._body_skipped):
             return False
         return not self._steps & UNWANTED.get(command, MilterStep(0))
 
     def answers(self, command: MilterCommand) -> bool:
-        """An answer is to be waited for."""
+        """Return True if the filter sends an answer to `command`."""
         return not self._steps & UNANSWERED.get(command, MilterStep(0))
 
     def build(self, command: MilterCommand, payload: bytes, known: Mapping[str, str]) -> bytes:
-        """The packet, after one with the macros that the filter asked for at this stage, or the usual ones."""
+        """Encode a command, preceded by the macros for its stage. `known` supplies the macros' values."""
         packet, stage = encode(command, payload), STAGES.get(command)
         if stage is None:
             return packet
@@ -157,7 +157,7 @@ class Dialogue:
         return encode_macros(command, chosen) + packet if chosen else packet
 
     def hear(self, command: MilterCommand, answer: Answer) -> bool:
-        """Record an answer to a command; False if more answers follow."""
+        """Process the filter's answer to a command. Return False if more answers to that command follow."""
         match answer:
             case Plain.PROGRESS:
                 return False
@@ -176,7 +176,7 @@ class Dialogue:
         self.verdict = read_verdict(answer)
         if answer is Plain.SKIP:
             if command is not MilterCommand.BODY:
-                raise MilterError("SKIP, but not of a body")
+                raise MilterError("SKIP outside the body")
             self._body_skipped = True
         self.ended = self.verdict is not None or answer is Plain.ACCEPT or command is MilterCommand.END
         if self.verdict is not None:
@@ -200,7 +200,10 @@ class Dialogue:
 
 
 def read_verdict(answer: Plain | ReplyCode) -> Verdict | None:
-    """In the words of sinks; None = it goes on. What no text comes with gets that of Postfix."""
+    """Translate a filter's answer into a sink verdict, or None if the message passes.
+
+    Answers without a text get the text that Postfix uses.
+    """
     match answer:
         case ReplyCode(reply):
             return _refuse(reply)

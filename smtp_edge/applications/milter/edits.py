@@ -1,7 +1,7 @@
-"""What a filter changed, done to the message. Fields that are not named keep every byte.
+"""Applies a milter's changes to a message. Header fields that the filter does not touch keep every byte.
 
-A new body is put below the header as the filter has left it: what that says of the body (Content-Type, ...) is the
-filter's to keep right.
+A new body is placed under the header as the filter left it. The filter is responsible for keeping the headers that
+describe the body, such as Content-Type, correct.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ from smtp_edge.sinks.message.mime import media_type_of
 from smtp_edge.sinks.message.protection import detect_type
 
 OWN_TRACE = Field(b"")
-"""Stands for this relay's own Received field: above all others when the message goes on, and the filter counts it when
-it inserts, but does not see it."""
+"""A placeholder for this relay's Received header, which will be added above all other fields.
+
+The filter does not see that header, but the positions of its insertions count it.
+"""
 
 
 def apply_changes(message: Message, changes: Sequence[Modification], *, leading_space: bool) -> None:
-    """In their order; those that are not of header or envelope are passed over. MilterError for what is no field or
-    address: the message is then to be forgotten."""
+    """Apply a filter's header and envelope changes in order, and ignore its other changes.
+
+    Raises MilterError for an invalid field or address. The partly changed message must then not be used.
+    """
     fields = apply_to_fields(message.fields, changes, leading_space=leading_space)
     if fields != message.fields:
         message.fields = fields
@@ -42,8 +46,11 @@ def apply_changes(message: Message, changes: Sequence[Modification], *, leading_
 
 
 async def apply_body(message: Message, chunks: Iterable[bytes], signed: Signed | None) -> None:
-    """Replace the body, after the other changes. ProtectedError: the mail is encrypted, or signed and `signed` does not
-    do; the message is then to be forgotten."""
+    """Replace the message's body. Call this after applying the other changes.
+
+    Raises ProtectedError if the message is encrypted, or is signed and `signed` does not permit the change. The partly
+    changed message must then not be used.
+    """
     found = await message.inspect()
     kept = detect_type(media_type_of(message.fields))
     if signed is Signed.STRIP and kept.signed:
@@ -64,14 +71,17 @@ def _readdress(message: Message, change: Modification) -> None:
 
 
 def _mailbox(path: bytes) -> str:
-    """Without brackets, which some filters leave out themselves."""
+    """Decode an address from a filter and remove its angle brackets, which some filters omit."""
     return path.decode("utf-8", "surrogateescape").strip().removeprefix("<").removesuffix(">")
 
 
 def apply_to_fields(
     fields: Sequence[Field], changes: Sequence[Modification], *, leading_space: bool
 ) -> tuple[Field, ...]:
-    """As Sendmail and Postfix count: positions of new fields as the message is delivered, others as it came."""
+    """Return the header fields with a filter's changes applied.
+
+    As in Sendmail and Postfix, positions of insertions count this relay's Received header, and other indexes do not.
+    """
     edited = [OWN_TRACE, *fields]
     for change in changes:
         match change:
@@ -87,7 +97,10 @@ def apply_to_fields(
 
 
 def _change(fields: list[Field], index: int, name: bytes, field: Field | None) -> None:
-    """One that is not there is added, as Sendmail and Postfix do. Index 0 is 1."""
+    """Replace the `index`-th field called `name` with `field`, or delete it if `field` is None.
+
+    Indexes start at 1, and 0 counts as 1. As in Sendmail and Postfix, a field that does not exist is added.
+    """
     wanted = name.decode("ascii", "replace")
     places = [place for place, found in enumerate(fields) if found is not OWN_TRACE and found.is_named(wanted)]
     at = max(1, index) - 1
@@ -98,10 +111,10 @@ def _change(fields: list[Field], index: int, name: bytes, field: Field | None) -
 
 
 def build_field(name: bytes, value: bytes, *, leading_space: bool) -> Field:
-    """Filters fold with LF, and some end with one. MilterError."""
+    """Build a header field from a filter's name and value, converting LF folding to CRLF. Raises MilterError."""
     text = value.replace(b"\r\n", b"\n").rstrip(b"\n").replace(b"\n", b"\r\n").decode("utf-8", "surrogateescape")
     try:
         made = make_field(name.decode("ascii", "replace"), text)
     except ValueError as error:
-        raise MilterError(f"the filter made a field that is none: {error}") from None
+        raise MilterError(f"the filter made an invalid header field: {error}") from None
     return made if not leading_space else Field(made.raw.replace(b": ", b":", 1))

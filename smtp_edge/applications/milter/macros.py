@@ -1,4 +1,4 @@
-"""Macros and ESMTP parameters for filters, with the names of Postfix. Pure."""
+"""Builds the macros and ESMTP parameters that are sent to a milter. The macros have Postfix's names."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
 
 
 def known_macros(client: Client, envelope: Envelope, message_id: str, hostname: str, version: str) -> dict[str, str]:
-    """All macros except those of a recipient. Unknown values are empty."""
+    """Return the values of all milter macros except those of a recipient. Unknown values are empty."""
     tls_version, _, cipher = client.tls.partition(" ")
     return {
         "i": message_id,
@@ -23,7 +23,7 @@ def known_macros(client: Client, envelope: Envelope, message_id: str, hostname: 
         "client_port": str(client.port),
         "client_ptr": client.name or "unknown",
         "auth_authen": client.user,
-        "auth_type": "PLAIN" if client.user else "",  # filters ask only whether there is one
+        "auth_type": "PLAIN" if client.user else "",  # filters only check that it is set
         "mail_addr": envelope.sender,
         "mail_host": envelope.sender.rpartition("@")[2],
         "mail_mailer": "smtp",
@@ -31,12 +31,12 @@ def known_macros(client: Client, envelope: Envelope, message_id: str, hostname: 
 
 
 def recipient_macros(recipient: Recipient) -> dict[str, str]:
-    """The macros of RCPT."""
+    """Return the milter macros that are sent with a recipient's RCPT command."""
     return {"rcpt_addr": recipient.address, "rcpt_host": recipient.domain, "rcpt_mailer": "smtp"}
 
 
 def sender_parameters(envelope: Envelope, size_bytes: int) -> list[str]:
-    """The parameters of MAIL."""
+    """Return the ESMTP parameters that are sent to a milter with the MAIL command."""
     parameters = [f"SIZE={size_bytes}"]
     if envelope.body_type is not BodyType.SEVEN_BIT:
         parameters.append(f"BODY={envelope.body_type.value}")
@@ -46,12 +46,12 @@ def sender_parameters(envelope: Envelope, size_bytes: int) -> list[str]:
 
 
 def client_name(client: Client) -> str:
-    """The client's name for CONNECT; an address in brackets if there is none."""
+    """Return the client's host name for the CONNECT command, or its address in brackets if it has no name."""
     return client.name or f"[{client.address}]"
 
 
 def split_field(raw: bytes, *, leading_space: bool) -> tuple[bytes, bytes]:
-    """Name and value of a field with its continuation lines, which filters know to end in LF."""
+    """Split a raw header field into name and value for a milter, which expects LF between continuation lines."""
     name, _, value = raw.partition(b":")
     value = value.replace(b"\r\n", b"\n").removesuffix(b"\n")
     # the code that writes the field adds one blank; signatures depend on the others

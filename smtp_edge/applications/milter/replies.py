@@ -1,4 +1,4 @@
-"""What a filter sends, read: each packet is a value of `smtp_edge.applications.milter.wire` or a MilterError. Pure."""
+"""Decodes the packets that a milter sends into the values of `wire`. Invalid packets raise MilterError."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _PLAIN = {plain.value: plain for plain in Plain}
 
 
 def decode_length(prefix: bytes) -> int:
-    """Length of the packet, with its command byte."""
+    """Decode a packet's length prefix. The length includes the command byte. Raises MilterError."""
     (length,) = struct.unpack(">I", prefix)
     if not 1 <= length <= PACKET_BYTES_MAX:
         raise MilterError(f"a packet of {length} bytes")
@@ -40,7 +40,7 @@ def decode_length(prefix: bytes) -> int:
 
 
 def decode(packet: bytes) -> Answer:
-    """One packet without its length."""
+    """Decode one packet from a filter, given without its length prefix. Raises MilterError."""
     kind, payload = packet[:1], packet[1:]
     plain = _PLAIN.get(kind)
     if plain is not None:
@@ -79,7 +79,7 @@ def _index(kind: bytes, payload: bytes) -> int:
 def _texts(kind: bytes, payload: bytes, least: int, most: int) -> list[bytes]:
     *texts, rest = payload.split(b"\0")
     if rest or not least <= len(texts) <= most:
-        raise MilterError(f"a packet {kind!r} that does not hold what it should")
+        raise MilterError(f"a packet {kind!r} with an invalid payload")
     return texts
 
 
@@ -96,7 +96,7 @@ def _decode_macros(rest: bytes) -> list[tuple[MilterStage, tuple[str, ...]]]:
         number, (names, end, after) = rest[:4], rest[4:].partition(b"\0")
         stage = int.from_bytes(number, "big")
         if len(number) < 4 or not end or stage > max(MilterStage):
-            raise MilterError("an answer to OPTNEG whose lists of macros make no sense")
+            raise MilterError("an answer to OPTNEG with invalid macro lists")
         words = names.decode("ascii", "replace").replace(",", " ").split()
         found.append((MilterStage(stage), tuple(word.strip("{}") for word in words)))
         rest = after
@@ -104,16 +104,16 @@ def _decode_macros(rest: bytes) -> list[tuple[MilterStage, tuple[str, ...]]]:
 
 
 def _decode_reply(payload: bytes) -> Reply:
-    """`550 5.7.1 text`, or lines of it, all with the same code."""
+    """Parse a filter's own SMTP reply, such as `550 5.7.1 text`. All its lines must have the same code."""
     lines = [_LINE.fullmatch(line) for line in payload.rstrip(b"\0\r\n").decode("utf-8", "replace").splitlines()]
     found = [line for line in lines if line is not None]
     if not found or len(found) != len(lines) or len({line[1] for line in found}) != 1:
-        raise MilterError(f"a reply that is none: {payload[:80]!r}")
+        raise MilterError(f"an invalid reply: {payload[:80]!r}")
     text = "\n".join(_printable((line[3] or "").replace("%%", "%")) for line in found)  # libmilter wants % doubled
     try:
         return Reply(int(found[0][1]), text, found[0][2] or "")
     except ValueError as error:
-        raise MilterError(f"a reply that is none: {error}") from None
+        raise MilterError(f"an invalid reply: {error}") from None
 
 
 def _printable(text: str) -> str:

@@ -52,18 +52,18 @@ log = structlog.get_logger()
 
 REFUSE = "refuse"
 MEMORY_BYTES_MAX = 256 * 1024
-"""Of a new body; a larger one is in a temporary file until the filter has ruled."""
+"""The largest replacement body that is kept in memory. A larger one goes to a temporary file."""
 
 
 class Milter(Sink):
-    """ValueError for invalid settings."""
+    """A sink that passes each message to a milter. Raises ValueError for invalid settings."""
 
     def __init__(self, address: str, signs: bool = False, owns: Sequence[str] = (), signed: str = REFUSE) -> None:
         choices = [REFUSE, *(choice.value for choice in Signed)]
         if signed not in choices:
-            raise ValueError(f"signed = {signed!r} is none of: {', '.join(choices)}")
+            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
         if isinstance(owns, str):
-            raise ValueError(f'owns = {owns!r} is no list; ["{owns}"] would be')
+            raise ValueError(f'owns = {owns!r} must be a list, such as ["{owns}"]')
         for name in owns:
             make_field(name, "")
         self._address = parse_address(address)
@@ -71,7 +71,11 @@ class Milter(Sink):
         self._choice = None if signed == REFUSE else Signed(signed)
 
     async def data(self, message: Message) -> Verdict | None:
-        """Ask the filter. MilterError; ProtectedError, StoreError, MailDataLost: its body cannot be had."""
+        """Send the message to the filter, apply its changes, and return its verdict.
+
+        Raises MilterError if the filter fails, and ProtectedError, StoreError or MailDataLost if the body cannot be
+        read or replaced.
+        """
         message_id = secrets.token_hex(6)
         with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as new_body:
             async with connect(self._address) as filter_:
@@ -98,19 +102,19 @@ def _hold(dialogue: Dialogue) -> Quarantine | None:
 
 
 class MilterSession:
-    """Sends one message to a filter until it decides. `new_body`: gets the new body that the filter sends."""
+    """Sends one message to a filter until the filter decides. A replacement body is written to `new_body`."""
 
     def __init__(self, connection: MilterConnection, new_body: IO[bytes]) -> None:
         self._connection, self._new_body = connection, new_body
         self.dialogue = Dialogue(OFFERED)
 
     async def negotiate(self) -> None:
-        """First of all. MilterError."""
+        """Negotiate the protocol options with the filter. Call this first. Raises MilterError."""
         await self._connection.send(build_options(OFFERED))
         self.dialogue.agree(await self._connection.receive())
 
     async def tell(self, message: Message, message_id: str, hostname: str) -> None:
-        """All of it. MilterError."""
+        """Send the client's details, the envelope, the header and the body to the filter. Raises MilterError."""
         client, envelope = message.client, message.envelope
         macros = known_macros(client, envelope, message_id, hostname, f"smtpmesh {__version__}")
         await self._say(MilterCommand.CONNECT, build_connect(client_name(client), client.address, client.port), macros)
@@ -153,7 +157,7 @@ class MilterSession:
 
 
 async def regroup(chunks: AsyncIterable[bytes], size: int) -> AsyncIterator[bytes]:
-    """The same bytes in pieces of this size, the last one shorter: each is a question and an answer."""
+    """Yield the bytes of `chunks` in pieces of `size` bytes, except the last. Each piece costs a round trip."""
     kept = bytearray()
     async for chunk in chunks:
         kept += chunk

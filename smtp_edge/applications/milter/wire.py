@@ -1,8 +1,8 @@
-"""Packets of the milter protocol, version 6, as sendmail's mfdef.h has them. Pure.
+"""The packets of milter protocol version 6, as Sendmail's mfdef.h defines them. This module does no I/O.
 
-    packet = length (4 bytes, of what follows), command (1 byte), payload; texts end in NUL
+    packet = length (4 bytes, of what follows), command (1 byte), payload; strings end in NUL
 
-Each packet of a filter becomes one of the values here, or a `MilterError`: then the connection cannot be used any more.
+Each packet from a filter is decoded into one of the values here. After a `MilterError` the connection is unusable.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from smtp_edge.reply import Reply
 
 VERSION = 6
 VERSION_MIN = 2
-"""What libmilter spoke twenty years ago; nothing older is in use."""
+"""The oldest protocol version that is accepted. No older one is in use."""
 BODY_BYTES_MAX = 65535
-"""Of one BODY packet: what libmilter takes unless a larger size was agreed on."""
+"""The largest payload of a BODY packet, which is what libmilter accepts by default."""
 PACKET_BYTES_MAX = 1024 * 1024 + 1
-"""Of one packet from a filter: the largest that the protocol can agree on. More is garbage."""
+"""The largest packet that is accepted from a filter. The protocol cannot negotiate a larger size."""
 LENGTH_BYTES = 4
 
 
 class MilterError(Exception):
-    """The filter is down, silent, or violates the protocol; `str()` is the reason."""
+    """The filter is down or violates the protocol. The exception's text gives the reason."""
 
 
 class MilterCommand(enum.Enum):
@@ -41,10 +41,10 @@ class MilterCommand(enum.Enum):
     DATA = b"T"
     HEADER = b"L"
     EOH = b"N"
-    """End of the header."""
+    """Marks the end of the header."""
     BODY = b"B"
     END = b"E"
-    """Of the message."""
+    """Marks the end of the message."""
     QUIT = b"Q"
 
 
@@ -72,11 +72,11 @@ OFFERED = (
     | MilterAction.QUARANTINE
     | MilterAction.SET_MACROS
 )
-"""What messages let a filter change: no ESMTP parameters."""
+"""The changes that filters may make. Adding recipients with ESMTP parameters is not supported."""
 
 
 class MilterStep(enum.IntFlag):
-    """Protocol flags (SMFIP_): commands that are not sent or not answered, and others."""
+    """Protocol flags (SMFIP_). Most of them name a command that the filter does not want or does not answer."""
 
     NO_CONNECT = 0x1
     NO_HELO = 0x2
@@ -102,11 +102,11 @@ class MilterStep(enum.IntFlag):
 
 
 STEPS = MilterStep(0x1FFFFF)
-"""All that this MTA honours, or that never happens in its sessions of one message. Larger packets are not offered."""
+"""The protocol flags that are offered to filters: all except those for larger packets."""
 
 
 class MilterStage(enum.IntEnum):
-    """Where macros may be asked for (SMFIM_)."""
+    """The stages of a session at which a filter can ask for macros (SMFIM_)."""
 
     CONNECT = 0
     HELO = 1
@@ -117,22 +117,22 @@ class MilterStage(enum.IntEnum):
     EOH = 6
 
 
-# -- what filters say --------------------------------------------------------------------------------------------------
+# -- from the filter --------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """OPTNEG, from either side."""
+    """The content of an option negotiation packet (OPTNEG), which both sides send."""
 
     version: int
     actions: MilterAction
     steps: MilterStep
     macros: tuple[tuple[MilterStage, tuple[str, ...]], ...] = ()
-    """SETSYMLIST: names wanted at a stage instead of the usual ones, without braces."""
+    """The macro names, without braces, that the filter wants at each stage instead of the defaults (SETSYMLIST)."""
 
 
 class Plain(enum.Enum):
-    """Replies without a payload."""
+    """The answers of a filter that have no payload."""
 
     SHUTDOWN = b"4"
     ACCEPT = b"a"
@@ -147,14 +147,14 @@ class Plain(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ReplyCode:
-    """A 4yz or 5yz of the filter's own."""
+    """A filter's refusal with an SMTP reply (4yz or 5yz) that the filter chose."""
 
     reply: Reply
 
 
 @dataclass(frozen=True, slots=True)
 class AddHeader:
-    """Add a field below all others."""
+    """A filter's request to add a header field below all others."""
 
     name: bytes
     value: bytes
@@ -162,7 +162,7 @@ class AddHeader:
 
 @dataclass(frozen=True, slots=True)
 class InsertHeader:
-    """At a position; 0 is above the MTA's own Received field, 1 below it."""
+    """A filter's request to insert a header field. Index 0 is above this relay's Received header, and 1 below it."""
 
     index: int
     name: bytes
@@ -171,7 +171,7 @@ class InsertHeader:
 
 @dataclass(frozen=True, slots=True)
 class ChangeHeader:
-    """The index-th field of this name, 1 is the uppermost; an empty value removes it."""
+    """A filter's request to change the `index`-th header field of a name, from 1. An empty value deletes it."""
 
     index: int
     name: bytes
@@ -180,7 +180,7 @@ class ChangeHeader:
 
 @dataclass(frozen=True, slots=True)
 class AddRecipient:
-    """With ESMTP parameters, if any."""
+    """A filter's request to add a recipient, with optional ESMTP parameters."""
 
     address: bytes
     parameters: bytes = b""
@@ -188,14 +188,14 @@ class AddRecipient:
 
 @dataclass(frozen=True, slots=True)
 class DeleteRecipient:
-    """Remove a recipient; the address is the one in RCPT."""
+    """A filter's request to remove a recipient, named as in the RCPT command."""
 
     address: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class ChangeSender:
-    """With ESMTP parameters, if any."""
+    """A filter's request to change the envelope sender, with optional ESMTP parameters."""
 
     address: bytes
     parameters: bytes = b""
@@ -203,14 +203,14 @@ class ChangeSender:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceBody:
-    """One chunk; the first replaces all of it, others follow."""
+    """One chunk of a replacement body. The first chunk replaces the old body, and later ones are appended."""
 
     chunk: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class QuarantineMessage:
-    """Hold the message for the operator."""
+    """A filter's request to hold the message for the operator."""
 
     reason: bytes
 
@@ -229,7 +229,7 @@ Answer = Options | Plain | ReplyCode | Modification
 
 
 def size_bytes(change: Modification) -> int:
-    """What it holds in memory."""
+    """Return the number of payload bytes in a change."""
     match change:
         case ReplaceBody(chunk):
             return len(chunk)
@@ -245,30 +245,33 @@ def size_bytes(change: Modification) -> int:
 
 
 def encode(command: MilterCommand, payload: bytes = b"") -> bytes:
-    """One packet."""
+    """Encode a command and its payload as one milter packet."""
     return struct.pack(">I", len(payload) + 1) + command.value + payload
 
 
 def encode_macros(command: MilterCommand, macros: Sequence[tuple[str, str]]) -> bytes:
-    """What the next packet, of this command, may be asked about. Names of more than a letter get their braces."""
+    """Encode the packet that defines the macros for the next `command`. Names longer than a letter get braces."""
     texts = (text for name, value in macros for text in (name if len(name) == 1 else f"{{{name}}}", value))
     return encode(MilterCommand.MACROS, command.value + build_texts(*texts))
 
 
 def build_options(actions: MilterAction) -> bytes:
-    """What this MTA can do: a packet."""
+    """Build the negotiation packet that offers `actions` to a filter."""
     return encode(MilterCommand.OPTIONS, struct.pack(">III", VERSION, actions, STEPS))
 
 
 def build_texts(*texts: str | bytes) -> bytes:
-    """A payload of texts. A NUL cannot be sent: the text ends before it would, as for any program in C."""
+    """Build a payload of NUL-terminated strings. A string that contains a NUL is cut off there."""
     raw = (text if isinstance(text, bytes) else text.encode("utf-8", "surrogateescape") for text in texts)
     return b"".join(text.partition(b"\0")[0] + b"\0" for text in raw)
 
 
 def build_connect(name: str, address: str, port: int) -> bytes:
-    """A client: a payload. An address that is none is of a family unknown, which some filters take for this machine."""
-    address = address.partition("%")[0]  # the zone of a link-local one
+    """Build the payload of a CONNECT packet for a client.
+
+    An invalid address is sent as "unknown family", which some filters treat as a local client.
+    """
+    address = address.partition("%")[0]  # drop the zone of a link-local address
     if not re.fullmatch(r"[0-9.]+|[0-9A-Fa-f:.]+", address):
         return build_texts(name) + b"U"
     family = b"6" if ":" in address else b"4"

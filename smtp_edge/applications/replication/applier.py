@@ -1,7 +1,7 @@
-"""The `applier` sink: applies changes of database tables that arrive by mail, each exactly once.
+"""The `applier` sink, which applies database changes that arrive by mail, each exactly once.
 
-`table_changes` defines the messages, `replicate` sends them. The message's key is stored in the transaction of its
-changes: a message that comes again, after a crash or a lost reply, changes nothing and is answered with 250.
+`table_changes` defines the messages, and `replicate` sends them. A message's key is stored in the same transaction as
+its changes. A message that arrives again, after a crash or a lost reply, therefore changes nothing and gets 250.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -28,19 +28,19 @@ from smtp_edge.sinks.api import Delivery, Quarantine, Reply, Sink
 log = structlog.get_logger()
 
 SIZE_BYTES_MAX = 4 * 1024 * 1024
-"""A message is read whole; larger ones are held for the operator."""
+"""The largest message that is applied, because it is read into memory. Larger ones are held for the operator."""
 FORGET_EVERY_S = 3600.0
 CONFLICTS_MAX = 10
-"""Attempts after which a unique value that another row has is the message's fault."""
+"""The number of attempts after which a message that violates a unique constraint is held for the operator."""
 APPLIED = Reply(250, "applied", "2.0.0")
 REPEATED = Reply(250, "applied before", "2.0.0")
 LATER = Reply(451, "the database cannot be written now", "4.3.0")
 NOT_YET = Reply(451, "it needs a change that has not arrived yet", "4.2.0")
-"""The database works: other mail goes on."""
+"""The reply that defers only this message. The database works, so other mail can still be delivered."""
 
 
 class Applier(Sink):
-    """ValueError for invalid settings, OSError for files that cannot be read."""
+    """A sink that applies mailed changes to a database. Raises ValueError for invalid settings, or OSError."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Applier(Sink):
         remember_days: int = 30,
     ) -> None:
         if remember_days < 1:
-            raise ValueError("remember_days is 1 at least, and longer than mail lives in a queue")
+            raise ValueError("remember_days must be at least 1, and longer than mail stays in a queue")
         self._tables = parse_tables(tables)
         self._secret = load_secret(secret_file) if secret_file else b""
         self._database = open_database(database, password_file, self._tables, statement_timeout_s)
@@ -64,7 +64,7 @@ class Applier(Sink):
         await self._database.close()
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply | Quarantine]:
-        """Apply it, once for each recipient. MailDataLost."""
+        """Apply the message's changes once for each recipient, and return the replies. Raises MailDataLost."""
         try:
             changes = await self._read(delivery)
         except Poisoned as error:
@@ -102,7 +102,7 @@ class Applier(Sink):
         return REPEATED if applied.repeated else APPLIED
 
     async def _forget(self) -> None:
-        """Remove old keys from time to time."""
+        """Delete the expired keys of applied messages, at most once every `FORGET_EVERY_S`."""
         now = asyncio.get_running_loop().time()
         if now < self._forget_at:
             return

@@ -1,4 +1,4 @@
-"""What the applier and `replicate` need of a database; PostgreSQL and SQLite implement it.
+"""The database interface that the `applier` and `replicate` sinks use. PostgreSQL and SQLite implement it.
 
     smtpmesh_applied    a row for each applied message, by its key: how often it was repeated, how many of its changes
                         took effect, how many were older than the table
@@ -25,11 +25,11 @@ class Unavailable(Exception):
 
 
 class NotYet(Exception):
-    """The message needs a change that has not arrived (a foreign key); others can be applied."""
+    """A foreign key refers to a row that has not arrived yet. Other messages can still be applied."""
 
 
 class Conflict(NotYet):
-    """Another row has a unique value of the message. A change that has not arrived may free it."""
+    """The message violates a unique constraint. A change that has not arrived yet may resolve the conflict."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,16 +37,16 @@ class Applied:
     """The result of applying a message."""
 
     repeated: bool = False
-    """It was applied before; nothing was changed."""
+    """True if the message had been applied before, so that nothing was changed."""
     changes: int = 0
-    """Changes that took effect."""
+    """The number of changes that took effect."""
     stale: int = 0
-    """Changes that were older than the table or than another change in the message."""
+    """The number of changes that were skipped because the table or the same message had a newer version."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutboxRow:
-    """A change to be sent. Its id is its version: of one key the later change has the higher one."""
+    """A recorded change that waits to be sent. Its id serves as its version: later changes have higher ids."""
 
     id: int
     table: str
@@ -56,18 +56,20 @@ class OutboxRow:
 
 
 class Database(Protocol):
-    """One of them. All methods: Unavailable, within the time limit that it was opened with."""
+    """A database whose tables are replicated. Every method raises Unavailable on a failure or timeout."""
 
     async def apply(self, key: str, changes: Sequence[RowChange]) -> Applied:
-        """Apply the changes of a message, once for its key. Poisoned, NotYet, Conflict: nothing was applied.
+        """Apply the changes of a message, unless a message with this `key` has been applied before.
 
-        Only the newest change of each row is applied. If a unique value is in the way, all are applied one after
-        another, as they were made: two rows that swap their values pass through a third one.
+        Normally only the newest change of each row is applied. If that violates a unique constraint, all changes are
+        applied in their original order, because rows that swap values need the steps in between.
+
+        Raises Poisoned, NotYet or Conflict; nothing is applied then.
         """
         ...
 
     async def forget(self, days: int) -> None:
-        """Remove rows of `smtpmesh_applied` and sent rows of `smtpmesh_outbox` that are older."""
+        """Delete the rows of `smtpmesh_applied`, and the sent rows of `smtpmesh_outbox`, that are older than `days`."""
         ...
 
     async def install(self, tables: Sequence[ReplicatedTable]) -> None:
@@ -75,11 +77,11 @@ class Database(Protocol):
         ...
 
     async def read_outbox(self, limit: int) -> list[OutboxRow]:
-        """The oldest changes of its tables that are not sent."""
+        """Return up to `limit` of the oldest unsent changes of the replicated tables."""
         ...
 
     async def mark_sent(self, ids: Sequence[int], queue_id: str) -> None:
-        """Mark changes as sent with this message."""
+        """Record that the outbox rows `ids` were sent in the message `queue_id`."""
         ...
 
     async def close(self) -> None:
@@ -88,7 +90,7 @@ class Database(Protocol):
 
 
 def select_newest(changes: Sequence[RowChange]) -> list[RowChange]:
-    """The newest change of each row, in their order."""
+    """Return only the newest change of each row, keeping their order."""
     newest: dict[tuple[str, int | str], RowChange] = {}
     for change in changes:
         row = change.table, change.key
@@ -99,16 +101,16 @@ def select_newest(changes: Sequence[RowChange]) -> list[RowChange]:
 
 
 def quote(name: str) -> str:
-    """An identifier, or schema.identifier, for a statement. It was checked (`parse_tables`)."""
+    """Quote an identifier or schema.identifier for SQL. `parse_tables` must have validated the name."""
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
 def key_text(change: RowChange) -> str:
-    """A key as text, as the versions have it: 7 and "7" are two."""
+    """Return a change's key as it is stored in `smtpmesh_versions`: as JSON, so that 7 and "7" differ."""
     return json.dumps(change.key)
 
 
 def parse_outbox_row(number: int, table: str, key: str, op: str, row: str | None) -> OutboxRow:
-    """A row from the JSON that the trigger wrote."""
+    """Build an OutboxRow from the columns of `smtpmesh_outbox`, decoding the JSON that the trigger wrote."""
     parsed = None if row is None else json.loads(row, parse_float=Decimal)
     return OutboxRow(number, table, json.loads(key), op, parsed)

@@ -1,4 +1,4 @@
-"""Opens the `Database` of an address in the configuration."""
+"""Creates the `Database` for an address in the configuration."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ from smtp_edge.applications.secret import load_password
 def open_database(
     address: str, password_file: str, tables: Mapping[str, ReplicatedTable], timeout_s: float
 ) -> Database:
-    """Nothing is connected yet. ValueError, OSError."""
+    """Create the `Database` for a postgresql:// or sqlite: address, without connecting.
+
+    Raises ValueError or OSError.
+    """
     kind, separator, rest = address.partition(":")
     if timeout_s <= 0:
-        raise ValueError("statement_timeout_s is a number of seconds above 0")
+        raise ValueError("statement_timeout_s must be a number of seconds above 0")
     if kind == "sqlite" and separator and Path(rest).is_absolute():
         return SQLite(Path(rest), tables, timeout_s)
     if kind in ("postgresql", "postgres") and rest.startswith("//"):
@@ -30,5 +33,5 @@ def open_database(
 
 
 def _hide(address: str) -> str:
-    """Without what may be a password."""
+    """Return a database address without the part that may contain a password."""
     return address if "@" not in address else address.partition(":")[0] + "://...@" + address.rpartition("@")[2]

@@ -1,12 +1,12 @@
-"""`Database` for PostgreSQL, by asyncpg.
+"""The PostgreSQL implementation of `Database`, using asyncpg.
 
-PostgreSQL itself makes values of its types out of a row's JSON (`jsonb_populate_record`). The versions of a message's
-keys are written first, in the order of the keys, so that two messages never wait for each other. A connection on which
-anything failed is closed.
+PostgreSQL itself converts a row's JSON to the column types (`jsonb_populate_record`). The versions of a message's rows
+are written first, sorted by key, so that two messages do not deadlock on them. A connection is closed after any
+failure.
 
-PgBouncer may stand in between, in the pool modes session and transaction: there are no settings at start-up, which it
-refuses, and everything happens in transactions, without named prepared statements, because the next transaction may
-have another connection to the server.
+PgBouncer is supported in the pool modes session and transaction. For that reason there are no start-up settings, which
+it refuses, and all work happens in transactions without named prepared statements, because the next transaction may use
+another server connection.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ except ImportError:  # reported by the constructor
 MARGIN = 1.5
 """The client waits longer than the server by this factor, so that the server can report what was too slow."""
 IDLE_MAX = 20
-"""Connections that are kept for later."""
+"""Most idle connections that are kept for reuse."""
 _DATA, _CONSTRAINT, _FOREIGN_KEY, _UNIQUE = "22", "23", "23503", "23505"
-"""Classes of SQLSTATE that are the message's fault, and two codes that may not be: another change may be late."""
+"""The SQLSTATE classes that blame the message, and two codes that may only mean that another change is late."""
 
 _IN_THE_WAY = ("40P01", "40001")
-"""Deadlock detected, serialization failure."""
+"""The SQLSTATE codes for a deadlock and a serialization failure."""
 DEADLOCKS_MAX = 4
-"""That one message may lose in a row."""
+"""How many times a message's transaction is retried at once after a deadlock."""
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS smtpmesh_applied (
@@ -65,7 +65,7 @@ MADE = """
 SELECT count(*) = 3 FROM pg_class WHERE pg_table_is_visible(oid)
 AND relname IN ('smtpmesh_applied', 'smtpmesh_versions', 'smtpmesh_outbox')
 """
-"""By a look into the table itself: to_regclass goes on saying in a transaction what was so when it began."""
+"""Checks that the three tables exist. It reads pg_class, because to_regclass can be stale within a transaction."""
 CLAIM = """
 INSERT INTO smtpmesh_applied (key) VALUES ($1)
 ON CONFLICT (key) DO UPDATE SET repeats = smtpmesh_applied.repeats + 1 RETURNING repeats
@@ -113,15 +113,15 @@ SELECT id, table_name, key::text, op, row_json::text FROM smtpmesh_outbox
 WHERE sent_at IS NULL AND table_name = ANY($1::text[]) ORDER BY id LIMIT $2
 """
 LOCK = 0x736D7470
-"""Advisory lock for creating the tables."""
+"""The key of the PostgreSQL advisory lock that is held while the tables are created."""
 
 
 class _Deadlock(Unavailable):
-    """Nothing was changed, and another try may succeed."""
+    """The server aborted the transaction because of a deadlock. Nothing was changed, and a retry may succeed."""
 
 
 class PostgreSQL:
-    """`Database` for PostgreSQL. ValueError if asyncpg is not installed."""
+    """A `Database` in PostgreSQL. Raises ValueError if asyncpg is not installed."""
 
     def __init__(self, address: str, password: str, tables: Mapping[str, ReplicatedTable], timeout_s: float) -> None:
         if asyncpg is None:
@@ -142,7 +142,7 @@ class PostgreSQL:
             return await self._try(key, [[change] for change in changes], len(changes))
 
     async def _try(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
-        """The server ends one of two transactions that wait for each other; that one is tried again."""
+        """Apply a message in one transaction, and retry if the server aborts it because of a deadlock."""
         for _ in range(DEADLOCKS_MAX):
             try:
                 return await self._apply(key, steps, count)
@@ -161,7 +161,7 @@ class PostgreSQL:
             return Applied(changes=done, stale=count - done)
 
     async def _take_step(self, connection: Any, changes: Sequence[RowChange]) -> int:
-        """Changes of different rows; how many were newer than the table."""
+        """Apply changes that concern different rows. Return how many were newer than the stored versions."""
         ordered = sorted(changes, key=lambda change: (change.table, key_text(change)))
         rows = await connection.fetch(
             VERSIONS,
@@ -214,7 +214,7 @@ class PostgreSQL:
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[Any]:
-        """A transaction, all of it within the time limit. Unavailable, Poisoned, NotYet."""
+        """Provide a connection in a transaction that has a timeout. Raises Unavailable, Poisoned or NotYet."""
         connection = None
         try:
             async with asyncio.timeout(self._timeout_s * MARGIN):
@@ -254,12 +254,12 @@ class PostgreSQL:
             if await connection.fetchval(MADE):
                 return
             await connection.execute("SELECT pg_advisory_xact_lock($1)", LOCK)
-            if not await connection.fetchval(MADE):  # by the previous holder of the lock
+            if not await connection.fetchval(MADE):  # the previous lock holder may have made them
                 await connection.execute(TABLES)
 
     @asynccontextmanager
     async def _ending(self, connection: Any) -> AsyncIterator[None]:
-        """BEGIN and COMMIT. After an error there is no ROLLBACK: the connection is closed."""
+        """Wrap a block in BEGIN and COMMIT. There is no ROLLBACK, because an error closes the connection."""
         await connection.execute(self._begin)
         yield
         await connection.execute("COMMIT")
@@ -272,14 +272,14 @@ class PostgreSQL:
 
 
 def _statements(table: ReplicatedTable) -> tuple[ReplicatedTable, str]:
-    """The table, and the statement that deletes a row of it."""
+    """Return the table together with the SQL statement that deletes one of its rows."""
     name, key = quote(table.name), quote(table.key)
     row = f"(SELECT {key} FROM jsonb_populate_record(NULL::{name}, $1::jsonb))"
     return table, f"DELETE FROM {name} WHERE {key} = {row}"
 
 
 def _upsert(table: ReplicatedTable, change: RowChange) -> str:
-    """The statement that writes the columns of the change."""
+    """Build the SQL statement that inserts a row or updates the columns that the change names."""
     name, key = quote(table.name), quote(table.key)
     columns = sorted(change.row)
     listed = ", ".join(map(quote, columns))
@@ -292,7 +292,7 @@ def _upsert(table: ReplicatedTable, change: RowChange) -> str:
 
 
 def _translate(error: BaseException) -> BaseException:
-    """Errors of asyncpg as those of `Database`; all others are unchanged."""
+    """Translate an asyncpg or network error into an exception of `Database`. Return other errors unchanged."""
     if isinstance(error, asyncpg.PostgresError):
         state = str(getattr(error, "sqlstate", None) or "")
         text = f"PostgreSQL: {str(error).partition(chr(10))[0][:200]} ({state})"

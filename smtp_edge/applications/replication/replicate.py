@@ -1,8 +1,8 @@
-"""The `replicate` sink: sends changes of database tables as mail; an `applier` elsewhere in the mesh applies them.
+"""The `replicate` sink, which sends changes of database tables as mail to an `applier` elsewhere in the cluster.
 
-Triggers write each change into `smtpmesh_outbox`, in the transaction that makes it. A change is marked as sent once the
-message is on stable storage; after a crash in between it is sent again, and the applier knows its version, which is its
-number in the outbox.
+Triggers write each change into `smtpmesh_outbox`, in the transaction that makes the change. The change is marked as
+sent once its message is on stable storage. After a crash between these steps it is sent again, and the applier
+recognises it by its version, which is its id in the outbox.
 
 Settings: docs/builtin-sinks.md.
 """
@@ -33,14 +33,14 @@ from smtp_edge.sinks.api import DeliveryOutcome, Mail, Recipient, Sink, StoreErr
 log = structlog.get_logger()
 
 BATCH_BYTES_MAX = 1024 * 1024
-"""JSON in a message; a single change can exceed it."""
+"""Most bytes of JSON in one message. A single larger change is sent in a message of its own."""
 RETRY_S = 5.0
-"""After an error."""
+"""The pause after an error before the outbox is read again."""
 FORGET_EVERY_S = 3600.0
 
 
 class Replicate(Sink):
-    """ValueError for invalid settings, OSError for files that cannot be read."""
+    """A sink that mails the changes of database tables. Raises ValueError for invalid settings, or OSError."""
 
     alone = True
 
@@ -60,11 +60,11 @@ class Replicate(Sink):
     ) -> None:
         for name, address in (("to", to), ("sender", sender)):
             if address.count("@") != 1 or not address.isascii() or not address.isprintable() or " " in address:
-                raise ValueError(f"{name} = {address!r} is no address")
+                raise ValueError(f"{name} = {address!r} is not an address")
         if not 1 <= batch_max <= CHANGES_MAX:
-            raise ValueError(f"batch_max is 1 to {CHANGES_MAX}")
+            raise ValueError(f"batch_max must be 1 to {CHANGES_MAX}")
         if poll_s <= 0 or keep_days < 1:
-            raise ValueError("poll_s is a number of seconds above 0, and keep_days 1 at least")
+            raise ValueError("poll_s must be a number of seconds above 0, and keep_days at least 1")
         self._to, self._sender, self._secret = to, sender, load_secret(secret_file) if secret_file else b""
         self._tables = parse_tables(tables)
         self._database = open_database(database, password_file, self._tables, statement_timeout_s)
@@ -73,11 +73,11 @@ class Replicate(Sink):
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Begin to send. A database that is down is asked again and again."""
+        """Start the task that sends changes. It keeps retrying while the database is down."""
         self._task = asyncio.create_task(self._run(), name="replicate")
 
     async def stop(self) -> None:
-        """Stop sending."""
+        """Stop sending changes and close the database."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -85,7 +85,7 @@ class Replicate(Sink):
         await self._database.close()
 
     async def outcome(self, outcome: DeliveryOutcome) -> None:
-        """Log messages that were not delivered."""
+        """Log an error if one of this sink's messages has failed, expired or been held."""
         ours = outcome.sender == self._sender and any(to.address == self._to for to in outcome.recipients)
         if ours and outcome.state in ("failed", "expired", "held"):
             log.error("replicate.lost", queue_id=outcome.queue_id, state=outcome.state, reply=outcome.reply)
@@ -106,13 +106,13 @@ class Replicate(Sink):
             except (Unavailable, Poisoned, StoreError) as error:
                 log.warning("replicate.later", reason=str(error))
                 pause_s = RETRY_S
-            except Exception:  # whatever it is, the next change may be another
+            except Exception:  # keep the task alive after an unexpected error
                 log.exception("replicate.failed")
                 pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 
     async def _send_next(self) -> int:
-        """One message; how many changes were in it."""
+        """Send the oldest unsent changes in one message, and return their number."""
         if not self._installed:
             await self._database.install(list(self._tables.values()))
             self._installed = True
@@ -128,7 +128,7 @@ class Replicate(Sink):
         return len(sent)
 
     def _fill(self, rows: Sequence[OutboxRow]) -> list[str]:
-        """The changes that go into a message: of the first rows as many as it takes, one at least."""
+        """Encode as many of the first rows as fit into one message, but at least one."""
         texts: list[str] = []
         size_bytes = 0
         for row in rows:

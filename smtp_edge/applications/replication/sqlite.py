@@ -1,7 +1,8 @@
-"""`Database` for SQLite: one connection, in a thread of its own.
+"""The SQLite implementation of `Database`, with one connection in its own thread.
 
-Journal WAL, synchronous FULL: what was committed is on stable storage. SQLite checks few types by itself; the kinds of
-the columns do (`changes`), and STRICT tables. Infinite numbers and blobs are not for its triggers: JSON has neither.
+It uses the WAL journal with synchronous FULL, so a commit is on stable storage. SQLite checks types only in STRICT
+tables, so `table_changes` checks each value against its column's kind. The triggers cannot record infinite numbers or
+blobs, because JSON has neither.
 """
 
 from __future__ import annotations
@@ -65,13 +66,13 @@ REMEMBER = """
 DELETE FROM smtpmesh_replaced;
 INSERT INTO smtpmesh_replaced (key) SELECT {key} FROM {table} WHERE {key} IS NOT {side}.{key} AND ({same});
 """
-"""Before a row is written: the rows with its unique values. OR REPLACE deletes them without a trigger."""
+"""Records the rows that a write would displace by a unique value, because OR REPLACE fires no delete trigger."""
 REPLACED = """
 INSERT INTO smtpmesh_outbox (table_name, key, op)
 SELECT '{name}', json_quote(key), 'delete' FROM smtpmesh_replaced WHERE key NOT IN (SELECT {key} FROM {table});
 """
 REAL = "CASE WHEN typeof(NEW.{0}) <> 'real' THEN NEW.{0} ELSE json(printf('%!.17g', NEW.{0})) END"
-"""SQLite's own JSON has 15 digits of a number; a double needs 17."""
+"""Writes a real number with the 17 digits that a double needs. SQLite's own JSON keeps only 15."""
 _CONSTRAINTS: Mapping[int, type[Exception]] = {
     sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY: NotYet,
     sqlite3.SQLITE_CONSTRAINT_UNIQUE: Conflict,
@@ -80,7 +81,7 @@ _Answer = TypeVar("_Answer")
 
 
 class SQLite:
-    """`Database` for SQLite. ValueError for an invalid address."""
+    """A `Database` in an SQLite file. Raises ValueError if a table name includes a schema."""
 
     def __init__(self, path: Path, tables: Mapping[str, ReplicatedTable], timeout_s: float) -> None:
         if dotted := [name for name in tables if "." in name]:
@@ -109,7 +110,7 @@ class SQLite:
         return await self._do(work)
 
     def _take_effect(self, connection: sqlite3.Connection, change: RowChange) -> bool:
-        """False if the table has a version that is as new."""
+        """Apply one change. Return False, and change nothing, if the stored version is at least as new."""
         noted = (change.table, key_text(change), change.version, change.op == "delete")
         if not connection.execute(VERSION, noted).rowcount:
             return False
@@ -170,7 +171,10 @@ class SQLite:
     # -- the thread ----------------------------------------------------------------------------------------------------
 
     async def _do(self, work: Callable[[sqlite3.Connection], _Answer]) -> _Answer:
-        """Run in one transaction, also if the caller is cancelled. Unavailable, Poisoned, NotYet."""
+        """Run `work` in one transaction in the database's thread. It finishes even if the caller is cancelled.
+
+        Raises Unavailable, Poisoned or NotYet.
+        """
 
         def run() -> _Answer:
             with _translated():
@@ -210,7 +214,7 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
 
 @contextmanager
 def _translated() -> Iterator[None]:
-    """Errors of SQLite as those of `Database`."""
+    """Translate SQLite errors in the block into the exceptions of `Database`."""
     try:
         yield
     except sqlite3.IntegrityError as error:
@@ -228,7 +232,7 @@ def _upsert(table: ReplicatedTable, change: RowChange) -> str:
 
 
 def _value(table: ReplicatedTable, column: str, value: object) -> object:
-    """A value in SQLite's types: JSON as text, numbers as doubles."""
+    """Convert a column's value to an SQLite type: JSON becomes text, and decimals become doubles."""
     if value is not None and table.columns[column] == "json":
         return json.dumps(value, default=float)
     return float(value) if isinstance(value, Decimal) else value
@@ -246,7 +250,7 @@ def _restore(kind: str, value: Any) -> Any:
 
 
 def _find_unique(connection: sqlite3.Connection, table: ReplicatedTable) -> list[list[str]]:
-    """The columns of each unique index, without the key's own."""
+    """Return the columns of each unique index of a table, except the index on its key."""
     found = []
     for _, index, unique, *_ in connection.execute(f"PRAGMA index_list({quote(table.name)})").fetchall():
         columns = [name for _, _, name in connection.execute(f'PRAGMA index_info("{index}")')]
@@ -256,7 +260,7 @@ def _find_unique(connection: sqlite3.Connection, table: ReplicatedTable) -> list
 
 
 def _triggers(table: ReplicatedTable, unique: Sequence[Sequence[str]]) -> dict[str, str]:
-    """Name -> statement."""
+    """Return the CREATE TRIGGER statements that record a table's changes, by trigger name."""
     key, name = quote(table.key), table.name
     columns = ", ".join(f"'{column}', {REAL.format(quote(column))}" for column in table.columns)
     written = NOTE.format(name=name, side="NEW", key=key, op="upsert", row=f"json_object({columns})", condition="")

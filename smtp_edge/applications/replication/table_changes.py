@@ -1,4 +1,4 @@
-"""Changes of tables as JSON: what the applier takes and `replicate` sends. Pure.
+"""The JSON format of the table changes that `replicate` sends and `applier` receives. This module does no I/O.
 
 A message carries one JSON document, as Content-Type application/json in UTF-8 (any Content-Transfer-Encoding): one
 change, or a list of at most `CHANGES_MAX`.
@@ -32,9 +32,9 @@ from email.parser import BytesHeaderParser
 from typing import Any
 
 CHANGES_MAX = 1000
-"""In one document."""
+"""Most changes in one JSON document."""
 KINDS = ("integer", "number", "text", "boolean", "json")
-"""What a column may hold in JSON, null besides; a database's own types go as text, but for these."""
+"""The kinds of JSON value that a column can be declared to hold, besides null. Other database types use `text`."""
 SIGNATURE = "Smtpmesh-Signature"
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,62}")
 _INTEGER_MAX = 2**63 - 1
@@ -43,19 +43,19 @@ _MEMBERS = {"table", "key", "op", "version", "row"}
 
 
 class Poisoned(Exception):
-    """The message can never be applied; `str()` is the reason."""
+    """The message can never be applied. The exception's text gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedTable:
-    """A table that changes may name. Its names are identifiers: letters, digits and `_`."""
+    """The settings of a replicated table. Table and column names consist of letters, digits and `_`."""
 
     name: str
-    """With its schema, if it has one: `public.parts`."""
+    """The table's name, with its schema if it has one, such as `public.parts`."""
     key: str
-    """The key column."""
+    """The name of the column that identifies a row."""
     columns: Mapping[str, str]
-    """Column -> kind (`KINDS`), the key's as well."""
+    """The kind (one of `KINDS`) of each replicated column, including the key column."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,16 +65,16 @@ class RowChange:
     table: str
     key: int | str
     op: str
-    """`upsert` or `delete`."""
+    """The operation: `upsert` or `delete`."""
     version: int
     row: Mapping[str, Any]
-    """With the key; for `delete` nothing but the key."""
+    """The values by column, including the key. For a `delete` it holds only the key."""
 
 
 def parse_tables(given: object) -> dict[str, ReplicatedTable]:
-    """The setting `tables`. ValueError."""
+    """Parse and validate the setting `tables`. Raises ValueError."""
     if not isinstance(given, Mapping) or not given:
-        raise ValueError('tables names a table at least: { parts = { key = "id", columns = { id = "integer" } } }')
+        raise ValueError('tables must not be empty: { parts = { key = "id", columns = { id = "integer" } } }')
     return {name: _parse_table(name, table) for name, table in given.items()}
 
 
@@ -85,17 +85,19 @@ def _parse_table(name: object, given: object) -> ReplicatedTable:
             f"{where}: a table's name is letters, digits and _, after its schema and a dot if it needs one"
         )
     if not isinstance(given, Mapping) or set(given) != _SETTINGS:
-        raise ValueError(f'{where} has `key`, a column, and `columns`, as {{ id = "integer", name = "text" }}')
+        raise ValueError(
+            f'{where} needs `key`, a column name, and `columns`, such as {{ id = "integer", name = "text" }}'
+        )
     key, columns = given["key"], given["columns"]
     if not isinstance(columns, Mapping) or not columns:
-        raise ValueError(f"{where}.columns names a column at least")
+        raise ValueError(f"{where}.columns must not be empty")
     for column, kind in columns.items():
         if not isinstance(column, str) or not _NAME.fullmatch(column):
-            raise ValueError(f"{where}.columns: {column!r} is no column: letters, digits and _")
+            raise ValueError(f"{where}.columns: {column!r} is not a column name: use letters, digits and _")
         if kind not in KINDS:
-            raise ValueError(f"{where}.columns.{column} = {kind!r} is none of: {', '.join(KINDS)}")
+            raise ValueError(f"{where}.columns.{column} = {kind!r} must be one of: {', '.join(KINDS)}")
     if not isinstance(key, str) or columns.get(key) not in ("integer", "text"):
-        raise ValueError(f"{where}.key = {key!r} is none of its columns of kind integer or text")
+        raise ValueError(f"{where}.key = {key!r} must name a column of kind integer or text")
     return ReplicatedTable(name, key, dict(columns))
 
 
@@ -103,7 +105,7 @@ def _parse_table(name: object, given: object) -> ReplicatedTable:
 
 
 def read_document(message: bytes, secret: bytes) -> bytes:
-    """The JSON text that a message carries; `secret` empty = it need not be signed. Poisoned."""
+    """Return the JSON body of a message, checking its signature unless `secret` is empty. Raises Poisoned."""
     parsed = BytesHeaderParser().parsebytes(message)  # parts are not parsed: deep nesting would take very long
     if parsed.get_content_type() != "application/json":
         raise Poisoned(f"it is {parsed.get_content_type()[:80]}, not application/json")
@@ -115,7 +117,7 @@ def read_document(message: bytes, secret: bytes) -> bytes:
 
 
 def parse_changes(document: bytes, tables: Mapping[str, ReplicatedTable]) -> list[RowChange]:
-    """The changes of a document, in their order. Poisoned."""
+    """Parse and validate the changes in a JSON document, keeping their order. Raises Poisoned."""
     try:
         found = json.loads(document, parse_float=Decimal, parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
@@ -173,7 +175,7 @@ def _parse_row(table: ReplicatedTable, key: Any, op: str, row: object) -> dict[s
 
 
 def _check(table: ReplicatedTable, column: str, value: object) -> None:
-    """A value is null or of the column's kind. Poisoned."""
+    """Raise Poisoned unless the value is null or of the column's kind."""
     match table.columns[column]:
         case "integer":
             good = type(value) is int and -_INTEGER_MAX <= value <= _INTEGER_MAX
@@ -190,7 +192,7 @@ def _check(table: ReplicatedTable, column: str, value: object) -> None:
 
 
 def _is_unicode(value: object) -> bool:
-    """No half of a surrogate pair."""
+    """Return True if a JSON value can be encoded as UTF-8, which excludes unpaired surrogates."""
     try:
         json.dumps(value, ensure_ascii=False, default=str).encode()
     except (UnicodeEncodeError, RecursionError):
@@ -202,19 +204,19 @@ def _is_unicode(value: object) -> bool:
 
 
 def dump(value: object) -> str:
-    """JSON text; numbers of a row keep all their digits."""
+    """Encode a value as JSON. A Decimal keeps all its digits."""
     if isinstance(value, Decimal):
         return str(value)
     return json.dumps(value, default=float)
 
 
 def dump_row(row: Mapping[str, Any]) -> str:
-    """A row as a JSON object."""
+    """Encode a row as a JSON object."""
     return "{" + ", ".join(f"{dump(column)}: {dump(value)}" for column, value in row.items()) + "}"
 
 
 def dump_change(change: RowChange) -> str:
-    """A change as it stands in a document."""
+    """Encode a change as the JSON object that appears in a document."""
     row = f', "row": {dump_row(change.row)}' if change.op == "upsert" else ""
     return (
         f'{{"table": {dump(change.table)}, "key": {dump(change.key)}, "op": {dump(change.op)}, '
@@ -223,7 +225,7 @@ def dump_change(change: RowChange) -> str:
 
 
 def build_message(changes: Sequence[str], header: Mapping[str, str], secret: bytes) -> bytes:
-    """A message that carries these (`dump_change`), signed if there is a secret."""
+    """Build a message from changes that `dump_change` has encoded. It is signed unless `secret` is empty."""
     document = ("[" + ",\n".join(changes) + "]").encode()
     fields = {
         **header,
@@ -238,5 +240,5 @@ def build_message(changes: Sequence[str], header: Mapping[str, str], secret: byt
 
 
 def sign(document: bytes, secret: bytes) -> bytes:
-    """The value of `SIGNATURE`."""
+    """Return the value of the Smtpmesh-Signature header for a document: its HMAC-SHA256 under `secret`."""
     return b"sha256=" + hmac.new(secret, document, hashlib.sha256).hexdigest().encode()

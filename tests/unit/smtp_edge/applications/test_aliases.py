@@ -82,13 +82,13 @@ def test_aliases_of_aliases_are_followed_and_nobody_is_named_twice() -> None:
         ('sales: "|/bin/true -x"\n', "line 1: .* is a program"),
         ("\n\nsales: ann, /var/mail/x\n", "line 3: .* is a file"),
         ("sales: :include:/etc/x\n", "line 1: .* is a list in a file"),
-        ("sales ann\n", "line 1: it is not"),
+        ("sales ann\n", "line 1: expected"),
         ("sales:\n", "line 1: sales has no targets"),
-        ("sales: ann bob\n", "line 1: 'ann bob' is no address"),
-        ("sales: ann@@b\n", "line 1: 'ann@@b' is no address"),
+        ("sales: ann bob\n", "line 1: 'ann bob' is not an address"),
+        ("sales: ann@@b\n", "line 1: 'ann@@b' is not an address"),
         ("@: ann\n", "line 1: '@' is neither"),
-        ("  ann\n", "line 1: it continues nothing"),
-        ("sales: ann,\n  # so\n  bob # no\n", "line 1: 'bob # no' is no address"),
+        ("  ann\n", "line 1: it is indented, but there is no entry to continue"),
+        ("sales: ann,\n  # so\n  bob # no\n", "line 1: 'bob # no' is not an address"),
         ("a: b\nb: c\nc: a\n", "line [123]: .* leads back to itself"),
         ("@a.test: x@b.test\nx@b.test: y@a.test\n", "leads back to itself"),
         ("a: b@a.test\nb+x@a.test: a+y\n", None),
@@ -105,7 +105,10 @@ def test_what_is_wrong_in_a_file_is_named_with_its_line(tmp_path: Path, text: st
 
 def test_settings_that_mean_nothing_are_named(tmp_path: Path) -> None:
     path = write(tmp_path, "a@a.test: b@b.test\n")
-    for settings, words in (({"domains": "a.test"}, "domains is a list"), ({"plus": "ab"}, "plus is one character")):
+    for settings, words in (
+        ({"domains": "a.test"}, "domains must be a list"),
+        ({"plus": "ab"}, "plus is one character"),
+    ):
         with pytest.raises(ValueError, match=words):
             Aliases(path, **settings)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="a has no domain"):

@@ -156,19 +156,19 @@ async def test_a_disk_that_hangs_holds_its_own_threads_only(tmp_path: Path, monk
 
 
 async def test_a_folder_that_is_not_there_keeps_the_node_from_starting(tmp_path: Path) -> None:
-    with pytest.raises(SinkError, match="is no folder"):
+    with pytest.raises(SinkError, match="is not a folder"):
         await keep(Archive(folder=str(tmp_path / "none")))
 
 
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({}, "say where to: recipient or folder"),
-        ({"recipient": VAULT, "folder": "/x"}, "say where to: recipient or folder"),
-        ({"recipient": "not an address"}, "recipient = 'not an address' is no address"),
-        ({"folder": "here"}, "folder is an absolute path"),
-        ({"recipient": VAULT, "except_from": "vault.test"}, "except_from is a list"),
-        ({"recipient": VAULT, "except_from": [""]}, "except_from is a list"),
+        ({}, "set either recipient or folder"),
+        ({"recipient": VAULT, "folder": "/x"}, "set either recipient or folder"),
+        ({"recipient": "not an address"}, "recipient = 'not an address' is not an address"),
+        ({"folder": "here"}, "folder must be an absolute path"),
+        ({"recipient": VAULT, "except_from": "vault.test"}, "except_from must be a list"),
+        ({"recipient": VAULT, "except_from": [""]}, "except_from must be a list"),
     ],
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:

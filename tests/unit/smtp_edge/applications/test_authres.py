@@ -251,13 +251,13 @@ def test_any_signatures_have_results(fields: list[tuple[bytes, bytes]]) -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"dns_servers": ["nowhere"]}, "dns_servers: 'nowhere' is no address"),
-        ({"dns_servers": ["127.0.0.1:0"]}, "is no address"),
-        ({"dns_servers": "127.0.0.1"}, "dns_servers is a list"),
-        ({"temperror": "burn"}, "temperror = 'burn' is none of: label, fail"),
-        ({"header": "middle"}, "header = 'middle' is none of"),
-        ({"authserv_id": "a b"}, "authserv_id = 'a b' is no name"),
-        ({"timeout_s": 0}, "timeout_s is above 0"),
+        ({"dns_servers": ["nowhere"]}, "dns_servers: 'nowhere' is not an IP address"),
+        ({"dns_servers": ["127.0.0.1:0"]}, "is not an IP address"),
+        ({"dns_servers": "127.0.0.1"}, "dns_servers must be a list"),
+        ({"temperror": "burn"}, "temperror = 'burn' must be one of: label, fail"),
+        ({"header": "middle"}, "header = 'middle' must be one of"),
+        ({"authserv_id": "a b"}, "authserv_id = 'a b' is not a valid name"),
+        ({"timeout_s": 0}, "timeout_s must be above 0"),
         ({"nonsense": 1}, "it takes: authserv_id"),
     ],
 )

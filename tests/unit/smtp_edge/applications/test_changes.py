@@ -141,16 +141,16 @@ def test_a_message_that_carries_no_signed_document_is_poison(message: bytes, rea
 @pytest.mark.parametrize(
     ("tables", "reason"),
     [
-        ({}, "names a table at least"),
-        ([], "names a table at least"),
+        ({}, "tables must not be empty"),
+        ([], "tables must not be empty"),
         ({'x"; DROP': {}}, "letters, digits and _"),
         ({"a.b.c": {}}, "letters, digits and _"),
-        ({"x": {"key": "id"}}, "tables.x has `key`, a column, and `columns`"),
-        ({"x": {"key": "id", "columns": {}}}, "tables.x.columns names a column at least"),
-        ({"x": {"key": "id", "columns": {"i d": "text"}}}, "'i d' is no column"),
-        ({"x": {"key": "id", "columns": {"id": "uuid"}}}, "tables.x.columns.id = 'uuid' is none of: integer"),
-        ({"x": {"key": "no", "columns": {"id": "text"}}}, "tables.x.key = 'no' is none of its columns"),
-        ({"x": {"key": "id", "columns": {"id": "number"}}}, "tables.x.key = 'id' is none of its columns of kind"),
+        ({"x": {"key": "id"}}, "tables.x needs `key`, a column name, and `columns`"),
+        ({"x": {"key": "id", "columns": {}}}, "tables.x.columns must not be empty"),
+        ({"x": {"key": "id", "columns": {"i d": "text"}}}, "'i d' is not a column name"),
+        ({"x": {"key": "id", "columns": {"id": "uuid"}}}, "tables.x.columns.id = 'uuid' must be one of: integer"),
+        ({"x": {"key": "no", "columns": {"id": "text"}}}, "tables.x.key = 'no' must name a column"),
+        ({"x": {"key": "id", "columns": {"id": "number"}}}, "tables.x.key = 'id' must name a column of kind"),
     ],
 )
 def test_a_setting_that_means_nothing_is_named(tables: object, reason: str) -> None:

@@ -168,8 +168,8 @@ def test_encrypted_mail_is_known_by_its_type(content_type: str, encrypted: bool)
     [
         ({}, "it takes: address, infected"),
         ({"address": "nowhere"}, "neither unix:/path nor host:port"),
-        ({"address": "a:1", "infected": "burn"}, "is none of: discard, quarantine, reject"),
-        ({"address": "a:1", "header": "no good"}, "no name of a header field"),
+        ({"address": "a:1", "infected": "burn"}, "must be one of: discard, quarantine, reject"),
+        ({"address": "a:1", "header": "no good"}, "not a valid name for a header field"),
     ],
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:

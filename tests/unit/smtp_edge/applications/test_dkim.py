@@ -185,13 +185,13 @@ def test_keys_and_names_that_mean_nothing_are_named(tmp_path: Path, rsa_key: rsa
     with pytest.raises(SinkError, match="No such file"):
         load(tmp_path, 1)
     (tmp_path / "key.pem").write_text("nonsense")
-    with pytest.raises(SinkError, match="no private key without a password"):
+    with pytest.raises(SinkError, match="not an unencrypted private key"):
         load(tmp_path, 1)
     write(tmp_path, ec.generate_private_key(ec.SECP256R1()))
     with pytest.raises(SinkError, match="neither an RSA nor an Ed25519 key"):
         load(tmp_path, 1)
     write(tmp_path, rsa_key)
-    with pytest.raises(SinkError, match="no name in the DNS"):
+    with pytest.raises(SinkError, match="not a valid DNS name"):
         load(tmp_path, 1, domain="exa mple")
 
 

@@ -102,8 +102,8 @@ def _runs(pid: int) -> bool:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"command": "judge"}, "list of words"),
-        ({"command": []}, "list of words"),
+        ({"command": "judge"}, "list of strings"),
+        ({"command": []}, "list of strings"),
         ({"command": ["judge"]}, "absolute path"),
         ({"command": ["/bin/true"], "processes_max": 0}, "at least 1"),
     ],
@@ -114,6 +114,6 @@ def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words
 
 
 async def test_a_program_that_is_not_there_keeps_the_node_from_starting() -> None:
-    with pytest.raises(SinkError, match="/nowhere/judge is no program"):
+    with pytest.raises(SinkError, match="/nowhere/judge is not an executable program"):
         await SinkChain([Binding("exec", Exec(["/nowhere/judge"]))]).start()
     assert os.access("/bin/sh", os.X_OK)

@@ -256,10 +256,10 @@ def test_a_rule_may_use_what_the_stages_know() -> None:
     ("settings", "words"),
     [
         ({"url": "http://filter.example.org/"}, "http is for loopback only"),
-        ({"url": "ftp://localhost/"}, "is no https://host/path"),
+        ({"url": "ftp://localhost/"}, "must have the form https://host/path"),
         ({"url": "https://a:b@localhost/"}, "write them into auth_file"),
-        ({"url": "https://localhost/", "stages": ["dinner"]}, "stages is a list of: connect"),
-        ({"url": "https://localhost/", "stages": "data"}, "stages is a list of: connect"),
+        ({"url": "https://localhost/", "stages": ["dinner"]}, "stages must be a list of: connect"),
+        ({"url": "https://localhost/", "stages": "data"}, "stages must be a list of: connect"),
     ],
 )
 def test_settings_that_mean_nothing(settings: dict[str, Any], words: str) -> None:

@@ -241,10 +241,10 @@ async def test_a_database_that_is_not_there_yet_is_waited_for(tmp_path: Path, mo
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"to": "nobody"}, "to = 'nobody' is no address"),
-        ({"sender": "a b@c"}, "sender = 'a b@c' is no address"),
-        ({"batch_max": 0}, "batch_max is 1 to 1000"),
-        ({"poll_s": 0}, "poll_s is a number"),
+        ({"to": "nobody"}, "to = 'nobody' is not an address"),
+        ({"sender": "a b@c"}, "sender = 'a b@c' is not an address"),
+        ({"batch_max": 0}, "batch_max must be 1 to 1000"),
+        ({"poll_s": 0}, "poll_s must be a number"),
         ({"secret_file": "/dev/null"}, "the secret in /dev/null has 0 bytes"),
     ],
 )

@@ -118,9 +118,9 @@ def test_a_kill_at_any_step_leaves_exactly_one_copy_when_it_is_asked_again(tmp_p
 @pytest.mark.parametrize(
     ("url", "more", "words"),
     [
-        ("mysql://here/db", {}, "url is none of"),
-        ("nonsense", {}, "url is none of"),
-        ("postgresql+asyncpg://u:secret@here/db", {}, "a password does not belong into url"),
+        ("mysql://here/db", {}, "url must be one of"),
+        ("nonsense", {}, "url must be one of"),
+        ("postgresql+asyncpg://u:secret@here/db", {}, "url must not contain a password"),
         ("sqlite+aiosqlite://", {"mailboxes": "some"}, "mailboxes = 'some'"),
         ("sqlite+aiosqlite://", {"timeout_s": 0}, "timeout_s more than 0"),
     ],

@@ -266,10 +266,10 @@ def test_a_url_that_is_taken(url: str) -> None:
         ("http://tickets.example.org/", "http is for loopback only, and tickets.example.org is not; write https"),
         ("http://127.0.0.1.example.org/", "http is for loopback only"),
         ("http://10.0.0.1/", "http is for loopback only"),
-        ("ftp://127.0.0.1/", "is no https://host/path"),
-        ("/mail", "is no https://host/path"),
-        ("https://user:word@example.org/", "url holds a user or a password"),
-        ("https://[::1/", "is no URL"),
+        ("ftp://127.0.0.1/", "must have the form https://host/path"),
+        ("/mail", "must have the form https://host/path"),
+        ("https://user:word@example.org/", "url contains a user or a password"),
+        ("https://[::1/", "is not a URL"),
     ],
 )
 def test_a_url_that_is_not(url: str, reason: str) -> None:
@@ -280,10 +280,10 @@ def test_a_url_that_is_not(url: str, reason: str) -> None:
 @pytest.mark.parametrize(
     ("text", "settings", "reason"),
     [
-        (b"short", {}, "has 5 bytes; it takes 16 at least"),
-        (b"whsec_***", {}, "what stands behind whsec_ in .* is not base64"),
+        (b"short", {}, "has 5 bytes; it needs at least 16"),
+        (b"whsec_***", {}, "the text after whsec_ in .* is not base64"),
         (SECRET, {"refused": "drop"}, "refused = 'drop' is neither quarantine nor bounce"),
-        (SECRET, {"timeout_s": 0}, "timeout_s is a number"),
+        (SECRET, {"timeout_s": 0}, "timeout_s must be a number"),
     ],
 )
 def test_a_setting_that_means_nothing_is_named(

@@ -91,11 +91,11 @@ def test_no_control_character_gets_through(text: str, key: str) -> None:
 @pytest.mark.parametrize(
     ("networks", "words"),
     [
-        ([], "networks is a list"),
-        ("127.0.0.1/32", "networks is a list"),
+        ([], "networks must be a list"),
+        ("127.0.0.1/32", "networks must be a list"),
         (["x"], "is not a network"),
-        (["0.0.0.0/0"], "anybody could say that he is anybody"),
-        (["10.0.0.0/8", "::/0"], "anybody could say that he is anybody"),
+        (["0.0.0.0/0"], "any client could impersonate another"),
+        (["10.0.0.0/8", "::/0"], "any client could impersonate another"),
     ],
 )
 def test_trust_in_nobody_and_in_everybody_is_a_mistake(networks: list[str], words: str) -> None:

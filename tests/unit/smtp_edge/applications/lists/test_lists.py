@@ -121,7 +121,7 @@ async def test_a_token_counts_once_and_not_for_ever(open_village: Make) -> None:
     village.now += TOKEN_LIFE_S + DAY_S
     await village.write(ANN, address)
     assert village.members() == []
-    assert "asked for too long ago" in village.take(ANN)[0].body.decode()
+    assert "or has expired" in village.take(ANN)[0].body.decode()
     await village.join(ANN)
     await village.write(ANN, address, "again")
     assert village.members() == [ANN]
@@ -144,7 +144,7 @@ async def test_owners_add_and_remove_and_others_may_not(open_village: Make) -> N
     await village.write(OWNER, "talk-request@l.test", text=f"add {ANN}\r\nadd {BOB}\r\nadd nonsense")
     mails = village.take(OWNER)
     (asked,) = [mail for mail in mails if "confirm" in mail.headers.get("from")]
-    assert any("no address" in mail.body.decode() for mail in mails)
+    assert any("not an address" in mail.body.decode() for mail in mails)
     village.world.arrivals = [asked]
     await village.confirm(OWNER)
     assert village.members() == [ANN, BOB]
@@ -386,13 +386,13 @@ def test_the_addresses_of_a_list() -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({}, "owners names nobody"),
-        ({"owners": ["nobody"]}, "'nobody' is no address"),
-        ({"owners": "a@b.test"}, "owners is a list of addresses"),
-        ({"owners": [OWNER], "posts": "robots"}, "posts = 'robots' is none of"),
-        ({"owners": [OWNER], "unsubscribe_url": "http://x"}, "is an https URL"),
-        ({"owners": [OWNER], "bounces_max": 0}, "bounces_max is at least 1"),
-        ({"owners": [OWNER], "colour": "red"}, "colour is no setting of a list"),
+        ({}, "owners must not be empty"),
+        ({"owners": ["nobody"]}, "'nobody' is not an address"),
+        ({"owners": "a@b.test"}, "owners must be a list of addresses"),
+        ({"owners": [OWNER], "posts": "robots"}, "posts = 'robots' must be one of"),
+        ({"owners": [OWNER], "unsubscribe_url": "http://x"}, "must be an https URL"),
+        ({"owners": [OWNER], "bounces_max": 0}, "bounces_max must be at least 1"),
+        ({"owners": [OWNER], "colour": "red"}, "colour is not a setting of a list"),
     ],
 )
 def test_settings_that_mean_nothing(settings: dict[str, object], words: str) -> None:

@@ -61,5 +61,5 @@ def test_a_value_with_its_own_blank_gets_no_second_one() -> None:
     [AddHeader(b"a b", b"x"), AddHeader(b"A", b"x\ny"), InsertHeader(1, b"", b"x"), AddHeader(b"A", b"x" * 999)],
 )
 def test_a_field_that_is_none_is_a_fault_of_the_filter(change: Modification) -> None:
-    with pytest.raises(MilterError, match="a field that is none"):
+    with pytest.raises(MilterError, match="an invalid header field"):
         edit(change)
