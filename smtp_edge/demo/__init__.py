@@ -1,14 +1,15 @@
-"""The demo: a real mesh on loopback, broken on purpose, and an account of every message at the end.
+"""The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
 
-    smart_host   an SMTP server of limited rate that writes one line per message before its 250 (own process)
-    cluster      folders, processes and ports of relays and smart hosts: start, wait until ready, kill -9, restart
-    submit       clients by smtplib that count as accepted only what was answered 250
-    watch        what the relays say: routing tables by the admin call, attempts and transitions by their logs
-    ledger       accepted against delivered: lost, doubled and why, shares, time to reroute (pure)
-    show         the timeline that a newcomer sees
-    replication  the other scene: a table on two relays that are equal in the end; `ways` between them that can be cut
+    failover        the default scene: a smart host and a relay are killed while mail flows
+    replication     the second scene: a database table is copied by mail, over `cuttable_links`
+    cluster         creates, starts, kills and restarts the processes of relays and smart hosts
+    smart_host      an SMTP server, throttled by `service_rate`, that records each message before its 250
+    submit          smtplib clients that count a message as accepted only after its 250
+    relay_watch     reads the relays' routing tables and logs
+    ledger          compares accepted with delivered mail, and explains duplicates
+    screen          prints the timeline and the live table
 
-`cluster`, `submit`, `smart_host` and `ledger` also carry the end-to-end tests. Importing this package is light.
+The end-to-end tests also use `cluster`, `submit`, `smart_host` and `ledger`. This package is quick to import.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ def run_demo(
     seconds_scale: float = 1.0,
     scene: str = "mail",
 ) -> int:
-    """Run a scene; 0 if the ledger balances, else 1. `keep` leaves the cluster up until Ctrl-C."""
+    """Run a scene of the demo and return the exit code, which is 0 if every message is accounted for.
+
+    With `keep`, the cluster stays up until Ctrl-C.
+    """
     if scene == "replication":
         from smtp_edge.demo import replication
 

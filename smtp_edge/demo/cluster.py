@@ -36,13 +36,15 @@ CLUSTER_NAME = "demo"
 PORTS = range(20_000, 30_000)
 ROW = 8
 ROWS = range(30_000, 32_000, ROW)
-"""Where rows of ports begin, for relays of several workers."""
+"""The first ports of the blocks of consecutive ports that relays with several workers use."""
 RESERVATION_OFFSET = 15_000
-"""A process reserves a TCP port by binding the UDP port that is this much lower. Other clusters that look for ports
-then leave it alone, also before its server has started and while that server is killed."""
+"""A TCP port is reserved by binding the UDP port whose number is lower by this offset.
+
+Other clusters then leave the TCP port alone, even before its server has started or after it was killed.
+"""
 _reservations: deque[socket.socket] = deque()
 RESERVATIONS_MAX = 200
-"""Each is an open file. Beyond this number the oldest is given up."""
+"""Most port reservations that are kept, because each is an open file. Beyond this, the oldest is released."""
 PORT_TRIES_MAX = 200
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 15.0
@@ -51,29 +53,29 @@ SOURCE_ROOT = Path(__file__).resolve().parents[2]
 
 
 class ClusterError(Exception):
-    """A process did not become ready or died; `str()` names it and its log, with the last lines."""
+    """The demo cluster could not start, for example because a process died or no port was free."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostPlan:
-    """A smart host to be started: `rate_mps` 0 = as fast as it can."""
+    """The settings of a smart host to start. A `rate_mps` of 0 means that it is not throttled."""
 
     letter: str
     rate_mps: float = 0.0
     refuse: tuple[str, ...] = ()
-    """Local parts that have no mailbox."""
+    """The local parts that the smart host refuses with 550."""
     greylist: tuple[str, ...] = ()
-    """Local parts that are told to come back later, at first."""
+    """The local parts that the smart host defers with 451 at first."""
     workers: int = 4
 
     @property
     def name(self) -> str:
-        """Name for people."""
+        """The display name, such as `smart host A`."""
         return f"smart host {self.letter}"
 
     @property
     def hop(self) -> str:
-        """Hop id in the routing table."""
+        """The smart host's id in routing tables, such as `host:a`."""
         return f"host:{self.letter.lower()}"
 
 
@@ -88,11 +90,11 @@ class DemoProcess:
 
     @property
     def alive(self) -> bool:
-        """True while it runs."""
+        """True while the process is running."""
         return self.process is not None and self.process.poll() is None
 
     def spawn(self) -> None:
-        """Start it; output is appended to its log. It does not see the terminal's Ctrl-C."""
+        """Start the process, appending its output to its log. It does not receive the terminal's Ctrl-C."""
         environment = dict(os.environ, PYTHONPATH=os.pathsep.join(_python_path()), PYTHONUNBUFFERED="1")
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
@@ -105,7 +107,7 @@ class DemoProcess:
             )
 
     def kill(self) -> float:
-        """SIGKILL; returns the instant (Unix seconds). It is gone when this returns."""
+        """Kill the process with SIGKILL and wait until it is gone. Return the Unix time of the kill."""
         assert self.process is not None
         at = time.time()
         self.process.kill()
@@ -113,7 +115,7 @@ class DemoProcess:
         return at
 
     def stop(self) -> None:
-        """SIGTERM, then SIGKILL after `STOP_TIMEOUT_S`."""
+        """Stop the process with SIGTERM, or with SIGKILL if it is still running after `STOP_TIMEOUT_S`."""
         if self.process is None or not self.alive:
             return
         self.process.send_signal(signal.SIGTERM)
@@ -123,7 +125,7 @@ class DemoProcess:
             self.kill()
 
     def tail(self, line_count: int = 12) -> str:
-        """The end of its log."""
+        """Return the last `line_count` lines of the process's log."""
         text = self.log.read_text(encoding="utf-8", errors="replace") if self.log.exists() else ""
         return "\n".join(text.splitlines()[-line_count:])
 
@@ -141,32 +143,32 @@ class Relay:
 
     @property
     def hostname(self) -> str:
-        """Its name in EHLO and Received."""
+        """The relay's name in EHLO and in Received headers."""
         return relay_hostname(self.letter)
 
     @property
     def admin(self) -> str:
-        """Address of its admin service; of its first worker."""
+        """The address of the admin service of the relay's first worker."""
         return self.admins[0]
 
     @property
     def admins(self) -> list[str]:
-        """The admin addresses of all its workers."""
+        """The addresses of the admin services of all the relay's workers."""
         return [f"unix:{number_file(self.folder / 'admin.sock', n)}" for n in range(1, self.workers + 1)]
 
     @property
     def smtp(self) -> tuple[str, int]:
-        """Where clients submit."""
+        """The host and port to which clients submit mail."""
         return "127.0.0.1", self.ports["smtp"]
 
     @property
     def config(self) -> Path:
-        """Its configuration."""
+        """The path of the relay's node.toml."""
         return self.folder / "node.toml"
 
     @property
     def data_dir(self) -> Path:
-        """Where it keeps its queue."""
+        """The folder in which the relay keeps its queue."""
         return self.folder / "data"
 
 
@@ -182,7 +184,7 @@ class Host:
 
 
 class Cluster:
-    """The processes of a demo or test. Not thread-safe; `close` stops only what it started."""
+    """The relays and smart hosts of a demo or test. It is not thread-safe, and stops only processes that it started."""
 
     def __init__(
         self,
@@ -194,9 +196,10 @@ class Cluster:
         settings: str = "",
         workers: int = 1,
     ) -> None:
-        """`external`: further smart hosts by name -> port. `settings`: TOML appended to every relay's configuration.
+        """Create the cluster's files in `directory`, without starting anything.
 
-        `workers`: processes of each relay.
+        `external` maps the names of further smart hosts to their ports. `settings` is TOML that is appended to every
+        relay's configuration. `workers` is the number of processes of each relay.
         """
         self.directory = directory
         self._page: DemoProcess | None = None
@@ -214,7 +217,7 @@ class Cluster:
     # -- building ------------------------------------------------------------------------------------------------------
 
     def add_relay(self, letter: str, authority: Authority | None = None) -> Relay:
-        """Make a relay's folder: key, certificate (by another CA if `authority` is given) and configuration."""
+        """Create a relay's folder with key, certificate and configuration. `authority` replaces the cluster's CA."""
         name, folder = f"relay {letter}", self.directory / f"relay-{letter.lower()}"
         folder.mkdir()
         (folder / "data").mkdir(mode=0o700)
@@ -241,7 +244,7 @@ class Cluster:
         return Host(plan, port, ledger, ready, DemoProcess(plan.name, command, stem.with_suffix(".log")))
 
     def _take_ports(self, count: int) -> int:
-        """The first of so many that follow each other."""
+        """Reserve `count` consecutive ports and return the first."""
         first = find_ports(count)
         self._taken |= set(range(first, first + count))
         return first
@@ -273,13 +276,13 @@ class Cluster:
     # -- running -------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start everything and wait until all relays serve. ClusterError if one does not."""
+        """Start all processes and wait until they accept mail. Raises ClusterError."""
         for server in [host.server for host in self.hosts.values()] + [relay.server for relay in self.relays.values()]:
             server.spawn()
         self.wait_ready()
 
     def open_page(self) -> str:
-        """Serve the live page (`smtpmesh web`) until the cluster stops; its address."""
+        """Start `smtpmesh web`, which runs until the cluster stops, and return the page's URL."""
         admins = [word for relay in self.relays.values() for admin in relay.admins for word in ("--admin", admin)]
         command = [sys.executable, "-m", "smtp_edge.cli", "web", *admins]
         page = self._page = DemoProcess("live page", command, self.directory / "web.log")
@@ -317,11 +320,11 @@ class Cluster:
         time.sleep(POLL_S)
 
     def server(self, name: str) -> DemoProcess:
-        """The process with this name."""
+        """Return the process of the relay or smart host called `name`."""
         return self.relays[name].server if name in self.relays else self.hosts[name].server
 
     def kill(self, name: str) -> float:
-        """kill -9; noted in `kills`. Returns the instant."""
+        """Kill a relay or smart host with SIGKILL, record that in `kills`, and return the Unix time of the kill."""
         at = self.server(name).kill()
         self.kills.append(Kill(name, at))
         if name in self.hosts:
@@ -329,7 +332,7 @@ class Cluster:
         return at
 
     def restart(self, name: str) -> None:
-        """Start again what was killed, on its old ports and files, and wait until it serves."""
+        """Restart a killed relay or smart host with its old ports and files, and wait until it accepts mail."""
         self.server(name).spawn()
         if name in self.relays:
             self.wait_relay(self.relays[name])
@@ -339,7 +342,7 @@ class Cluster:
         self.kills[last] = Kill(name, self.kills[last].at, time.time())
 
     def stop(self) -> None:
-        """Stop what runs: relays first, so that they can finish."""
+        """Stop all running processes, beginning with the relays."""
         servers = [relay.server for relay in self.relays.values()] + [host.server for host in self.hosts.values()]
         for server in servers:
             if server.alive and server.process is not None:
@@ -360,30 +363,30 @@ class Cluster:
     # -- for submitters and ledgers ------------------------------------------------------------------------------------
 
     def submission_targets(self) -> dict[str, tuple[str, int]]:
-        """Relay -> (host, port)."""
+        """Return the SMTP host and port of each relay, by name."""
         return {name: relay.smtp for name, relay in self.relays.items()}
 
     def relay_names(self) -> dict[str, str]:
-        """EHLO name -> name for people."""
+        """Return the display name of each relay, by its EHLO name."""
         return {relay.hostname: name for name, relay in self.relays.items()}
 
     def arrivals(self) -> list[Arrival]:
-        """All that the smart hosts wrote so far."""
+        """Return all messages that the smart hosts have recorded so far."""
         names = self.relay_names()
         return [a for name, host in self.hosts.items() for a in read_arrivals(host.ledger, name, names)]
 
     def logs(self) -> dict[str, Path]:
-        """Relay -> its log."""
+        """Return the path of each relay's log, by name."""
         return {name: relay.server.log for name, relay in self.relays.items()}
 
 
 def relay_hostname(letter: str) -> str:
-    """`relay-a.demo.test`"""
+    """Return the host name of the relay with this letter, such as `relay-a.demo.test`."""
     return f"relay-{letter.lower()}.demo.test"
 
 
 def is_serving(admin: str, timeout_s: float = 1.0) -> bool:
-    """Ask the standard health service."""
+    """Return True if the gRPC health service at the address `admin` reports that the relay accepts mail."""
     import grpc
     from grpc_health.v1 import health_pb2, health_pb2_grpc
 
@@ -430,7 +433,7 @@ def _reserve(port: int) -> bool:
 
 
 def issue_identity(authority: Authority, folder: Path, name: str, number: int, hostname: str) -> None:
-    """Certificate and key of a relay's worker."""
+    """Issue the certificate and key of a relay's worker `number`, and write them to `folder`."""
     certificate, key = authority.issue(
         name if number == 1 else f"{name}-{number}", hosts=[hostname], at=datetime.now(UTC)
     )
@@ -454,13 +457,13 @@ def _run_command(folder: Path) -> list[str]:
 
 
 def _die_with_parent() -> list[str]:
-    """Prefix that has the kernel stop a child whose parent was killed, where util-linux offers it."""
+    """Return a command prefix that makes a child stop when its parent dies. It is empty without `setpriv`."""
     setpriv = shutil.which("setpriv")
     return [setpriv, "--pdeathsig", "TERM", "--"] if setpriv else []
 
 
 def _python_path() -> list[str]:
-    """The checkout, and whatever the parent was given."""
+    """Return the PYTHONPATH entries for child processes: the source tree, then this process's own."""
     inherited = os.environ.get("PYTHONPATH", "")
     return [str(SOURCE_ROOT), str(SOURCE_ROOT / "proto"), *([inherited] if inherited else [])]
 

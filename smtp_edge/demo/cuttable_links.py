@@ -1,6 +1,6 @@
-"""Connections between the demo's relays that can be cut: each is a port on loopback that forwards to another.
+"""TCP forwarders on loopback that let the demo cut the network between its relays.
 
-A cut closes open connections and new ones. Runs in a thread of its own.
+A cut closes open connections and refuses new ones. The forwarders run in their own thread.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ START_S = 10.0
 
 
 class CuttableLinks:
-    """All of them; `close` when done."""
+    """A set of TCP forwarders that can all be cut and healed at once. Call `close` when done."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -27,7 +27,7 @@ class CuttableLinks:
         self._thread.start()
 
     def add(self, port: int, target: int) -> None:
-        """Forward one port to another. OSError."""
+        """Forward connections from the loopback port `port` to the port `target`. Raises OSError."""
 
         async def serve() -> None:
             await asyncio.start_server(lambda reader, writer: self._forward(reader, writer, target), "127.0.0.1", port)
@@ -35,15 +35,15 @@ class CuttableLinks:
         asyncio.run_coroutine_threadsafe(serve(), self._loop).result(START_S)
 
     def cut(self) -> None:
-        """Nothing passes any more."""
+        """Abort all open connections, and drop new ones until `heal` is called."""
         asyncio.run_coroutine_threadsafe(self._break(), self._loop).result(START_S)
 
     def heal(self) -> None:
-        """New connections pass again."""
+        """Forward new connections again after a cut."""
         self._loop.call_soon_threadsafe(self._mend)
 
     def close(self) -> None:
-        """Close all connections for good."""
+        """Close all connections and stop the forwarding thread."""
         self.cut()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(START_S)
@@ -75,7 +75,7 @@ class CuttableLinks:
 
 
 def link_relays(cluster: Cluster, links: CuttableLinks) -> None:
-    """Before a cluster starts: its relays know each other only by addresses of these links."""
+    """Configure the relays to reach each other only through `links`. Call this before the cluster starts."""
     relays = cluster.relays.values()
     fronts = {relay.ports[use]: find_port(set()) for relay in relays for use in ("gossip", "mesh")}
     for port, front in fronts.items():
@@ -90,7 +90,7 @@ def link_relays(cluster: Cluster, links: CuttableLinks) -> None:
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Until it ends, and its end too; a connection that breaks on one side breaks on the other."""
+    """Copy bytes from `reader` to `writer`, and pass on the end of the stream or a broken connection."""
     try:
         while chunk := await reader.read(CHUNK_BYTES):
             writer.write(chunk)

@@ -1,11 +1,11 @@
-"""The demo's story: start a mesh, send real mail through it, break it twice, account for every message.
+"""The demo's default scene: it sends real mail through a cluster, breaks it twice, and accounts for every message.
 
-    0 s   three relays and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
-    12 s  kill -9 of the fastest smart host under full load; it comes back 8 s later
-    25 s  kill -9 of a relay with mail in its hands; it comes back 4 s later
-    35 s  the clients stop, the queues drain, the ledger
+     0 s   three relays and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
+    12 s   kill -9 of the fastest smart host under full load; it comes back 8 s later
+    25 s   kill -9 of a relay that has mail in its queue; it comes back 4 s later
+    35 s   the clients stop, the queues drain, and the ledger is printed
 
-The offered load is lowered while the fastest host is dead, and said so: what is left carries 60 msg/s.
+While the fastest smart host is dead, the demo lowers the load and says so, because the others take only 60 msg/s.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from smtp_edge.demo.submit import Submitter
 HOSTS = (HostPlan("A", 20), HostPlan("B", 40), HostPlan("C", 80))
 VICTIM_HOST, VICTIM_RELAY = "smart host C", "relay B"
 FULL_MPS = 126.0
-"""Nine tenths of what the smart hosts take together: enough that the shares must follow the capacities."""
+"""The normal load: 90 % of the smart hosts' total capacity, so that their shares must follow their capacities."""
 REDUCED_MPS = 40.0
-"""Below the 60 msg/s of smart hosts A and B, so that what queued up in the first seconds drains too."""
+"""The load while smart host C is dead. It is below the 60 msg/s of the other two, so that the backlog drains."""
 
 MEMBERS_TIMEOUT_S = 10.0
 WARM_UP_S = 5.0
-"""Shares are counted from here to the first kill."""
+"""The time after which the smart hosts' shares of the mail are counted, until the first kill."""
 KILL_HOST_S, SLOW_DOWN_S, HOST_BACK_S, SPEED_UP_S = 12.0, 14.0, 20.0, 22.0
 KILL_RELAY_S, RELAY_BACK_S = 25.0, 29.0
 STOP_S, DRAIN_MAX_S = 35.0, 15.0
 REROUTE_WAIT_S = 5.0
 QUIET_S = 0.5
-"""Queues must be empty this long before the drain is believed."""
+"""How long all queues must stay empty before they count as drained."""
 
 EXIT_BALANCED, EXIT_UNBALANCED, EXIT_INTERRUPTED = 0, 1, 130
 
 
 def run(*, json_output: bool, keep: bool, directory: Path | None, seconds_scale: float) -> int:
-    """Tell the story; the exit code of the command."""
+    """Run the failover scene and return the command's exit code."""
     folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
     screen = choose_screen(json_output)
     balanced = False
@@ -79,7 +79,7 @@ def run(*, json_output: bool, keep: bool, directory: Path | None, seconds_scale:
 
 
 class Story:
-    """One run. Seconds are since the first message and multiplied by `scale`."""
+    """One run of the failover scene. Its times count from the first message and are multiplied by `scale`."""
 
     def __init__(self, cluster: Cluster, screen: Screen, scale: float) -> None:
         self._cluster, self._screen, self._scale = cluster, screen, scale
@@ -91,7 +91,7 @@ class Story:
         self._shown_at = self._began
 
     def tell(self) -> Ledger:
-        """All of it."""
+        """Start the cluster, play the whole scene, and return the ledger. Raises ClusterError."""
         say = self._screen.say
         rates = "/".join(f"{host.plan.rate_mps:.0f}" for host in self._cluster.hosts.values())
         say(f"3 relays, 3 smart hosts of {rates} msg/s, all on 127.0.0.1; queues and logs in {self._cluster.directory}")
@@ -150,7 +150,7 @@ class Story:
         self._until(KILL_RELAY_S)
         waiting = self._calls.waiting(VICTIM_RELAY)
         self._cluster.kill(VICTIM_RELAY)
-        say(f"{self._elapsed_s():5.1f} s  kill -9 {VICTIM_RELAY} with {waiting} messages in its hands")
+        say(f"{self._elapsed_s():5.1f} s  kill -9 {VICTIM_RELAY} with {waiting} messages in its queue")
         self._until(RELAY_BACK_S)
         self._cluster.restart(VICTIM_RELAY)
         say(f"{self._elapsed_s():5.1f} s  {VICTIM_RELAY} is back with its queue, and delivers what it had accepted")
@@ -214,7 +214,7 @@ class Story:
         return time.monotonic() - self._began
 
     def _until(self, second: float) -> None:
-        """Show moments until that second of the story."""
+        """Keep the display up to date until the scene reaches `second`."""
         until = self._began + second * self._scale
         while (left_s := until - time.monotonic()) > 0:
             self._show_if_due()
@@ -246,7 +246,7 @@ class Story:
 
 @contextlib.contextmanager
 def terminate_as_interrupt() -> Iterator[None]:
-    """SIGTERM ends the demo as Ctrl-C does: the children are stopped."""
+    """Turn SIGTERM into KeyboardInterrupt within the block, so that child processes are stopped."""
 
     def interrupt(_number: int, _frame: object) -> None:
         raise KeyboardInterrupt
@@ -283,7 +283,7 @@ def _print_next(cluster: Cluster, screen: Screen, keep: bool) -> None:
 
 
 def _command() -> str:
-    """How to call the CLI from here."""
+    """Return the shell command that runs smtpmesh from the current folder."""
     python = Path(sys.executable)
     with contextlib.suppress(ValueError):
         python = python.relative_to(Path.cwd())

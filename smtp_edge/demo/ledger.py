@@ -1,12 +1,11 @@
-"""The ledger: what was accepted against what arrived, message by message. Pure; all instants are Unix seconds.
+"""The ledger, which compares accepted mail with delivered mail, message by message. Times are Unix seconds.
 
-It trusts nothing that the relay says about itself: ids and digests are set by the submitter and compared with what the
-smart hosts wrote. The relays' logs serve only to name the reason of a duplicate. It balances when
+It does not trust the relays: the clients set the ids and digests, and these are compared with what the smart hosts
+recorded. The relays' logs are used only to explain duplicates. The ledger balances if every accepted message arrived
+unchanged, and every duplicate has a cause outside the mesh.
 
-    every accepted message arrived, unchanged, and every second copy has a reason outside the mesh.
-
-Reasons for a second copy at an exit (RFC 1047): its sender never saw the answer to the first one, because the
-sender, the receiver or the connection died between the final dot and the reply.
+A duplicate at an exit (RFC 1047) happens when the sender never sees the reply to the first copy, because the sender,
+the receiver or the connection died between the final dot and the reply.
 """
 
 from __future__ import annotations
@@ -19,38 +18,38 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 FORMAT = 1
-"""Version of the JSON: raised when a key changes its meaning or goes away."""
+"""The version of the ledger's JSON format. It increases when a key is removed or changes its meaning."""
 REASON_WINDOW_S = 2.0
-"""A kill explains a first copy that arrived at most this long before or after it: attempts in flight, not history."""
+"""A kill explains a duplicate only if the first copy arrived within this time before or after the kill."""
 
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """One message as its submitter saw it."""
+    """One message as the client that submitted it saw it."""
 
     message_id: str
     body_sha256: str
     submitted_at: float
     accepted_at: float | None = None
-    """When a relay answered 250; None = never."""
+    """The time at which a relay answered 250, or None if none did."""
     relay: str = ""
     """The relay that answered 250."""
     doubts: tuple[str, ...] = ()
-    """Relays that were sent the final dot and never answered; the message was then offered to the next one."""
+    """The relays that received the final dot but never answered. The client then tried the next relay."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """One message as a smart host wrote it down."""
+    """One copy of a message as a smart host recorded it."""
 
     message_id: str
     host: str
     at: float
     body_sha256: str
     relay: str
-    """Name in EHLO of the relay that delivered it."""
+    """The name of the relay that delivered this copy."""
     entered: str = ""
-    """Where and as what the mesh took it first: `RELAY QUEUE_ID` from the oldest Received field of a relay."""
+    """Where the message entered the mesh, as `RELAY QUEUE_ID` from the oldest Received header of a relay."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +63,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """A relay's own note that a connection was lost between the final dot and its reply."""
+    """A relay's log entry about a connection that was lost between the final dot and the reply."""
 
     relay: str
     host: str
@@ -73,18 +72,18 @@ class Doubt:
 
 @dataclass(frozen=True, slots=True)
 class Reroute:
-    """How long the mesh went on using a dead hop."""
+    """Measures how long the relays kept using a next hop after it was killed."""
 
     hop: str
     killed_at: float
     last_use_s: float | None
-    """From the kill to the last attempt that a relay began while it held the hop for usable; None = no attempt."""
+    """Seconds from the kill to the last attempt by a relay that still considered the hop usable, or None."""
     seen_s: Mapping[str, float | None]
-    """Relay -> seconds from the kill until its routing table showed the hop unusable; None = never seen."""
+    """For each relay, the seconds from the kill until it marked the hop unusable, or None if it never did."""
 
     @property
     def everywhere_s(self) -> float | None:
-        """Until the last relay had seen it; None if one never did."""
+        """Seconds from the kill until every relay had marked the hop unusable, or None if one never did."""
         seen = list(self.seen_s.values())
         return max((value for value in seen if value is not None), default=None) if None not in seen else None
 
@@ -96,9 +95,9 @@ class Double:
     message_id: str
     hosts: tuple[str, ...]
     reason: str
-    """A sentence; empty if nothing explains it, and then the ledger does not balance."""
+    """A sentence that explains the duplicate. If it is empty, the ledger does not balance."""
     kind: str
-    """`exit` (an answer was lost behind the mesh), `submission` (before it), or `mesh` (unexplained: our fault)."""
+    """The cause: `exit` or `submission` if a reply was lost there, or `mesh` if unexplained and thus our fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,35 +107,35 @@ class Ledger:
     submitted: int
     accepted: int
     delivered: int
-    """Different accepted messages that arrived."""
+    """The number of accepted messages that arrived at least once."""
     lost: tuple[str, ...]
-    """Accepted and not arrived when the account was drawn up."""
+    """The ids of accepted messages that had not arrived when the ledger was built."""
     changed: tuple[str, ...]
-    """Arrived with another body than was submitted."""
+    """The ids of messages that arrived with a different body than was submitted."""
     strangers: tuple[str, ...]
-    """Arrived without ever having been submitted."""
+    """The ids of messages that arrived but were never submitted."""
     doubled: tuple[Double, ...]
     unanswered: int
-    """Submitted, never answered 250; these may arrive or not."""
+    """The number of submitted messages that never got 250. They may or may not arrive."""
     hosts: Mapping[str, int]
-    """Copies by smart host."""
+    """The number of copies that each smart host received."""
     shares: Mapping[str, float] = field(default_factory=dict)
-    """Share of the copies by smart host within the window given, 0..1."""
+    """Each smart host's share, from 0 to 1, of the copies that arrived in the measured time window."""
     rates: Mapping[str, float] = field(default_factory=dict)
-    """What each smart host can take, messages per second."""
+    """The capacity of each smart host in messages per second."""
     reroutes: tuple[Reroute, ...] = ()
     kills: tuple[Kill, ...] = ()
     waiting: int | None = 0
-    """What the relays say still waits in their queues (hearsay: it excuses nothing); None = they do not answer."""
+    """The number of messages that the relays report as queued, or None if one does not answer. They count as lost."""
 
     @property
     def balanced(self) -> bool:
-        """Nothing lost, changed or invented, and nothing doubled inside the mesh."""
+        """True if no message was lost, changed, invented, or duplicated inside the mesh."""
         return not (self.lost or self.changed or self.strangers or self.doubled_in_mesh)
 
     @property
     def doubled_in_mesh(self) -> int:
-        """Second copies that nothing outside the mesh explains."""
+        """The number of duplicated messages that no cause outside the mesh explains."""
         return sum(1 for double in self.doubled if double.kind == "mesh")
 
 
@@ -151,7 +150,7 @@ def build_ledger(
     window: tuple[float, float] | None = None,
     waiting: int | None = 0,
 ) -> Ledger:
-    """Draw up the account. Shares are counted over arrivals within `window` (all if None)."""
+    """Compare submissions with arrivals. Shares count the arrivals within `window`, or all if it is None."""
     sent = {submission.message_id: submission for submission in submissions}
     came: dict[str, list[Arrival]] = defaultdict(list)
     for arrival in sorted(arrivals, key=lambda arrival: arrival.at):
@@ -181,7 +180,7 @@ def build_ledger(
 
 
 def count_shares(arrivals: Iterable[Arrival], window: tuple[float, float] | None = None) -> dict[str, float]:
-    """Share of each smart host among arrivals from `window[0]` to `window[1]`."""
+    """Return each smart host's share of the arrivals, counting only those within `window` if it is given."""
     counts = Counter(a.host for a in arrivals if window is None or window[0] <= a.at < window[1])
     return {host: count / counts.total() for host, count in sorted(counts.items())}
 
@@ -189,7 +188,7 @@ def count_shares(arrivals: Iterable[Arrival], window: tuple[float, float] | None
 def explain_double(
     submission: Submission, arrivals: Sequence[Arrival], kills: Sequence[Kill], doubts: Sequence[Doubt]
 ) -> Double:
-    """Give every second copy its reason; one copy without a reason makes the whole message unexplained."""
+    """Find a cause for each extra copy of a message. One copy without a cause leaves the message unexplained."""
     found: list[tuple[str, str]] = []
     entries = {arrival.entered for arrival in arrivals}
     for before, after in itertools.pairwise(arrivals):
@@ -212,7 +211,7 @@ def _is_changed(submission: Submission, arrivals: Sequence[Arrival]) -> bool:
 def _explain_submission(
     submission: Submission, before: Arrival, after: Arrival, entries: int
 ) -> tuple[str, str] | None:
-    """Two entries into the mesh are two messages to it: the submitter sent it again."""
+    """Return the kind and reason of a duplicate if the client submitted the message twice, or else None."""
     if not submission.doubts or before.entered == after.entered or entries > len(submission.doubts) + 1:
         return None
     silent = " and ".join(submission.doubts)
@@ -228,7 +227,7 @@ def _explain_kill(before: Arrival, after: Arrival, kills: Sequence[Kill]) -> tup
         when = f"{abs(gap_s):.2f} s {'after' if gap_s >= 0 else 'before'}"
         if kill.name == before.host:
             return "exit", f"{kill.name} was killed {when} it wrote the message: its 250 never arrived"
-        fate = "the 250 was not yet recorded" if gap_s >= 0 else "nobody was left to hear the 250"
+        fate = "the 250 was not yet recorded" if gap_s >= 0 else "nobody was left to receive the 250"
         return "exit", f"{kill.name} was killed {when} {before.host} wrote the message: {fate}"
     return None
 
@@ -244,7 +243,10 @@ def _explain_doubt(before: Arrival, doubts: Sequence[Doubt]) -> tuple[str, str] 
 
 
 def parse_arrival(line: str, host: str, relay_names: Mapping[str, str]) -> Arrival:
-    """One line of a smart host's file. `relay_names`: EHLO name -> name for people. ValueError for a torn line."""
+    """Parse one line of a smart host's ledger file. Raises ValueError if the line is truncated.
+
+    `relay_names` maps EHLO names to display names.
+    """
     record = json.loads(line)
     return Arrival(
         message_id=record["id"],
@@ -257,7 +259,7 @@ def parse_arrival(line: str, host: str, relay_names: Mapping[str, str]) -> Arriv
 
 
 def _find_entry(received: Sequence[str], relay_names: Mapping[str, str]) -> str:
-    """Relay and queue id of the oldest Received field that one of the relays wrote."""
+    """Return the relay and queue id from the oldest Received header that one of the relays wrote."""
     for value in reversed(received):
         words = value.replace(";", " ").split()
         by = words[words.index("by") + 1] if "by" in words[:-1] else ""
@@ -268,13 +270,13 @@ def _find_entry(received: Sequence[str], relay_names: Mapping[str, str]) -> str:
 
 
 def read_arrivals(path: Path, host: str, relay_names: Mapping[str, str]) -> list[Arrival]:
-    """All of a smart host's file; a torn last line (killed while writing) was never answered 250 and is left out."""
+    """Read a smart host's ledger file. A truncated last line is skipped, because that message never got 250."""
     lines = path.read_text(encoding="utf-8").split("\n") if path.exists() else []
     return [parse_arrival(line, host, relay_names) for line in lines[:-1] if line]
 
 
 def to_json(ledger: Ledger) -> dict[str, object]:
-    """The account as one JSON object; seconds and counts, keys never change their meaning within a `format`."""
+    """Convert the ledger to a JSON object. Within one `format`, its keys never change their meaning."""
     return {
         "format": FORMAT,
         "balanced": ledger.balanced,
@@ -314,7 +316,7 @@ def _rounded(value: float | None) -> float | None:
 
 
 def to_text(ledger: Ledger) -> str:
-    """The account for people."""
+    """Format the ledger as text for the terminal."""
     lines = [
         f"submitted {ledger.submitted}   accepted {ledger.accepted}   delivered {ledger.delivered}"
         + (f"   unanswered {ledger.unanswered}" if ledger.unanswered else ""),

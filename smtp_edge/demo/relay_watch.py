@@ -1,7 +1,7 @@
-"""What the relays say while the demo runs: routing tables by the admin call, attempts by their logs.
+"""Reads the relays' routing tables through admin calls, and their delivery attempts from their logs.
 
-Nothing here enters the balance of the ledger. It serves the live table, the time to reroute and the reasons of
-duplicates at an exit.
+The demo uses this for the live table, the time to reroute, and the causes of duplicates at an exit. It does not use it
+to decide whether mail arrived.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from smtp_edge.demo.ledger import Doubt, Reroute
 CALL_TIMEOUT_S = 1.0
 POLL_S = 0.05
 UNUSABLE = frozenset({"down", "half-open"})
-"""States in which a hop gets no ordinary mail (a half-open one gets single trials)."""
+"""The states in which a next hop gets no ordinary mail. A half-open hop gets only single trial messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class HopView:
 
 @dataclass(frozen=True, slots=True)
 class RelayView:
-    """One relay's answer to GetStatus and GetRoutes (its first class)."""
+    """One relay's counters, and the next hops of its first class, from GetStatus and GetRoutes."""
 
     relay: str
     backlog: int
@@ -53,12 +53,12 @@ class RelayView:
     node_count: int = 0
 
     def hop(self, hop: str) -> HopView | None:
-        """The next hop of that id."""
+        """Return the next hop with the id `hop`, or None."""
         return next((view for view in self.hops if view.hop == hop), None)
 
 
 class AdminCalls:
-    """Blocking admin calls to several relays. Any thread; a relay that does not answer in time is None."""
+    """Makes blocking admin calls to several relays, from any thread. A failed call returns None."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
         import grpc
@@ -76,7 +76,7 @@ class AdminCalls:
             self._stubs[relay] = admin_pb2_grpc.AdminStub(channel)
 
     def call(self, relay: str, method: str, **fields: object) -> Any | None:
-        """The answer of one method, or None."""
+        """Call an admin method on a relay and return the answer, or None if the call fails."""
         request = getattr(self._messages, f"{method}Request")(**fields)
         try:
             return getattr(self._stubs[relay], method)(request, timeout=CALL_TIMEOUT_S)
@@ -84,7 +84,7 @@ class AdminCalls:
             return None
 
     def view(self, relay: str) -> RelayView | None:
-        """Status and routing table of one relay."""
+        """Return the status and routing table of a relay, or None if it does not answer."""
         status, routes = self.call(relay, "GetStatus"), self.call(relay, "GetRoutes")
         if status is None or routes is None:
             return None
@@ -99,22 +99,22 @@ class AdminCalls:
         )
 
     def views(self) -> dict[str, RelayView | None]:
-        """All relays."""
+        """Return the status and routing table of every relay by name, with None for those that do not answer."""
         return {relay: self.view(relay) for relay in self._addresses}
 
     def state(self, relay: str, hop: str) -> str | None:
-        """State of a hop in a relay's routing table."""
+        """Return the state of a next hop in a relay's routing table, or None if it is unknown."""
         routes = self.call(relay, "GetRoutes")
         found = [view.state for entry in routes.routes for view in entry.next_hops if view.hop == hop] if routes else []
         return found[0] if found else None
 
     def members(self, relay: str) -> int:
-        """Nodes with a live session that a relay knows, itself included."""
+        """Count a relay and the nodes that it has a gossip session with. Return 0 if it does not answer."""
         answer = self.call(relay, "ListNodes")
         return sum(1 for node in answer.nodes if node.self or node.session) if answer else 0
 
     def waiting(self, relay: str) -> int | None:
-        """Undelivered messages in a relay's queue; None if it does not answer."""
+        """Return the number of waiting and held deliveries in a relay's queue, or None if it does not answer."""
         answer = self.call(relay, "GetQueue", limit=1)
         return sum(backlog.count for backlog in answer.classes) + answer.held if answer else None
 
@@ -141,7 +141,7 @@ def _hop_view(hop: Any) -> HopView:
 
 
 class DownWatch:
-    """Polls every relay until its routing table shows a hop unusable; one thread for each relay."""
+    """Records when each relay marks a next hop as unusable. It polls each relay in its own thread."""
 
     def __init__(self, calls: AdminCalls, relays: Iterable[str], hop: str) -> None:
         self._calls, self._hop = calls, hop
@@ -150,12 +150,12 @@ class DownWatch:
         self._threads = [threading.Thread(target=self._poll, args=(relay,), daemon=True) for relay in self.seen_at]
 
     def start(self) -> None:
-        """Begin, before the hop is killed."""
+        """Start polling the relays. Call this before the next hop is killed."""
         for thread in self._threads:
             thread.start()
 
     def finish(self, timeout_s: float) -> None:
-        """Wait until all have seen it, at most so long."""
+        """Wait up to `timeout_s` for all relays to mark the hop unusable, then stop polling."""
         deadline = time.monotonic() + timeout_s
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -173,7 +173,7 @@ class DownWatch:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One canonical `attempt` line of a relay's log."""
+    """One delivery attempt, from an `attempt` line in a relay's log."""
 
     relay: str
     hop: str
@@ -185,7 +185,7 @@ class Attempt:
 
 @dataclass(slots=True)
 class LogReader:
-    """Reads on where it stopped; a line that is not JSON (a torn one after kill -9) is skipped."""
+    """Reads a growing JSON log incrementally. Lines that are not JSON, as after kill -9, are skipped."""
 
     relay: str
     path: Path
@@ -193,7 +193,7 @@ class LogReader:
     _rest: bytes = field(default=b"")
 
     def read(self) -> list[dict[str, Any]]:
-        """New complete lines, as objects."""
+        """Return the complete lines that were added since the last call, parsed as JSON objects."""
         if not self.path.exists():
             return []
         with self.path.open("rb") as file:
@@ -206,7 +206,7 @@ class LogReader:
 
 
 def parse_log_line(line: bytes) -> dict[str, Any] | None:
-    """A log line as an object; None if it is not one."""
+    """Parse a log line as a JSON object. Return None if it is not one."""
     try:
         value = json.loads(line)
     except ValueError:
@@ -215,7 +215,7 @@ def parse_log_line(line: bytes) -> dict[str, Any] | None:
 
 
 def read_attempts(logs: Mapping[str, Path]) -> list[Attempt]:
-    """All attempts that the relays logged, in the order of their beginning."""
+    """Return all delivery attempts in the relays' logs, sorted by start time."""
     found = [_attempt(relay, line) for relay, path in logs.items() for line in LogReader(relay, path).read()]
     return sorted((attempt for attempt in found if attempt), key=lambda attempt: attempt.began_at)
 
@@ -229,7 +229,7 @@ def _attempt(relay: str, line: Mapping[str, Any]) -> Attempt | None:
 
 
 def find_doubts(attempts: Iterable[Attempt], host_names: Mapping[str, str]) -> list[Doubt]:
-    """Attempts that ended in doubt. `host_names`: hop id -> name for people."""
+    """Return the attempts whose final reply was lost. `host_names` maps hop ids to display names."""
     return [
         Doubt(attempt.relay, host_names.get(attempt.hop, attempt.hop), attempt.ended_at)
         for attempt in attempts
@@ -240,7 +240,7 @@ def find_doubts(attempts: Iterable[Attempt], host_names: Mapping[str, str]) -> l
 def measure_reroute(
     label: str, hop: str, killed_at: float, seen_at: Mapping[str, float | None], attempts: Iterable[Attempt]
 ) -> Reroute:
-    """From the relays' tables and logs: when the hop was last used as usable, when each table showed it down."""
+    """Compute how long after `killed_at` a next hop was last used, and when each relay marked it unusable."""
     uses = [
         attempt.began_at - killed_at
         for attempt in attempts

@@ -1,15 +1,15 @@
-"""The demo's other scene: a table of relay A is replicated by mail to relay B, whatever breaks in between.
+"""The demo's second scene: a database table is replicated by mail from relay A to relay B, despite failures.
 
-    A  its table, whose changes the sink `replicate` sends to apply@b.replication
-    B  its copy, to which the sink `applier` applies them, each once
-    C  a relay between them
+    A  has the table; its `replicate` sink sends the changes to apply@b.replication
+    B  has the copy; its `applier` sink applies each change once
+    C  is a relay between them
 
-    10,000 changes by chance are made on A. In between relay A is killed (kill -9), all ways between the relays are cut
-    for some seconds, relay B is killed, and 500 changes are marked as not sent, which a kill at the worst moment does.
-    In the end the two tables are compared, row by row, and a trigger on the copy has written down each row that was
-    written: none may be there twice.
+10,000 random changes are made on A. Meanwhile relay A is killed (kill -9), all links between the relays are cut for a
+few seconds, and relay B is killed. Then 500 changes are marked as unsent, as a kill at the worst moment would leave
+them. At the end the two tables are compared row by row. A trigger on the copy records every write, which shows that no
+change was applied twice.
 
-Both databases are SQLite; with PostgreSQL only `database` is another.
+Both databases are SQLite. For PostgreSQL only the setting `database` would differ.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from smtp_edge.demo.screen import Screen, choose_screen
 CHANGES = 10_000
 CHANGES_PER_S = 800
 BATCH = 10
-"""Changes in a message."""
+"""Most changes in one message."""
 KEYS = 1000
 TRANSACTION = 20
-"""Changes in a transaction of the table's owner."""
+"""The number of changes that are made to the source table in one transaction."""
 KILL_A_AT, CUT_AT, KILL_B_AT = 0.25, 0.5, 0.75
-"""Share of the changes that are made by then."""
+"""The share of all changes after which each failure happens."""
 DOWN_S, CUT_S = 1.0, 4.0
 AGAIN = 500
-"""Changes that are sent again."""
+"""The number of changes that are marked as unsent, so that they are sent twice."""
 MEMBERS_TIMEOUT_S, DRAIN_MAX_S = 15.0, 180.0
 LOCK_S = 30.0
 SEED = 7
@@ -103,36 +103,36 @@ class Account:
     changes_made: int
     changes_unsent: int
     messages_sent: int
-    """By A's log, in which a kill may leave out one."""
+    """The number of messages that relay A logged as sent. A kill may leave one out."""
     messages_applied: int
-    """By their keys, each once."""
+    """The number of distinct messages that relay B applied."""
     messages_repeated: int
-    """That came again, and were dropped."""
+    """The number of messages that arrived again and were ignored."""
     changes_applied: int
     changes_stale: int
-    """Dropped by their version: sent twice, or overtaken by a newer one of the same row."""
+    """The number of changes that were skipped because they were sent twice or a newer one had arrived first."""
     effects: int
-    """Inserts and updates in the copy."""
+    """The number of inserts and updates in the copy of the table."""
     effects_doubled: int
     rows: int
     rows_different: int
     waiting: int
-    """Messages left in the queues."""
+    """The number of messages left in the relays' queues."""
     seconds: float
 
     @property
     def changes_sent_again(self) -> int:
-        """Repetitions by A, also after a kill between a message and its mark in the outbox."""
+        """The number of changes that relay A sent more than once."""
         return self.changes_applied + self.changes_stale - self.changes_made
 
     @property
     def balanced(self) -> bool:
-        """Nothing is missing, nothing happened twice."""
+        """True if the tables are equal, nothing is left to send, and no change was applied twice."""
         left = self.changes_unsent, self.waiting, self.rows_different, self.effects_doubled
         return not any(left) and self.changes_sent_again >= 0
 
     def lines(self) -> list[str]:
-        """The account as text, for people."""
+        """Format the comparison as lines for the terminal."""
         overtaken = self.changes_stale - self.changes_sent_again
         equal = "equal" if not self.rows_different else "NOT EQUAL"
         return [
@@ -148,7 +148,7 @@ class Account:
 
 
 def run(*, json_output: bool, keep: bool, directory: Path | None, changes: int = CHANGES) -> int:
-    """Tell the story; the exit code of the command."""
+    """Run the replication scene and return the command's exit code."""
     folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
     screen = choose_screen(json_output)
     balanced = False
@@ -180,7 +180,7 @@ def run(*, json_output: bool, keep: bool, directory: Path | None, changes: int =
 
 @contextmanager
 def mesh(folder: Path) -> Iterator[tuple[Cluster, CuttableLinks]]:
-    """Three relays that reach each other by ways which can be cut, and the two databases."""
+    """Set up the two databases, and three relays that are connected by links that can be cut."""
     ways = CuttableLinks()
     try:
         with Cluster(folder, hosts=(), settings=SHARED) as cluster:
@@ -225,7 +225,7 @@ class Scene:
         self._error: sqlite3.Error | None = None
 
     def tell(self) -> Account:
-        """All of it. ClusterError, sqlite3.Error."""
+        """Start the cluster, play the whole scene, and compare the tables. Raises ClusterError or sqlite3.Error."""
         self._screen.say(f"3 relays on 127.0.0.1; databases, queues and logs in {self._cluster.directory}")
         self._cluster.start()
         calls = AdminCalls({name: relay.admin for name, relay in self._cluster.relays.items()})
@@ -249,15 +249,15 @@ class Scene:
     def _break(self) -> None:
         self._kill("relay A", KILL_A_AT)
         self._wait_made(CUT_AT)
-        self._say(f"all ways between the relays are cut for {CUT_S:.0f} s")
+        self._say(f"all links between the relays are cut for {CUT_S:.0f} s")
         self._ways.cut()
         time.sleep(CUT_S)
         self._ways.heal()
-        self._say("the ways are there again")
+        self._say("the links are back")
         self._kill("relay B", KILL_B_AT)
         with _connect(self._paths[0]) as connection:
             count = connection.execute(SEND_AGAIN, (AGAIN,)).rowcount
-        self._say(f"{count} changes that were sent are to be sent again")
+        self._say(f"{count} sent changes are marked to be sent again")
 
     def _kill(self, name: str, share: float) -> None:
         self._wait_made(share)
@@ -268,7 +268,7 @@ class Scene:
         self._say(f"{name} is back")
 
     def _write(self) -> None:
-        """The owner of the table: inserts, updates and deletes by chance."""
+        """Make random inserts, updates and deletes in the source table, as an application would."""
         rng = random.Random(SEED)
         try:
             with _connect(self._paths[0]) as connection:
@@ -298,7 +298,10 @@ class Scene:
             return int(connection.execute("SELECT count(*) FROM smtpmesh_outbox WHERE sent_at IS NULL").fetchone()[0])
 
     def _drain(self, calls: AdminCalls) -> Account:
-        """A message on its way from one queue to the other may be missed by one look, not by two."""
+        """Wait until all changes are sent and the queues are empty, then compare the tables.
+
+        The queues must be empty twice in a row, because one check can miss a message that is moving between them.
+        """
         deadline = time.monotonic() + DRAIN_MAX_S
         quiet = 0
         while quiet < 2 and time.monotonic() < deadline:
@@ -308,7 +311,7 @@ class Scene:
         return self._account(self._waiting(calls))
 
     def _waiting(self, calls: AdminCalls) -> int:
-        """Messages in all queues; a relay that does not answer may have one."""
+        """Return the number of messages in all queues. A relay that does not answer counts as having one."""
         counts = [calls.waiting(name) for name in self._cluster.relays]
         return sum(1 if count is None else count for count in counts)
 

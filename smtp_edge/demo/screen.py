@@ -1,6 +1,6 @@
-"""What the demo prints: a live table on a terminal, plain lines everywhere else.
+"""Prints the demo's output: a live table on a terminal, and plain lines otherwise.
 
-The story (`say`) is the same in both. The table has a row for each relay and next hop, straight from the admin call.
+The narration (`say`) is the same in both. The table has a row for each relay and next hop.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DemoSnapshot:
-    """Everything that is shown of one instant."""
+    """The figures that the demo shows for one moment."""
 
     elapsed_s: float
     offered_mps: float
     accepted: int
     delivered: int
     recent_shares: Mapping[str, float]
-    """Share of each smart host among what arrived since the last moment."""
+    """Each smart host's share of the mail that arrived since the previous snapshot."""
     recent_mps: float
     relays: Mapping[str, RelayView | None]
 
@@ -35,23 +35,23 @@ class Screen(Protocol):
     """The output of a demo."""
 
     period_s: float
-    """Seconds between two updates."""
+    """The number of seconds between two updates of the display."""
 
     def say(self, text: str) -> None:
         """Print a line."""
         ...
 
     def show(self, moment: DemoSnapshot) -> None:
-        """The state of things."""
+        """Display a snapshot of the cluster."""
         ...
 
     def close(self) -> None:
-        """Leave the terminal in order."""
+        """Restore the terminal to its normal state."""
         ...
 
 
 class PlainScreen:
-    """Lines: no colour, no cursor, one line for each moment."""
+    """A screen that prints plain lines, without colours or cursor movement."""
 
     period_s = 3.0
 
@@ -64,15 +64,15 @@ class PlainScreen:
         self._out.flush()
 
     def show(self, moment: DemoSnapshot) -> None:
-        """One line."""
+        """Print the snapshot as one line."""
         self.say(describe_moment(moment))
 
     def close(self) -> None:
-        """Nothing to do."""
+        """Do nothing, because plain output needs no cleanup."""
 
 
 class LiveScreen:
-    """The story scrolls above a table that stays."""
+    """A screen whose narration scrolls above a table that is updated in place."""
 
     period_s = 1.0
 
@@ -85,27 +85,27 @@ class LiveScreen:
         self._live.start()
 
     def say(self, text: str) -> None:
-        """A line of the story, above the table."""
+        """Print a line above the live table."""
         self._console.print(text, markup=False)
 
     def show(self, moment: DemoSnapshot) -> None:
-        """The table."""
+        """Redraw the live table from the snapshot."""
         self._live.update(build_table(moment), refresh=True)
 
     def close(self) -> None:
-        """Take the table away."""
+        """Remove the live table from the terminal."""
         self._live.stop()
 
 
 def choose_screen(json_output: bool) -> Screen:
-    """On a terminal the live table; in pipes plain lines; beside JSON, plain lines on standard error."""
+    """Return a live screen for a terminal, or else a plain one. With `json_output` it writes to standard error."""
     if json_output:
         return PlainScreen(sys.stderr)
     return LiveScreen() if sys.stdout.isatty() else PlainScreen(sys.stdout)
 
 
 def describe_moment(moment: DemoSnapshot) -> str:
-    """One line: time, counters, where mail went since the last one, what waits where."""
+    """Format a snapshot as one line: the time, counters, the smart hosts' recent shares, and queue lengths."""
     shares = " ".join(f"{host.removeprefix('smart host ')} {share:.0%}" for host, share in moment.recent_shares.items())
     queues = " ".join(
         f"{relay.removeprefix('relay ')} {view.backlog if view else '-'}" for relay, view in moment.relays.items()
@@ -117,7 +117,7 @@ def describe_moment(moment: DemoSnapshot) -> str:
 
 
 def describe_routes(view: RelayView) -> list[str]:
-    """A relay's routing table as lines."""
+    """Format a relay's routing table as lines of text."""
     lines = [f"    routing table of {view.relay} (smtpmesh routes): {view.backlog} waiting"]
     lines.append(f"    {'next hop':<10} {'state':<10} {'verdict':<10} {'capacity':>9} {'latency':>8} {'window':>7}")
     return lines + ["    " + " ".join(_cells(hop)) for hop in view.hops]
@@ -136,7 +136,7 @@ def _cells(hop: HopView) -> tuple[str, ...]:
 
 
 def build_table(moment: DemoSnapshot) -> Table:
-    """The live table."""
+    """Build the live table for a snapshot, with a row for each relay and next hop."""
     from rich.table import Table
 
     table = Table(title=describe_moment(moment), title_justify="left", expand=False)

@@ -1,8 +1,8 @@
-"""The rate of a smart host: a few workers that serve in turn, so that latency grows as soon as work queues up.
+"""Throttles a demo smart host with a few workers, so that latency grows as soon as work queues up.
 
-Pure: `now` is an argument. A worker is taken when the client says DATA and given back after the final reply; a message
-holds it for `workers / rate` seconds. So at most `workers` messages are between their final dot and its reply, as in a
-real server whose content filter has so many processes.
+A message takes a worker at DATA and holds it for a turn of `workers / rate` seconds, until the final reply. At most
+`workers` messages are therefore in progress, as in a real server whose content filter has that many processes. This
+module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -10,12 +10,14 @@ from __future__ import annotations
 import heapq
 
 LATE_S = 0.25
-"""A turn that ends this much later than planned (a slow client, a paused process) moves the worker's next turn; what
-ends less late (timers overshoot) is made up for, so that the rate is kept."""
+"""The largest delay of a turn that the worker's next turn makes up for.
+
+This keeps the rate when timers overshoot. A longer delay, as from a slow client, postpones the next turn.
+"""
 
 
 class ServiceRate:
-    """`workers` turns at a time, `rate_mps` turns per second altogether."""
+    """Schedules turns for `workers` workers, so that together they complete `rate_mps` turns per second."""
 
     def __init__(self, rate_mps: float, workers: int) -> None:
         if rate_mps <= 0 or workers < 1:
@@ -24,11 +26,14 @@ class ServiceRate:
         self._free_at = [0.0] * workers
 
     def take(self, asked_at: float) -> float | None:
-        """Take a worker for one who has waited since `asked_at`; when its turn ends, or None if all are busy."""
+        """Take a worker for a client that has waited since `asked_at`.
+
+        Return when its turn ends, or None if all are busy.
+        """
         if not self._free_at:
             return None
         return max(heapq.heappop(self._free_at), asked_at) + self._turn_s
 
     def give_back(self, ends_at: float, now: float) -> None:
-        """The turn that was to end at `ends_at` is over."""
+        """Release the worker whose turn was scheduled to end at `ends_at`."""
         heapq.heappush(self._free_at, now if now < ends_at or now - ends_at > LATE_S else ends_at)

@@ -1,10 +1,11 @@
-"""A smart host for demos and tests: takes all mail at a limited rate and writes one line for each message.
+"""A smart host for demos and tests, which accepts mail at a limited rate and records each message.
 
     python -m smtp_edge.demo.smart_host --ledger FILE [--rate 40] [--port 0] [--ready-file FILE]
 
-The line (JSON) is appended before the 250, in one write, so that whatever a client saw accepted is in the file even
-after kill -9. The message is taken over at its final dot: if the client is gone by then it is kept all the same, as
-real servers do; that is where duplicates at an exit come from (RFC 1047). It shares no code with the relay it judges.
+Each message is appended to the ledger file as one JSON line, in a single write before the 250. Whatever a client saw
+accepted is therefore in the file, even after kill -9. As real servers do, it keeps a message whose client vanished
+after the final dot, which is what causes duplicates at an exit (RFC 1047). It shares no code with the relay that it
+checks.
 """
 
 from __future__ import annotations
@@ -40,11 +41,11 @@ _PATH = re.compile(r"<([^<>]*)>")
 
 
 class Hangup(Exception):
-    """The client closed the connection, fell silent, or does not speak SMTP."""
+    """The client closed the connection or sent an overlong line."""
 
 
 class Wire:
-    """CRLF lines and mail data out of a stream, whatever way the client's writes were cut (PIPELINING)."""
+    """Reads command lines and mail data from a stream, however the client split or pipelined its writes."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader = reader
@@ -52,11 +53,11 @@ class Wire:
 
     @property
     def empty(self) -> bool:
-        """No further command is waiting: the moment to send the collected replies."""
+        """True if no complete command is buffered, so that pending replies should be flushed."""
         return b"\n" not in self._buffer
 
     async def line(self) -> bytes:
-        """The next line without its end. Hangup at the end of the stream or above `LINE_BYTES_MAX`."""
+        """Read the next line, without its line end. Raises Hangup at the end of the stream or for an overlong line."""
         while (end := self._buffer.find(b"\n")) < 0:
             if len(self._buffer) > LINE_BYTES_MAX:
                 raise Hangup("line too long")
@@ -66,7 +67,7 @@ class Wire:
         return line
 
     async def data(self) -> bytes | None:
-        """Mail data up to the final dot, dots unstuffed; None above `SIZE_BYTES_MAX` (read to its end all the same)."""
+        """Read mail data up to the final dot and undo the dot-stuffing. Return None if it exceeds `SIZE_BYTES_MAX`."""
         text, seen, too_large = bytearray(b"\r\n"), 0, False
         while True:
             text += self._buffer
@@ -90,14 +91,14 @@ class Wire:
 
 @dataclass(slots=True)
 class Transaction:
-    """MAIL and RCPT so far."""
+    """The sender and recipients of the current SMTP transaction."""
 
     sender: str | None = None
     recipients: list[str] = field(default_factory=list)
 
 
 class SmartHost:
-    """The server: sessions, the pace that they share, and the file that they write to."""
+    """The state that all sessions of the smart host share: the throttle, the greylist and the ledger file."""
 
     def __init__(
         self,
@@ -120,7 +121,7 @@ class SmartHost:
     # -- the pace ------------------------------------------------------------------------------------------------------
 
     async def begin_turn(self) -> float:
-        """Wait for a worker, first come first served; the monotonic instant at which its turn ends."""
+        """Wait for a free worker, in order of arrival, and return the monotonic time at which its turn ends."""
         if self._pace is None:
             return 0.0
         now = time.monotonic()
@@ -148,7 +149,7 @@ class SmartHost:
     # -- sessions ------------------------------------------------------------------------------------------------------
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection."""
+        """Handle one client connection until it ends."""
         self._session_count += 1
         try:
             if self._session_count > SESSIONS_MAX:
@@ -164,24 +165,24 @@ class SmartHost:
                 await writer.wait_closed()
 
     def refuses(self, recipient: str) -> bool:
-        """True for a local part that was given by --refuse."""
+        """Return True if the recipient's local part was listed with --refuse."""
         return recipient.rpartition("@")[0] in self._refuse
 
     def defers(self, sender: str, recipient: str) -> bool:
-        """True for a local part that was given by --greylist, until it was first asked for long enough ago."""
+        """Return True if the recipient is greylisted and this sender first tried it less than `greylist_s` ago."""
         if recipient.rpartition("@")[0] not in self._greylist:
             return False
         now = time.monotonic()
         return now - self._first_seen.setdefault((sender, recipient), now) < self._greylist_s
 
     def record(self, transaction: Transaction, client: str, port: int, data: bytes) -> None:
-        """Append the message's line; on return the kernel has it, so that our own death does not lose it."""
+        """Append a message's line to the ledger file, unbuffered, so that it survives a kill of this process."""
         line = json.dumps(build_record(transaction, client, port, data, time.time()), separators=(",", ":"))
         os.write(self._file, line.encode() + b"\n")
 
 
 def build_record(transaction: Transaction, client: str, port: int, data: bytes, at: float) -> dict[str, object]:
-    """What the file says of a message. `received` holds its Received fields, newest first, unfolded."""
+    """Build the ledger entry for a message. `received` lists its Received headers, unfolded and newest first."""
     head, _, body = data.partition(b"\r\n\r\n")
     if data.startswith(b"\r\n"):
         head, body = b"", data[2:]
@@ -218,7 +219,7 @@ class SmartHostSession:
         self._transaction = Transaction()
 
     async def run(self) -> None:
-        """Until QUIT."""
+        """Greet the client and answer its commands until QUIT."""
         self._reply("220 smart-host.test ESMTP")
         while True:
             if self._wire.empty:
@@ -302,7 +303,7 @@ class SmartHostSession:
             self._host.end_turn(ends_at)
 
     def _reply(self, *lines: str) -> None:
-        """A reply line as it is, or an EHLO answer of several keywords."""
+        """Send one line as it is, or several lines as a multiline 250 reply."""
         if len(lines) > 1:
             lines = tuple(f"250{' ' if line is lines[-1] else '-'}{line}" for line in lines)
         self._writer.write("".join(f"{line}\r\n" for line in lines).encode())
@@ -334,15 +335,15 @@ async def run(arguments: argparse.Namespace) -> None:
 
 
 def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
-    """The command line."""
+    """Parse the smart host's command line."""
     parser = argparse.ArgumentParser(
         prog="smart_host", description="An SMTP server of limited rate that keeps a ledger."
     )
     parser.add_argument("--ledger", type=Path, required=True, help="file to append one JSON line per message to")
     parser.add_argument("--rate", type=float, default=0.0, help="messages per second; 0 = as fast as it can")
-    parser.add_argument("--workers", type=int, default=4, help="messages in work at once")
+    parser.add_argument("--workers", type=int, default=4, help="messages processed at once")
     parser.add_argument("--address", default="127.0.0.1", help="IP address to listen on")
-    parser.add_argument("--port", type=int, default=0, help="0 = any free one")
+    parser.add_argument("--port", type=int, default=0, help="port to listen on; 0 picks a free one")
     parser.add_argument("--ready-file", type=Path, help="written with the port once the server listens")
     parser.add_argument("--refuse", action="append", default=[], help="local part to answer 550 (repeatable)")
     text = f"local part to answer 451 for {GREYLIST_S:.0f} s (repeatable)"

@@ -1,8 +1,8 @@
-"""Clients that submit mail: smtplib in threads, so that no code of the relay takes part in saying what was accepted.
+"""Clients that submit mail with smtplib in threads, so that no relay code decides what counts as accepted.
 
-A message counts as accepted only when its 250 was read. If a relay refuses or dies the client goes to the next one, as
-mail programs do. If it dies between the final dot and its reply, the client cannot know the result: it records that,
-and sends the message again.
+A message counts as accepted only when its 250 has been read. If a relay refuses or dies, the client tries the next one.
+If the relay dies between the final dot and its reply, the client cannot know the result, so it records the doubt and
+sends the message again.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from smtp_edge.demo.smart_host import ID_HEADER
 
 REPLY_TIMEOUT_S = 20.0
 PAUSE_S = 0.1
-"""Pause after a full round of relays that all failed."""
+"""The pause after every relay has failed to accept a message, before the next round."""
 ROUNDS_MAX = 200
-"""Rounds over all relays before a client gives a message up (it then counts as never accepted)."""
+"""How many times a client tries all relays before it gives up on a message."""
 BURST_S = 0.5
-"""Lateness that the clients make up for; beyond it the offered rate drops instead."""
+"""How far the clients may fall behind their schedule and still catch up. Beyond that, the rate drops."""
 
 BuildMessage = Callable[[str], bytes]
 
 
 def build_message(message_id: str, size_bytes: int = 2000) -> bytes:
-    """A small text message, body reproducible from its id; CRLF line ends, one line that begins with a dot."""
+    """Build a text message whose body is determined by its id. One line begins with a dot, to test dot-stuffing."""
     rng = random.Random(message_id)
     words = "".join(rng.choices("abcdefghijklmnopqrstuvwxyz     ", k=max(1, size_bytes)))
     lines = [words[start : start + 70].strip() for start in range(0, len(words), 70)]
@@ -41,13 +41,13 @@ def build_message(message_id: str, size_bytes: int = 2000) -> bytes:
 
 
 def body_sha256(message: bytes) -> str:
-    """Digest of what follows the first empty line."""
+    """Return the SHA-256 of a message's body in hexadecimal."""
     return hashlib.sha256(message.partition(b"\r\n\r\n")[2]).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Totals at an instant."""
+    """The clients' running totals of submitted messages, accepted messages and lost replies."""
 
     submitted: int
     accepted: int
@@ -56,12 +56,12 @@ class Counts:
 
 @dataclass(slots=True)
 class Connections:
-    """One thread's open sessions, by relay."""
+    """The open SMTP sessions of one client thread, by relay name."""
 
     sessions: dict[str, smtplib.SMTP] = field(default_factory=dict)
 
     def get(self, relay: str, host: str, port: int) -> smtplib.SMTP:
-        """An open session, a new one if need be."""
+        """Return the open session with a relay, connecting first if there is none."""
         session = self.sessions.get(relay)
         if session is None:
             session = smtplib.SMTP(host, port, local_hostname="client.demo.test", timeout=REPLY_TIMEOUT_S)
@@ -70,19 +70,19 @@ class Connections:
         return session
 
     def drop(self, relay: str) -> None:
-        """Close without a word."""
+        """Close the session with a relay without sending QUIT."""
         session = self.sessions.pop(relay, None)
         if session is not None:
             session.close()
 
     def close(self) -> None:
-        """Close all."""
+        """Close all sessions without sending QUIT."""
         for relay in list(self.sessions):
             self.drop(relay)
 
 
 class Submitter:
-    """`thread_count` clients that together offer `rate_mps` messages per second to the relays, round-robin."""
+    """Runs `thread_count` clients that together submit `rate_mps` messages per second to the relays in turn."""
 
     def __init__(
         self,
@@ -113,35 +113,35 @@ class Submitter:
     # -- from outside --------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to submit."""
+        """Start the client threads."""
         self._next_at = time.monotonic()
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
-        """Submit nothing new, finish what was begun."""
+        """Stop submitting new messages, and wait for those in progress."""
         self._stop.set()
         self.join()
 
     def join(self, timeout_s: float | None = None) -> bool:
-        """Wait until all of `count_max` are done; False after `timeout_s`."""
+        """Wait until all client threads have finished. Return False if `timeout_s` passes first."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         for thread in self._threads:
             thread.join(None if deadline is None else max(0.0, deadline - time.monotonic()))
         return not any(thread.is_alive() for thread in self._threads)
 
     def set_rate(self, rate_mps: float) -> None:
-        """Change the offered rate."""
+        """Change the number of messages that are submitted per second."""
         with self._lock:
             self._rate_mps = rate_mps
 
     def counts(self) -> Counts:
-        """Totals so far."""
+        """Return the totals of submitted and accepted messages so far."""
         with self._lock:
             return Counts(len(self._submissions), self._accepted_count, self._doubt_count)
 
     def submissions(self) -> list[Submission]:
-        """A copy of all that was submitted so far."""
+        """Return the records of all messages submitted so far."""
         with self._lock:
             return list(self._submissions.values())
 
@@ -157,7 +157,7 @@ class Submitter:
         connections.close()
 
     def _next_number(self) -> int | None:
-        """Wait for this client's turn in the common schedule; None when all messages have been sent."""
+        """Wait until the next message is due and return its number, or None when the client should stop."""
         with self._lock:
             number = next(self._numbers)
             now = time.monotonic()
@@ -184,7 +184,7 @@ class Submitter:
                     self._doubt_count += 1
 
     def _offer(self, connections: Connections, relay: str, message: bytes) -> str:
-        """Offer a message to one relay: `accepted`, `refused` or `doubt`."""
+        """Submit a message to one relay. Return `accepted`, `refused`, or `doubt` if the final reply was lost."""
         host, port = self._relays[relay]
         dotted = False
         try:
@@ -210,7 +210,7 @@ class Submitter:
 
 
 def stuff(message: bytes) -> bytes:
-    """Mail data as it goes on the wire: dots stuffed, final dot line added (RFC 5321 section 4.5.2)."""
+    """Dot-stuff a message and append the final dot line (RFC 5321 section 4.5.2)."""
     stuffed = message.replace(b"\r\n.", b"\r\n..")
     if stuffed.startswith(b"."):
         stuffed = b"." + stuffed
@@ -218,5 +218,5 @@ def stuff(message: bytes) -> bytes:
 
 
 def unanswered(submissions: Sequence[Submission]) -> list[str]:
-    """Ids that no relay answered 250."""
+    """Return the ids of the messages that no relay answered with 250."""
     return [submission.message_id for submission in submissions if submission.accepted_at is None]
