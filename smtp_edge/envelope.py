@@ -1,10 +1,11 @@
-"""The envelope and mail data of a message, as values.
+"""Immutable values for the envelope, the mail data and the client of a message.
 
-Mail data is kept dot-stuffed (RFC 5321 section 4.5.2), without the terminating dot line: what arrives by DATA is sent
-on without a copy or a scan, and what arrives by BDAT is stuffed when it is received. It ends in CRLF and has no bare CR
-or LF, except for `BodyType.BINARY_MIME`, which may contain anything and end anywhere. Dots are stuffed at the beginning
-and after each CRLF, in binary data too, so that unstuffing restores the bytes that were sent. Small data is inline,
-large data is a spool file.
+Mail data is kept dot-stuffed (RFC 5321 section 4.5.2), without the terminating dot line. Data that arrives by DATA can
+therefore be relayed without copying or scanning it. Data that arrives by BDAT is stuffed when it is received. Dots are
+stuffed at the beginning and after each CRLF, in binary data too, so that unstuffing restores the original bytes.
+
+Mail data ends in CRLF and has no bare CR or LF, except for `BodyType.BINARY_MIME`, which may contain anything. Small
+data is kept in memory, and large data in a spool file.
 """
 
 from __future__ import annotations
@@ -21,21 +22,21 @@ from smtp_edge.reply import Reply
 
 
 class BodyType(enum.StrEnum):
-    """BODY parameter of MAIL (RFC 6152, RFC 3030)."""
+    """The values of the BODY parameter of MAIL (RFC 6152, RFC 3030)."""
 
     SEVEN_BIT = "7BIT"
     EIGHT_BIT_MIME = "8BITMIME"
     BINARY_MIME = "BINARYMIME"
-    """May contain NUL and bare CR or LF, so it is sent on by BDAT only. Dot-stuffed like other mail data."""
+    """The data may contain NUL and bare CR or LF, so it is relayed only by BDAT. It is stored dot-stuffed as usual."""
 
 
 SEVEN_BIT: Final = BodyType.SEVEN_BIT
 BINARY_MIME: Final = BodyType.BINARY_MIME
-"""As constants, for speed (see `router.decision.ACCEPTED`)."""
+"""These body types are also module constants, which are faster to look up than members of an enum."""
 
 
 class Notify(enum.Flag):
-    """NOTIFY parameter of RCPT (RFC 3461 section 4.1). The default, absent NOTIFY, is FAILURE | DELAY."""
+    """The NOTIFY parameter of RCPT (RFC 3461 section 4.1). Without the parameter, FAILURE | DELAY applies."""
 
     NEVER = 0
     SUCCESS = enum.auto()
@@ -46,18 +47,18 @@ class Notify(enum.Flag):
 
 
 NOTIFY_DEFAULT = Notify.FAILURE | Notify.DELAY
-"""A constant, because combining flags for each recipient is slow."""
+"""The flags of a recipient without a NOTIFY parameter. They are combined once, because combining is slow."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """A forward-path with its DSN parameters. `address` is the mailbox as received, without angle brackets."""
+    """An envelope recipient with its DSN parameters. `address` is as received, without angle brackets."""
 
     address: str
     orcpt: str = ""
     notify: Notify = NOTIFY_DEFAULT
     domain: str = field(init=False, repr=False, compare=False)
-    """Lower-case domain; empty for a bare local part (`postmaster`)."""
+    """The address's domain in lower case. It is empty for a bare local part such as `postmaster`."""
 
     def __post_init__(self) -> None:
         _, at, domain = self.address.rpartition("@")
@@ -66,14 +67,14 @@ class Recipient:
 
 @value
 class MailData:
-    """Dot-stuffed mail data; exactly one of `inline` and `path` is set."""
+    """The dot-stuffed content of a message, either in memory (`inline`) or in a spool file (`path`)."""
 
     size_bytes: int
-    """Length on the wire (dot-stuffed), without the terminating dot line."""
+    """The size of the dot-stuffed data, without the terminating dot line."""
     inline: bytes | None = None
     path: Path | None = None
     header: bytes = b""
-    """The header section with its blank line, at most `HEADER_KEPT_MAX` bytes; for DSNs and loop detection."""
+    """Up to `HEADER_KEPT_MAX` bytes of the header with its empty line, kept for bounces and loop detection."""
 
 
 HEADER_KEPT_MAX = 64 * 1024
@@ -81,7 +82,7 @@ HEADER_KEPT_MAX = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """MAIL and RCPT of one transaction. `sender` is the reverse-path, empty for the null reverse-path."""
+    """The addresses and parameters of MAIL and RCPT. `sender` is empty for the null reverse-path."""
 
     sender: str
     recipients: tuple[Recipient, ...]
@@ -89,25 +90,25 @@ class Envelope:
     smtputf8: bool = False
     envid: str = ""
     ret: str = ""
-    """RET parameter: `FULL`, `HDRS` or empty."""
+    """How much of the message a bounce returns (the RET parameter): `FULL`, `HDRS`, or empty if not stated."""
     requiretls: bool = False
-    """REQUIRETLS (RFC 8689): send only over verified TLS, to hops that support it."""
+    """True if the message may be sent only over verified TLS, to hops that support REQUIRETLS (RFC 8689)."""
     verp: bool = False
-    """VERP: each recipient gets its own reverse-path, made from `sender` by `own_sender`. Never sent to others."""
+    """True if each recipient gets its own reverse-path from `own_sender` (VERP). Remote servers never see this flag."""
     verp_key: str = ""
-    """Secret key; with it a VERP reverse-path contains a tag of the recipient instead of the address."""
+    """A secret key. If it is set, a VERP reverse-path contains a tag instead of the recipient's address."""
 
 
 LOCAL_PART_BYTES_MAX = 64
-"""RFC 5321 section 4.5.3.1.1."""
+"""The longest local part that every server must accept (RFC 5321 section 4.5.3.1.1)."""
 TAG_BYTES = 10
-"""Bytes of the MAC in a tag; 16 characters."""
+"""The number of bytes of the MAC that a VERP tag keeps. They encode to 16 characters."""
 
 
 def own_sender(sender: str, recipient: str, key: str = "") -> str:
-    """The reverse-path of one recipient (VERP): `local+user=domain@sender-domain`, or `local+TAG@...` with a key.
+    """Return the VERP reverse-path for one recipient: `local+user=domain@...`, or `local+TAG@...` with a key.
 
-    Returns `sender` if the local part would be too long or need quoting.
+    Return `sender` unchanged if the local part would be too long or need quoting.
     """
     local, _, domain = sender.rpartition("@")
     own = f"{local}+{verp_tag(key, recipient) if key else recipient.replace('@', '=')}"
@@ -117,36 +118,37 @@ def own_sender(sender: str, recipient: str, key: str = "") -> str:
 
 
 def verp_tag(key: str, recipient: str) -> str:
-    """A tag of 16 letters and digits for an address, in any case; only the holder of the key can compute it."""
+    """Return a tag of 16 letters and digits that identifies a recipient, ignoring case. Computing it needs `key`."""
     mac = hmac.digest(key.encode(), recipient.lower().encode("utf-8", "surrogateescape"), "sha256")
     return base64.b32encode(mac[:TAG_BYTES]).decode().lower()
 
 
 @value
 class Transfer:
-    """What peers send beside the envelope (`XSMTPMESH`): identity, trace and age of a message.
+    """The identity, trace and age of a message, which peers send with the envelope (`XSMTPMESH`).
 
-    `token` identifies one message to one set of recipients in the whole mesh. A relay that has stored it answers a
-    repeat with success and stores nothing, so a lost final reply never duplicates a message between peers.
+    `token` identifies one message to one set of recipients in the whole mesh. A relay that has already stored the
+    message answers a repeat with success and stores nothing, so a lost final reply never duplicates a message between
+    peers.
     """
 
     token: str
-    """`ORIGIN_NODE_ID/QUEUE_ID/COPY`, printable ASCII without space, `=` or `+`."""
+    """The transfer's identity, `ORIGIN_NODE_ID/QUEUE_ID/COPY`, in printable ASCII without space, `=` or `+`."""
     trace: tuple[str, ...] = ()
-    """Node ids visited, oldest first, the sender of this transfer last."""
+    """The ids of the nodes that the message has passed, in order. The last one is the sending peer."""
     age_s: int = 0
     """Seconds since the first relay accepted the message, so that its lifetime does not restart at each hop."""
     attempts: int = 0
-    """Attempts so far, so that the pauses between them continue to grow."""
+    """The number of delivery attempts so far, so that retry intervals keep growing on the next relay."""
     due_s: int = 0
-    """Seconds until the next attempt; 0 = now. Only a draining relay hands over mail that is not due."""
+    """Seconds until the next attempt, or 0 if it is due now. Only a draining relay hands over mail that is not due."""
     delay_notified: bool = False
-    """The sender has had a delay notice."""
+    """True if the sender has already been notified that the message is delayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forwarded:
-    """XFORWARD: the original client of a message that comes back from a filter. Empty = unknown."""
+    """The original client of a message, as a filter reports it with XFORWARD. Empty fields are unknown."""
 
     name: str = ""
     address: str = ""
@@ -154,12 +156,12 @@ class Forwarded:
     protocol: str = ""
     helo: str = ""
     ident: str = ""
-    """Queue id on that server."""
+    """The message's queue id on the server that sent XFORWARD."""
     source: str = ""
-    """LOCAL or REMOTE."""
+    """Whether the message was submitted locally or came from the network: `LOCAL` or `REMOTE`."""
 
     def __str__(self) -> str:
-        """The known parts as `helo name [address] ident source`, for the log and the Received field."""
+        """Format the known parts as `helo name [address] ident source`, for the log and the Received header."""
         address = f"[{self.address}]" if self.address else ""
         return " ".join(word for word in (self.helo, self.name, address, self.ident, self.source) if word)
 
@@ -174,19 +176,19 @@ class Client:
     address: str
     port: int = 0
     name: str = ""
-    """Host name, if a trusted proxy gave it (XCLIENT)."""
+    """The client's host name if a trusted proxy supplied it with XCLIENT, or else empty."""
     helo: str = ""
     protocol: str = "SMTP"
-    """`with` word of the Received field (RFC 3848): SMTP, ESMTP, ESMTPS, ESMTPSA, UTF8SMTP..."""
+    """The protocol named after `with` in the Received header (RFC 3848), such as SMTP, ESMTP or ESMTPSA."""
     user: str = ""
-    """Authenticated user, empty if none."""
+    """The name of the authenticated user, or empty if the client has not logged in."""
     peer_id: str = ""
-    """Node id of an authenticated peer, else empty."""
+    """The client's node id if it is an authenticated peer, or else empty."""
     listener: str = ""
     tls: str = ""
-    """Such as `TLSv1.3 TLS_AES_256_GCM_SHA384`; empty without TLS."""
+    """The TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`. Empty without TLS."""
     forwarded: Forwarded = NOT_FORWARDED
-    """The original client if this one is a filter; for the log and the Received field of the next message."""
+    """The original client that XFORWARD named, for the log and the Received header of the next message."""
     local_address: str = ""
     """IP address of this relay that the client connected to."""
     local_port: int = 0
@@ -194,19 +196,19 @@ class Client:
 
 @value
 class ReceivedMessage:
-    """A complete transaction that has not been stored: what a session passes to the acceptor."""
+    """A message that has been received completely but not stored yet. A session passes it to the acceptor."""
 
     client: Client
     envelope: Envelope
     data: MailData
     transfer: Transfer | None = None
     held: tuple[tuple[Recipient, str], ...] = ()
-    """Recipients whose mail sinks have put into quarantine, and why; it waits for an operator."""
+    """The recipients that sinks have quarantined, each with the reason. Their mail waits for an operator."""
     refused: tuple[tuple[Recipient, Reply], ...] = ()
-    """Recipients that are refused although the reply was 250; the sender gets a report."""
+    """The recipients that were refused although the client gets 250, each with the reply. They are bounced."""
     stranger: bool = False
-    """Its client may not relay, so the sender may be forged: refusals are answers to the client if possible."""
+    """True if the client may not relay. The sender may then be forged, so an SMTP refusal is preferred to a bounce."""
     completed: bool = False
-    """Date and Message-ID are added if they are missing."""
+    """True if Date and Message-ID headers are to be added when they are missing."""
     anonymous: bool = False
-    """The Received field does not name its client."""
+    """True if the Received header must not name the client."""

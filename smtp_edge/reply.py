@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 TEXT_MAX = 1000
-"""Most characters that are kept of a remote's reply."""
+"""Most characters that are kept of a remote server's reply."""
 CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]")
 """Control characters, line and paragraph separators, and marks that change the writing direction."""
 _STATUS = re.compile(r"^[245]\.\d{1,3}\.\d{1,3}$")
@@ -15,17 +15,17 @@ _STATUS = re.compile(r"^[245]\.\d{1,3}\.\d{1,3}$")
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A reply: code, optional enhanced status, text of one or more lines (separated by LF)."""
+    """An SMTP reply: its code, its text with LF between lines, and an optional enhanced status code."""
 
     code: int
     text: str
     status: str = ""
     positive: bool = field(init=False, repr=False, compare=False)
-    """2yz."""
+    """True if the reply reports success (2yz)."""
     line: str = field(init=False, repr=False, compare=False)
-    """The whole reply in one line, as `str()` gives it."""
+    """The whole reply on one line, as `str()` returns it."""
     wire: bytes = field(init=False, repr=False, compare=False)
-    """The reply as a server sends it."""
+    """The reply as the bytes that a server sends, with CRLF line ends."""
 
     def __post_init__(self) -> None:
         code, status, text = self.code, self.status, self.text
@@ -44,12 +44,12 @@ class Reply:
 
     @property
     def transient(self) -> bool:
-        """4yz."""
+        """True if the reply is a temporary failure (4yz), so that the command may be retried."""
         return 400 <= self.code < 500
 
     @property
     def permanent(self) -> bool:
-        """5yz."""
+        """True if the reply is a permanent failure (5yz)."""
         return self.code >= 500
 
     def __str__(self) -> str:
@@ -58,7 +58,7 @@ class Reply:
 
 @lru_cache(maxsize=256)
 def _build_start(code: int, status: str) -> str:
-    """Code and status as a line begins with them. ValueError if there can be no such reply."""
+    """Return the code and enhanced status that begin a reply line. Raises ValueError if either is invalid."""
     if not 200 <= code <= 599:
         raise ValueError(f"not an SMTP reply code: {code}")
     if status and (not _STATUS.match(status) or status[0] != str(code)[0]):
@@ -68,11 +68,11 @@ def _build_start(code: int, status: str) -> str:
 
 NO_SPACE = Reply(452, "insufficient system storage", "4.3.1")
 LOCAL_ERROR = Reply(451, "local error in processing", "4.3.0")
-"""Our own faults, as clients hear of them; which one it was stands in the log."""
+"""The generic reply that a client gets when this relay is at fault. The cause goes to the log."""
 
 
 class Goodbye(Exception):
-    """End the session after the reply."""
+    """Raised to make an SMTP session send `reply` and then close the connection."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(str(reply))
@@ -80,5 +80,5 @@ class Goodbye(Exception):
 
 
 def clean_text(text: str) -> str:
-    """A remote's text without control characters, bounded."""
+    """Replace control characters in a remote's text with `?`, and cut the text to `TEXT_MAX` characters."""
     return CONTROL_CHARACTERS.sub("?", text)[:TEXT_MAX]

@@ -1,9 +1,10 @@
-"""`smtpmesh web`: a live page about the whole cluster, served on loopback where the operator is.
+"""`smtpmesh web`: a live status page for the whole cluster, served on the operator's loopback interface.
 
-sample       asks the relays' admin services
-rates        counters of successive samples become messages a second
-events       what changed between two samples
-attention    what an operator should look at, most urgent first
-page_data    all of it as the JSON that the page shows
-server       HTTP: the page, its events, forecasts and orders
+sample       polls the relays' admin services
+rates        turns the counters of successive samples into messages per second
+events       describes what changed between two samples
+attention    lists the problems that an operator should look at
+page_data    combines the figures into the JSON that the page shows
+server       serves the page, its updates, forecasts and drain commands over HTTP
+run          starts and stops the server
 """

@@ -1,4 +1,4 @@
-"""What an operator should look at, most urgent first: a sentence, its reason, and the command that helps. Pure."""
+"""Finds the problems that an operator should look at, each with a title, an explanation and a helpful command."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def find_issues(page: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """`severity`: `bad` if mail suffers now, else `warn`."""
+    """Return the problems in the page's data, worst first. `severity` is `bad` if mail suffers now, or else `warn`."""
     issues = [*_find_down(page), *_find_full(page), *_find_slow(page), *_find_gone(page), *_find_refused(page)]
     return sorted(issues, key=lambda issue: issue["severity"] != "bad")
 
@@ -30,8 +30,8 @@ def _find_down(page: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
                 )
                 yield _issue("bad", f"{name} is down, and nothing replaces it", text, "smtpmesh routes")
         elif host["down_for"] and len(host["down_for"]) < present:
-            text = f"Not from {_join(host['down_for'])}; their mail goes through other relays."
-            yield _issue("warn", f"{name} is not reached from everywhere", text, "smtpmesh links")
+            text = f"It cannot be reached from {_join(host['down_for'])}; their mail goes through other relays."
+            yield _issue("warn", f"{name} is unreachable from some relays", text, "smtpmesh links")
 
 
 def _find_full(page: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

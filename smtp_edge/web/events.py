@@ -1,4 +1,4 @@
-"""What changed between two pages, in words. Pure."""
+"""Describes what changed between two successive versions of the page's data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ RELAY_WORDS = {
 
 
 def find_events(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Each with the time of `after`, what it is about, a sentence's rest, and how bad it is: good, info, bad."""
+    """Return an event for each relay or exit whose state differs between `before` and `after`.
+
+    An event has a time, a name, a text that follows the name ("is down"), and a kind: `good`, `info` or `bad`.
+    """
     return [
         {"at": after["at"], "name": name, "text": text, "kind": kind}
         for name, text, kind in (*_compare_relays(before, after), *_compare_exits(before, after))

@@ -1,6 +1,6 @@
-"""What the page shows, as one JSON object, from a sample and the rates. Pure.
+"""Builds the JSON object that the page shows, from a sample and the rates. This module does no I/O.
 
-The page draws; whatever has to be computed is computed here, where tests and `--json` can see it.
+The page's script only draws. Every figure is computed here, where tests can check it.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ GONE = ("unreachable", "left", "revoked")
 HOST, PEER = "host:", "peer:"
 MX = "mx:"
 _HOP_KIND = re.compile(r"\b(?:host|mx):(?=\S)")
-"""People read the name alone."""
+"""Matches the prefix of a hop id, which is removed from texts so that only the name is shown."""
 MX_NAME = "MX hosts"
-"""Direct deliveries together: there are as many hosts as domains."""
+"""The name under which all direct deliveries are shown together, because there are too many MX hosts to list."""
 DESTINATIONS_MAX = 12
 
 
 def build_page(sample: Sample, rates: Mapping[Key, float]) -> dict[str, Any]:
-    """`history` and `events` are added by the server, which remembers."""
+    """Build the page's data from one sample. The server adds `history` and `events`, which need earlier samples."""
     names = {node.node_id: node.name for node in sample.nodes}
     down = {(link.origin_name, _name_hop(link.hop, names)) for link in sample.links if link.state == "down"}
     flows = [flow for flow in _build_flows(rates, names) if (flow["from"], flow["to"]) not in down]
@@ -50,7 +50,7 @@ def build_page(sample: Sample, rates: Mapping[Key, float]) -> dict[str, Any]:
 
 
 def split_numbers(name: str) -> list[tuple[int, str]]:
-    """A key that sorts mx2 before mx10."""
+    """Return a natural sort key for a name, so that mx2 comes before mx10."""
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)]
 
 
@@ -59,7 +59,7 @@ def _order_node(node: Any) -> tuple[str, list[tuple[int, str]]]:
 
 
 def _build_flows(rates: Mapping[Key, float], names: Mapping[str, str]) -> list[dict[str, Any]]:
-    """Accepted mail from each relay to each next hop, as a mean of the last seconds."""
+    """Return the recent rate of accepted mail from each relay to each next hop, by class."""
     found: Counter[tuple[str, str, str]] = Counter()
     for (relay, class_id, hop, outcome), mps in rates.items():
         if outcome == "accepted":
@@ -104,7 +104,7 @@ def _build_relay(node: Any, sample: Sample) -> dict[str, Any]:
 
 
 def _build_exits(sample: Sample, flows: Sequence[Mapping[str, Any]], present: set[str]) -> list[dict[str, Any]]:
-    """Smart hosts, and all MX hosts as one."""
+    """Return the page's entry for each smart host, and one entry for all MX hosts together."""
     links: dict[str, list[Any]] = defaultdict(list)
     for link in sample.links:
         if link.origin_name in present and link.hop.startswith(HOST):
@@ -143,7 +143,7 @@ def _build_exit(
 
 
 def _order_classes(sample: Sample, flows: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Busiest first, so that colours stay where most of the mail is."""
+    """Return the class ids with `default` first and the rest by name, so that each class keeps its colour."""
     load = Counter[str]()
     for node in sample.nodes:
         for backlog in node.backlogs:
@@ -154,7 +154,7 @@ def _order_classes(sample: Sample, flows: Sequence[Mapping[str, Any]]) -> list[s
 
 
 def _build_waiting(sample: Sample) -> dict[str, Any]:
-    """Waiting mail by destination domain and age, with the most common reason among the oldest deliveries."""
+    """Count the waiting mail by domain and age, with the most common reason among the oldest deliveries."""
     counts: dict[str, list[int]] = {}
     bounds: list[float] = []
     relays: dict[str, Counter[str]] = defaultdict(Counter)

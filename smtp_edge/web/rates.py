@@ -1,4 +1,4 @@
-"""Counters of successive samples become messages a second. Pure."""
+"""Turns the counters of successive samples into rates in messages per second."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from collections import deque
 from collections.abc import Mapping
 
 Key = tuple[str, str, str, str]
-"""Relay, class, hop id, outcome."""
+"""What a counter counts: a relay's name, a class id, a hop id and an outcome."""
 WINDOW_S = 10.0
-"""Rates are means of this time."""
+"""The time over which rates are averaged."""
 
 
 class Rates:
-    """Give it each sample once; ask for the rates between."""
+    """Computes moving averages from cumulative counters. Call `record` once for each sample."""
 
     def __init__(self) -> None:
         self._steps: deque[tuple[float, float, Mapping[Key, int]]] = deque()
-        """End and length of each step, and what was counted in it."""
+        """For each interval between two samples: its end, its length, and how much each counter grew."""
         self._last: dict[str, tuple[float, Mapping[Key, int]]] = {}
-        """Of each relay."""
+        """For each relay, the time and counters of its latest sample."""
 
     def record(self, at: float, counts: Mapping[str, Mapping[Key, int]]) -> None:
-        """`counts`: of each relay that answered, since its start."""
+        """Add a sample taken at `at`. `counts` has the counters since start-up of each relay that answered."""
         grown: dict[Key, int] = {}
         length_s = 0.0
         for relay, now in counts.items():
@@ -38,7 +38,7 @@ class Rates:
             self._steps.popleft()
 
     def read(self) -> dict[Key, float]:
-        """Messages a second of all that moved lately."""
+        """Return the rate in messages per second of each counter that grew within the last `WINDOW_S`."""
         total_s = sum(length_s for _, length_s, _ in self._steps)
         counts: dict[Key, int] = {}
         for _, _, grown in self._steps:

@@ -1,4 +1,4 @@
-"""Runs the page's server until it is cancelled, and says where it is."""
+"""Runs the HTTP server of the live page until it is interrupted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ADDRESS = "127.0.0.1"
 
 
 class WebError(Exception):
-    """The page cannot be served; `str()` says why."""
+    """The page cannot be served. The exception's text gives the reason."""
 
 
 def serve_page(
@@ -26,7 +26,7 @@ def serve_page(
     port: int,
     on_ready: Callable[[str], None],
 ) -> None:
-    """Until Ctrl-C. `on_ready` gets the address, with its token."""
+    """Serve the page until Ctrl-C. `on_ready` is called with its URL, including the token. Raises WebError."""
     asyncio.run(_serve(endpoints, files, port, on_ready))
 
 

@@ -1,4 +1,4 @@
-"""Asks the relays of a cluster, all at once, how they are. Blocking calls run in threads."""
+"""Polls all relays of a cluster for their state, concurrently. The blocking admin calls run in threads."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from smtp_edge.admin.client import AdminClient, CallError, ClusterFiles, Unreach
 
 Answer = TypeVar("Answer")
 RELAYS_MAX = 64
-"""Relays that are asked themselves; of others the page shows what gossip says."""
+"""Most relays that are polled directly. For any others the page shows what gossip reports."""
 CALL_S = 3.0
 SHAPE_ROWS = 12
 DELIVERIES_MAX = 50
-"""Oldest deliveries of each relay, for their reasons."""
+"""How many of each relay's oldest deliveries are fetched to show why mail waits."""
 
 
 @dataclass(frozen=True, slots=True)
 class RelayAnswers:
-    """What one relay said about itself."""
+    """One relay's answers to GetStatus, GetShape and GetQueue."""
 
     status: Any
     shape: Any
@@ -30,29 +30,32 @@ class RelayAnswers:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The cluster at one instant."""
+    """The state of the cluster at one moment."""
 
     at: float
-    """Unix seconds."""
+    """The time of the sample in Unix seconds."""
     seen_by: str
-    """The relay whose view of nodes and links this is."""
+    """The name of the relay that supplied `nodes` and `links`."""
     nodes: Sequence[Any]
     links: Sequence[Any]
     relays: Mapping[str, RelayAnswers] = field(default_factory=dict)
-    """By name; those that answered."""
+    """The answers of the relays that responded, by name."""
 
 
 class Sampler:
-    """Keeps a channel to each relay. `endpoints`: address and certificates of those to begin with."""
+    """Polls the relays, keeping a gRPC channel to each.
+
+    `endpoints` gives the addresses and certificates of the first relays. `files` is used to reach those found later.
+    """
 
     def __init__(self, endpoints: Sequence[tuple[str, ClusterFiles | None]], files: ClusterFiles | None) -> None:
         self._endpoints, self._files = dict(endpoints), files
         self._clients: dict[str, AdminClient] = {}
         self._names: dict[str, str] = {}
-        """Relay -> address, of those that have answered."""
+        """The admin address of each relay that has answered, by name."""
 
     async def read(self) -> Sample:
-        """UnreachableError if no relay answers."""
+        """Poll all known relays and return a sample. Raises UnreachableError if none answers."""
         asked = await asyncio.gather(*(self._ask(address) for address in self._endpoints), return_exceptions=True)
         relays = {answers.status.name: answers for answers in asked if isinstance(answers, RelayAnswers)}
         for address, answers in zip(list(self._endpoints), asked, strict=True):
@@ -71,14 +74,14 @@ class Sampler:
         raise UnreachableError(failures[0] if failures else "there is no relay to ask")
 
     async def call(self, relay: str, method: str, request: dict[str, Any]) -> Any:
-        """Ask one relay by its name. UnreachableError, CallError."""
+        """Make an admin call to the relay with this name. Raises UnreachableError or CallError."""
         if relay not in self._names:
             raise UnreachableError(f"{relay} cannot be asked from here: its admin.listen is not a network address")
         return await self._run(self._names[relay], lambda client: client.call(method, request, timeout_s=CALL_S))
 
     @property
     def reachable(self) -> Sequence[str]:
-        """Names of relays that have answered."""
+        """The names of the relays that have answered at least once."""
         return list(self._names)
 
     def close(self) -> None:
@@ -87,7 +90,7 @@ class Sampler:
             client.__exit__()
 
     def _learn(self, nodes: Sequence[Any]) -> None:
-        """Relays whose admin service is on the network are asked as well from now on."""
+        """Add the nodes that have a network admin address to the relays that are polled."""
         if self._files is None:
             return
         for node in nodes:

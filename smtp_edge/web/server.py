@@ -34,7 +34,7 @@ log = structlog.get_logger()
 
 SAMPLE_S = 2.0
 HISTORY_MAX = 450
-"""Samples in the charts: 15 minutes."""
+"""The number of samples that the charts show, which is 15 minutes."""
 EVENTS_MAX = 50
 COOKIE = "smtpmesh"
 FILES = {"/page.css": "text/css", "/page.js": "text/javascript"}
@@ -54,7 +54,7 @@ ORDERS = {
 
 
 class LivePage:
-    """Samples the cluster while it runs, and tells every open page."""
+    """Polls the cluster regularly, keeps the page's data, and notifies every open browser page."""
 
     def __init__(self, sampler: Sampler) -> None:
         self._sampler = sampler
@@ -65,7 +65,7 @@ class LivePage:
         self.page: dict[str, Any] = {"error": "the relays are being asked"}
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Take a sample every `SAMPLE_S` and update the page's data, until cancelled."""
         while True:
             try:
                 self._take(await self._sampler.read())
@@ -76,12 +76,12 @@ class LivePage:
             await asyncio.sleep(SAMPLE_S)
 
     async def wait(self) -> None:
-        """Until the next sample."""
+        """Wait until the page's data has been updated again."""
         async with self._changed:
             await self._changed.wait()
 
     async def forecast(self, down: str) -> list[dict[str, Any]]:
-        """For each class with mail: each exit's messages a second now and without `down`, and the mail left waiting."""
+        """Predict, for each class with mail, the rates of its exits and its backlog growth if `down` failed."""
         loads: dict[str, float] = {}
         for flow in self.page.get("flows", ()):
             if flow["to"] in {host["name"] for host in self.page["exits"]}:
@@ -94,7 +94,7 @@ class LivePage:
         return found
 
     async def order(self, order: str, kind: str, name: str) -> None:
-        """Give an order to a relay, or about a smart host to every relay. UnreachableError, CallError."""
+        """Drain or undrain a relay, or a smart host on every relay. Raises UnreachableError or CallError."""
         method = ORDERS[kind, order]
         relays = [name] if kind == "relay" else self._sampler.reachable
         for relay in relays:
@@ -129,7 +129,7 @@ def _convert_forecast(forecast: Any) -> dict[str, Any]:
 
 
 def build_application(live: LivePage, token: str) -> web.Application:
-    """The routes, behind the checks of host and token."""
+    """Build the aiohttp application. Every request must name a loopback host and carry `token`."""
 
     @web.middleware
     async def guard(
@@ -191,7 +191,7 @@ def build_application(live: LivePage, token: str) -> web.Application:
 
 
 async def _answer(call: Awaitable[Any]) -> web.Response:
-    """Its result as JSON; the relay's own sentence if it refuses."""
+    """Await an admin call and return a JSON response with its result, or with the error's text."""
     try:
         return web.json_response({"result": await call}, headers=HEADERS)
     except (UnreachableError, CallError) as error:
