@@ -47,6 +47,7 @@ uvloop.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("work", "code", "culprit"),
     [

@@ -38,7 +38,7 @@ def build_pair(**arguments: object) -> Mesh:
     return mesh
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[1:])])
 def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
     experiment = plan_experiment(seed)
     trial = experiment.run()
@@ -46,6 +46,7 @@ def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
     assert trial.accepted > 0
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_run_in_another_process() -> None:
     first, second = (
         subprocess.run(
@@ -79,6 +80,7 @@ def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monk
     assert raised.value.__notes__[0].startswith("seed 5, with these faults:\n   1 ")
 
 
+@pytest.mark.slow
 def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.queue.sql.claim.void_claims", lambda connection, *_: forget_all(connection))
     experiment = Experiment(lambda: build_pair(seed=2), 4, 8, kinds=["kill", "clock_step"])
