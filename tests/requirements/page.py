@@ -14,9 +14,9 @@ HEAD = """\
 
 What the mail RFCs require of a relay, and the tests that show that smtpmesh complies or the reason why it deviates.
 
-The tables list every MUST and SHOULD for a relay in short words of our own; the text of the RFC is what counts. In the
-column *who*, a *server* accepts mail, a *client* sends it on, and a *relay* keeps and reports it. Requirements for mail
-stores, mail programs and gateways are left out.
+The tables list every MUST and SHOULD for a relay in brief, in our own words; the RFC itself is authoritative. In the
+column *who*, a *server* accepts mail, a *client* sends it on, and a *relay* queues and bounces it. Requirements for
+mail stores, mail programs and gateways are left out.
 
 `python3 deploy/run.py requirements` writes this page from the lists in `tests/requirements` and from the tests, which
 name the requirements that they show.
