@@ -34,7 +34,7 @@ def sign_as(node: NodeId, message: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class StubMember:
-    """Satisfies `gossip.protocol.database.Verifier`."""
+    """Satisfies `gossip.protocol.database.RecordVerifier`."""
 
     node_id: NodeId
     certificate_der: bytes
