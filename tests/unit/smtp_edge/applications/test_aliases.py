@@ -107,7 +107,7 @@ def test_settings_that_mean_nothing_are_named(tmp_path: Path) -> None:
     path = write(tmp_path, "a@a.test: b@b.test\n")
     for settings, words in (
         ({"domains": "a.test"}, "domains must be a list"),
-        ({"plus": "ab"}, "plus is one character"),
+        ({"plus": "ab"}, "plus must be one character"),
     ):
         with pytest.raises(ValueError, match=words):
             Aliases(path, **settings)  # type: ignore[arg-type]
