@@ -21,7 +21,7 @@ from smtp_edge.envelope import Transfer
 
 KEYWORD, STATE = "XSMTPMESH", "STATE"
 TRACE_MAX = 100
-"""Relays in a trace; the router stops passing a message on long before."""
+"""Most relays in a trace. The router stops passing a message on long before this limit."""
 TOKEN_MAX = 200
 NUMBER_MAX = 999_999_999
 BACKLOGS_MAX = 16
@@ -39,7 +39,7 @@ _ITEM = re.compile(r"([^=\s]{1,260})=(\d{1,12})")
 
 
 class TransferFault(ValueError):
-    """A peer's parameters make no sense."""
+    """A peer has sent malformed parameters for a transfer."""
 
 
 def mark_token(transfer: Transfer) -> str:
@@ -58,7 +58,7 @@ def unmark_token(token: str) -> str:
 
 
 def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
-    """Parameters of MAIL, in order. `features`: what stands behind the keyword in the peer's EHLO reply."""
+    """Build the parameters of MAIL for a transfer. `features` is the text after XSMTPMESH in the peer's EHLO reply."""
     words = [f"XTOKEN={mark_token(transfer)}"]
     if transfer.trace:
         words.append(f"XTRACE={','.join(transfer.trace)}")
@@ -71,7 +71,10 @@ def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
 
 
 def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
-    """Take the parameters of a transfer out of `parameters`; None without XTOKEN. TransferFault for nonsense."""
+    """Remove the parameters of a transfer from `parameters` and return the transfer, or None without XTOKEN.
+
+    Raises TransferFault if a value is malformed.
+    """
     token = parameters.pop("XTOKEN", None)
     trace = parameters.pop("XTRACE", None) or ""
     age = _pop_number(parameters, "XAGE")
@@ -98,13 +101,13 @@ def _pop_number(parameters: dict[str, str | None], name: str) -> int:
 
 
 def parse_backlogs(text: str) -> Mapping[str, int]:
-    """Class -> stored messages, from the text of a final reply; empty if there is none."""
+    """Return the number of stored messages in each class, as the text of a peer's final reply states them."""
     found = _BACKLOG.search(text)
     return _parse_items(found[1]) if found is not None else NOTHING
 
 
 @lru_cache(maxsize=64)
 def _parse_items(text: str) -> Mapping[str, int]:
-    """The same words, reply after reply."""
+    """Parse the `CLASS=COUNT` words of a reply. The result is cached, because a peer repeats them in each reply."""
     items = [_ITEM.fullmatch(word) for word in text.split()[:BACKLOGS_MAX]]
     return MappingProxyType({item[1]: int(item[2]) for item in items if item is not None})
