@@ -68,6 +68,8 @@ def test_mail_waits_for_a_slot_without_asking_the_route_sinks(monkeypatch):
 
 
 @pytest.mark.rfc("5321 4.5.3.2b")
+@pytest.mark.slow
+@pytest.mark.usefixtures("steady_monotonic")
 async def test_a_host_that_thinks_long_after_the_final_dot_gets_one_copy(tmp_path: Path) -> None:
     """The configured times, ten minutes for this reply, are a hundred times those of the test."""
     assert (PATIENT.attempt_timeout_s, PATIENT.final_timeout_s) == (300, 600)
