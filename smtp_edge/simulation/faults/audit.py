@@ -113,8 +113,12 @@ class Audit:
                 self._suspects[parcel] = self._unwanted.get(parcel, "it had arrived before")
 
     def record_refusals(self, client: str, hop: Hop, job: DeliveryJob, result: AttemptResult) -> None:
-        """Record the negative replies of a host."""
+        """Record the negative replies of a next hop."""
         if hop.kind is HopKind.PEER:
+            peer = self._find_relay(hop.name)
+            defers = peer.configuration.queue.copies_missing == "defer"
+            if result.after_dot and defers and not peer.can_record:
+                self._in_flight.update(read_parcels(job.envelope, job.data))  # a peer keeps what it could not copy
             return
         parcels = read_parcels(job.envelope, job.data)
         replies = result.replies if result.replies and not is_report(job.envelope) else [result.reply] * len(parcels)
