@@ -46,7 +46,7 @@ CONFIRM_S = 3.0
 ASK_MIN_S = 2 * CONFIRM_S
 """A returning owner waits at least this long for its keeper, which may need `CONFIRM_S` before it answers."""
 SURVEY_S = 2.0
-"""How long after a start the relays that are away are awaited, to ask them whether they have copies."""
+"""After its start, a relay asks all others whether they have copies of its mail. It waits this long for absent ones."""
 OPEN_S = 60.0
 """How long a keeper may take to begin a session. It first finishes a takeover that is in progress."""
 CHECK_S = 2.0
@@ -69,10 +69,11 @@ class CopySource(Protocol):
 
 
 class Feed:
-    """Implements `CopyFeed`. With `queue.copies = 1` it only asks and releases the former keepers.
+    """Sends the changes of this relay's queue to the relay that keeps its copies. Implements `CopyFeed`.
 
-    `on_taken` gives up messages that the named relay has taken over, given their adoptions there. `on_sure` is called
-    when mail may be sent again.
+    With `queue.copies = 1` it only asks the former keepers what they have taken over, and has them discard their
+    copies. `on_taken` is called with the messages that a keeper has taken over (queue id -> number of adoptions) and
+    the keeper's name, and must give them up. `on_sure` is called when mail may be sent again.
     """
 
     def __init__(
@@ -109,7 +110,7 @@ class Feed:
     # -- for the store -------------------------------------------------------------------------------------------------
 
     def begin(self, lineage: Sequence[Mark]) -> None:
-        """Take note of the lineage of the queue, which has just been opened."""
+        """Store the list of the queue's starts, from which a keeper can tell whether the queue is a restored backup."""
         self._lineage = list(lineage)
 
     def add(self, changes: QueueChanges) -> None:
@@ -139,18 +140,19 @@ class Feed:
         return self._owner.alone and self.defers
 
     def may_send(self) -> bool:
-        """Return False while a keeper may have taken over, or is too far behind."""
+        """Return False while a keeper may have taken over this relay's mail, or lags too far behind the queue."""
         return self._owner.may_send(self._now())
 
     @property
     def asks(self) -> bool:
-        """True while another relay may have taken over."""
+        """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
         return self._owner.is_unsure(self._now())
 
     async def confirm(self) -> bool:
-        """Return True if no relay would deliver from copies that lack the changes so far. Waits `CONFIRM_S` at most.
+        """Wait until the keeper has all changes so far, but for `CONFIRM_S` at most.
 
-        If the only other relay has been missing for a while, it will not deliver its old copies unless it acts alone.
+        Return True if no relay could deliver from outdated copies. That also holds in a cluster of two whose other
+        relay has been missing for a while: it takes nothing over unless `copies_takeover` is `alone`.
         """
         if self._owner.alone or not self.wanted:
             standing = self._cluster.standing()
@@ -211,7 +213,7 @@ class Feed:
     # -- the tasks, each of which runs until it is cancelled -----------------------------------------------------------
 
     async def judge(self) -> None:
-        """Decide several times a second whether the stored mail is certainly still this relay's."""
+        """Check several times a second whether another relay could have taken over the mail. Runs until cancelled."""
         sure = False
         while True:
             now, owner = self._now(), self._owner
@@ -228,7 +230,7 @@ class Feed:
             await asyncio.sleep(TICK_S)
 
     async def ask_former(self) -> None:
-        """Ask the relays that may have taken over, and are not the keeper now."""
+        """Ask the former keepers whether they have taken over any of this relay's mail."""
         await self._survey()
         while True:
             owner = self._owner
@@ -243,7 +245,7 @@ class Feed:
             await asyncio.sleep(TICK_S)
 
     async def serve(self) -> None:
-        """Hold one session after the other."""
+        """Choose a keeper and send it the changes, and choose again whenever the session ends. Runs until cancelled."""
         while True:
             node = self._serving = self._choose()
             if node is not None:
@@ -256,7 +258,7 @@ class Feed:
             await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
 
     async def _survey(self) -> None:
-        """Ask all relays after a start whether they have copies: the record may come from a backup."""
+        """Ask all relays after a start whether they have copies: a restored list of keepers may be incomplete."""
         asked, question = set(self._owner.keepers), pb.Question(owner=self._cluster.node_id, queue=self.record.queue)
         while self._owner.surveying:
             standing = self._cluster.standing()
@@ -307,7 +309,7 @@ class Feed:
             self._owner.keepers.remove(node)
 
     async def _open(self, node: NodeId, connection: Connection) -> Stream:
-        """Begin a session, and give up what the keeper has taken over."""
+        """Begin a session with a keeper, and give up the messages that the keeper has taken over."""
         asked_at = self._now()
         session = self.record.session = self.record.session + 1
         await self._save()
@@ -329,7 +331,7 @@ class Feed:
         return stream
 
     async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
-        """Await a call for as long as gossip hears the relay, but for `OPEN_S` at most."""
+        """Await a call to a relay. Raises ConnectionError if gossip loses the relay, or after `OPEN_S`."""
         task, deadline = asyncio.create_task(call), self._now() + OPEN_S
         try:
             while not (await asyncio.wait({task}, timeout=TICK_S))[0]:

@@ -50,7 +50,7 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 LOOK_S = 0.5
-"""The time between two looks at the owners."""
+"""The time between two checks whether the owners of the copies are alive."""
 PAUSE_MAX_S = 10.0
 """The pause between questions to other relays grows up to this bound while the answers change nothing."""
 QUIET_S = 30.0
@@ -58,7 +58,7 @@ QUIET_S = 30.0
 IDS_MAX = 50_000
 """The most queue ids in one receipt."""
 RETIRED_COUNT_MAX = 64
-"""The most files without copies that are kept. Beyond it, one is deleted at each look."""
+"""The most files that are kept although they hold no copies any more. Beyond this, each check deletes one."""
 
 _QUEUE = re.compile(r"[0-9a-f]{32}")
 _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
@@ -81,7 +81,7 @@ class Heir(Protocol):
         """Add messages to the queue. `received` has the transfers of them that other relays have accepted."""
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
-        """Return those of the messages that the queue has, or has had, with at least so many adoptions."""
+        """Return the messages that the queue has or had with at least the given number of adoptions (takeovers)."""
 
     async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
         """Return the queue ids of those transfers that this relay has accepted."""
@@ -112,7 +112,8 @@ class _Shelf:
         self.openings = 0
         """Counts sessions. A verdict is void if a session began while the other relays were being asked."""
         self.current = False
-        """See `Orphans.current`."""
+        """True if the copies were complete and this keeper has been in touch since, so the owner has no newer keeper.
+        """
         self.pause_s = self.ask_at = 0.0
         """The last pause between two questions about the owner, and the time of the next question."""
 
@@ -282,7 +283,7 @@ class Keeper:
             await asyncio.sleep(LOOK_S)
 
     def _note_presence(self, heard: set[NodeId]) -> None:
-        """Ask again without delay, because relays have come or gone."""
+        """Cancel the pauses between questions about the owners, because relays have come or gone."""
         for owner in self._dead & heard:
             self._dead.discard(owner)
             self.taken.pop(self._cluster.name_of(owner), None)
@@ -340,7 +341,7 @@ class Keeper:
         return Verdict.KEEP if answer is None or answer.kept_by_you or question.unreported else Verdict.DROP
 
     async def _judge_orphans(self, shelf: _Shelf, *, abandoned: bool) -> Verdict:
-        """Ask the third relays about copies whose owner is dead or has lost the mail."""
+        """Ask the other relays, and decide whether to take over copies whose owner is dead or has lost the mail."""
         state = shelf.kept.state
         if state.phase is not KeeperState.KEEPING:
             return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
@@ -505,7 +506,7 @@ def _build_question(kept: KeptQueue) -> pb.Question:
 
 
 def _count_adoptions(messages: Sequence[KeptMessage]) -> dict[str, int]:
-    """Return the number of adoptions that each message has once it is taken over."""
+    """Return for each queue id how often the message will have been taken over or imported, including this takeover."""
     return {item.queue_id: count_adoptions(item.message) + 1 for item in messages}
 
 

@@ -51,7 +51,7 @@ SUFFIX, DAMAGED_SUFFIX = ".copies", ".damaged"
 STEP_COUNT, STEP_BYTES = 250, 8 * 1024 * 1024
 """A step of a takeover ends after this many messages, or this much mail data."""
 BRANCHES_MAX = 4
-"""How many whole copies are remembered that do not descend from each other. Each restored backup can add one."""
+"""Most entries of `KeptState.wholes`. Each restored backup of the owner can start a new history, and so add one."""
 
 _FACTS = ("mark", "wholes", "members", "held")
 _CONTENT = ("piece", "delivery", "history")
@@ -70,7 +70,7 @@ class KeptState:
     mark: Mark | None = None
     """How far the owner's queue had come with the latest group; None if its release sends no marks."""
     wholes: tuple[tuple[int, tuple[Mark, ...]], ...] = ()
-    """The session and lineage of the latest whole copy, and of those that a restored backup has left behind."""
+    """The session and lineage of the latest complete copy, and of those from before the owner restored a backup."""
     members: tuple[NodeId, ...] = ()
     """The other relays at the time of the last session, sorted, less those that an operator has forgotten."""
     held: bool = False
@@ -290,9 +290,10 @@ class KeptQueue:
         return found
 
     def find_newer(self, sessions: Mapping[str, int], mark: Mark | None) -> list[str]:
-        """Return the messages about which this file knows more than another keeper does.
+        """Return the ids of the messages for which this file is more recent than another keeper's copies.
 
-        `sessions` says when the other keeper got each copy, and `mark` how far the queue had come by then.
+        `sessions` maps each queue id to the session in which the other keeper got its copy. `mark` is the last point in
+        the history of the owner's queue that the other keeper has seen.
         """
         if self._connection.in_transaction:  # the other keeper must not rely on a group that may never be complete
             self.end_session()

@@ -22,7 +22,10 @@ SILENT_S = 5.0
 AVOID_S = 30.0
 """After a failure of a keeper, other relays are preferred for this long."""
 ENDS_MAX = 16
-"""The most ended messages that the keeper may not know of. It would send them again, so the owner stops sending."""
+"""The owner stops sending when this many messages have ended without the keeper's confirmation.
+
+After a takeover, the keeper would deliver these messages a second time.
+"""
 FRESH_S = 0.5
 """`ENDS_MAX` does not apply for this long after a confirmation, so that it does not limit the rate."""
 
@@ -38,7 +41,11 @@ class Group:
 
 
 class Owner:
-    """`keepers` are the relays that may have copies, newest first. One that is away is awaited for `hold_s`."""
+    """The state of a relay whose mail is copied to a keeper.
+
+    `keepers` are the relays that may have copies, newest first. The owner waits up to `hold_s` for an absent keeper to
+    say what it has taken over.
+    """
 
     def __init__(self, keepers: Sequence[NodeId], hold_s: float, now: float) -> None:
         self.keepers, self._hold_s = list(keepers), hold_s
@@ -48,7 +55,10 @@ class Owner:
         self.groups: deque[Group] = deque()
         """The groups that are not confirmed, in order."""
         self.surveying = False
-        """True until the other relays have said whether they have copies. A restored record names too few keepers."""
+        """True after a start, until the other relays have said whether they have copies.
+
+        They are asked because a list of keepers that was restored from a backup may be incomplete.
+        """
         self.unasked = dict.fromkeys(keepers, math.inf)
         """The keepers that may have taken over, each with the time until which its answer is awaited."""
         self._suspected = set[NodeId]()
@@ -60,7 +70,7 @@ class Owner:
 
     @property
     def alone(self) -> bool:
-        """True if nobody waits for a copy any more."""
+        """True if no keeper was found in time, so that clients no longer wait for a second copy."""
         return self.state is OwnerState.ALONE
 
     @property
@@ -94,7 +104,10 @@ class Owner:
         self._release_former()
 
     def suspect(self, node: NodeId) -> None:
-        """Ask a relay what it has taken over. A relay that cannot be reached stops the sending only once."""
+        """Record that a relay may have taken over mail and must be asked.
+
+        Sending pauses until the relay answers or the wait for it ends. Repeated calls do not pause it again.
+        """
         if node not in self._suspected:
             self._suspected.add(node)
             self.unasked.setdefault(node, math.inf)
@@ -106,7 +119,7 @@ class Owner:
         return node in self.unasked or node in self._suspected
 
     def note_answer(self, node: NodeId, asked_at: float) -> None:
-        """Record that everything is given up that a keeper had taken over when it was asked."""
+        """Record that a keeper has answered the question sent at `asked_at`, and that the mail it took is given up."""
         if asked_at >= self._unsure_at:
             self.unasked.pop(node, None)
             self._suspected.discard(node)

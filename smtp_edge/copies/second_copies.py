@@ -120,7 +120,7 @@ class SecondCopies:
         return CopiesStatus(feed.wanted, feed.keeper, feed.asks, owners)
 
     async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
-        """End the messages that another relay has taken over, unless their custody number here is as high."""
+        """End the messages that another relay has taken over, except those that have come back here since."""
         note = HistoryNote(self._clock(), "moved", detail=f"{TAKEN_OVER}{relay}")
         items, lost = list(adoptions.items()), set[str]()
         async with self._handover:
@@ -159,7 +159,7 @@ class SecondCopies:
             await self.feed.wait_room()
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
-        """Return those of the messages that the queue has, or has had, with at least so many adoptions."""
+        """Return the messages that the queue has or had with at least the given number of adoptions (takeovers)."""
         return await self._store.find_adopted(adoptions)
 
     async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
@@ -180,7 +180,7 @@ class SecondCopies:
         self._observer.taken_over(state.owner_name, count, done=True)
 
     def note_heir(self, owner: NodeId, heir: NodeId) -> None:
-        """Have the heir of a dead relay asked about transfers to that relay which were not answered."""
+        """Tell the observer how to ask `heir` whether unanswered transfers had reached the dead relay `owner`."""
 
         async def find_received(transfers: Mapping[str, int]) -> Mapping[str, str]:
             if heir == self._cluster.node_id:

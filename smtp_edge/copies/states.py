@@ -101,7 +101,10 @@ def find_sure_until(standing: Standing, *, alone: bool) -> float:
 
 
 def rank_keepers(owner: NodeId, candidates: Iterable[NodeId]) -> list[NodeId]:
-    """Sort relays in the order in which an owner tries them. Each owner has its own order, which spreads the load."""
+    """Sort the relays that could keep copies of the mail of `owner`, the preferred one first.
+
+    Each owner gets a different order, which spreads the load.
+    """
     return sorted(candidates, key=lambda node: hashlib.sha256(f"{owner} {node}".encode()).digest())
 
 

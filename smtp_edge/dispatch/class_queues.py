@@ -241,7 +241,7 @@ class ActiveSet:
         self._retries: dict[str, int] = {}
         """Number of deliveries by class that a host has deferred before."""
         self._doubts: dict[Key, float] = {}
-        """The times of `doubt`. They are kept while a delivery is back on disk."""
+        """For each in-doubt delivery, until when only the hop that may have it is tried. Kept while it is on disk."""
 
     def __len__(self) -> int:
         return len(self._held)

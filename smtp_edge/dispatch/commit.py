@@ -145,10 +145,10 @@ class ClaimCommitter:
         *,
         insist: bool = False,
     ) -> None:
-        """Commit the end of a claim. Call it through `run_for`, since it raises if the ending cannot be written.
+        """Commit the end of a claim. Call this through `run_for`, because it raises if the write fails.
 
-        `classifier` is the one that was in use when the ending was planned, if that was before this step of the event
-        loop. With `insist` the method does not raise, but tries until the node stops.
+        Pass the `classifier` with which the ending was planned if a reload may have replaced it since. With `insist`
+        the method does not raise, but retries until the node stops.
         """
         if isinstance(ending, Reclassification):
             if await self._commit(waiting, ending, insist):

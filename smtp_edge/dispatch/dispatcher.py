@@ -122,7 +122,7 @@ class Dispatcher:
 
     @contextlib.contextmanager
     def checking_classes(self, plan: Callable[[Claim], Reclassification | None]) -> Iterator[None]:
-        """Reclassify submitted deliveries instead of routing them, whenever `plan` returns a change."""
+        """Call `plan` for each delivery submitted during the block, and apply any change of class before routing."""
         self._check_class = plan
         try:
             yield

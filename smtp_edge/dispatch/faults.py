@@ -37,7 +37,7 @@ CHECK_S = 2.0
 """Time between two checks of the number of held deliveries."""
 PAGE_COUNT = 500
 PER_HELD_S = 0.005
-"""Pause after a search for each held delivery, so that a large quarantine is not read all the time."""
+"""The pause after a search of the held mail grows by this much for each held delivery, to bound the cost."""
 HELD_PROBLEM = "held after failures"
 _FAILED_BEFORE = re.compile(r"internal error (\d+) of \d+: ")
 _ROUTING_FAILED_BEFORE = re.compile(r" \(failure (\d+) of \d+\)$")

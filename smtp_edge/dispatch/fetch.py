@@ -23,8 +23,10 @@ IDLE_S = 30.0
 DRY_S = 1.0
 """If due mail only belongs to classes that have used their share, the disk is checked again after this time."""
 LOOKS_APART_S, FEW = 0.5, 0.25
-"""Deferred mail that becomes due within this time is claimed together, because each claim delays other mail. After a
-claim that fills less than the share `FEW` of the free places, the fetcher pauses for this time, too."""
+"""The shortest pause between two claims of deferred mail, because each claim delays other mail.
+
+The fetcher also makes this pause after a claim that fills less than the share `FEW` of the free places in memory.
+"""
 SOON = datetime.max.replace(tzinfo=UTC)
 """Stands for the wake-up time while it is being read from the store, so that any deferral wakes the fetcher."""
 RETRY_S = 2.0

@@ -74,9 +74,10 @@ class Reactions:
 
 
 class NodeParts:
-    """All parts of one node, or of one of its workers; `settings` are that worker's.
+    """Builds and holds the parts of a node or of one worker process: its queue, listeners, dispatcher and others.
 
-    The settings, and what follows from them, change while the node runs (`reconfigure.Reconfiguration`).
+    For a worker, `settings` are the worker's own. A reload replaces the settings and updates the parts while they run
+    (`reconfigure.Reconfiguration`).
     """
 
     def __init__(self, settings: Settings, worker: Worker, reactions: Reactions) -> None:

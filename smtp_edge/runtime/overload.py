@@ -24,7 +24,7 @@ CLEAR_FIRST_S, CLEAR_MAX_S = 5.0, 80.0
 RELAPSE_S = 120.0
 """An overload that returns within this time doubles the wait before mail is accepted again."""
 SHRINKS_FROM = 0.75
-"""Fill level of the queue and of memory at which headroom begins to shrink."""
+"""When the queue or the memory is fuller than this share of its limit, the node advertises less room for mail."""
 DISK_EASE = 4
 """Multiple of queue.free_bytes_min above which the disk does not limit headroom."""
 

@@ -24,7 +24,10 @@ from smtp_edge.simulation.smtp.message import Parcel, is_report, read_parcels
 IN_FLIGHT_S = 1.0
 """A parcel counts as in flight for so long after a relay has handed it on: the record of that takes some commits."""
 MEMO_S = 3.0
-"""The same for a restored backup, which learns from memos what has ended. A memo is written about once a second."""
+"""A parcel that was handed on this shortly before a backup was restored may arrive twice.
+
+The restored relay learns from its memos which mail has ended, and a memo is written only about once a second.
+"""
 REPEAT = "already have it"
 
 
@@ -48,7 +51,7 @@ class Audit:
         self.exported: Counter[Parcel] = Counter()
         """Parcels in export files that have not been imported yet."""
         self.restored: dict[object, set[Parcel]] = {}
-        """The parcels of each restored backup that no relay could tell about. They may arrive again."""
+        """For each restored backup, the parcels whose fate no other relay knew. They may arrive a second time."""
         self.deferred_at: dict[Parcel, float] = {}
         """When a host last answered 4yz."""
         self._arrivals: Counter[Parcel] = Counter()
@@ -67,7 +70,10 @@ class Audit:
     # -- what clients, hosts and operators see -------------------------------------------------------------------------
 
     def record_submission(self, parcels: list[Parcel], replies: list[Reply | None]) -> None:
-        """Record what the relays answered a client that tried one after the other. None stands for a lost reply."""
+        """Record whether a client's message was accepted.
+
+        `replies` has one item for each relay that the client tried, in order. None stands for a lost reply.
+        """
         if None in replies:
             self._in_flight.update(parcels)
         if replies and replies[-1] is not None and replies[-1].positive:
@@ -138,7 +144,7 @@ class Audit:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def record_fault(self) -> None:
-        """Record that something fails now. What any relay has just handed on counts as in flight."""
+        """Mark the parcels that any relay has just sent as in flight at a fault, which allows them to arrive twice."""
         for relay in self._relays.values():
             self._in_flight |= self.list_handed_on(relay, IN_FLIGHT_S + 4 * relay.disk.commit_s)
 

@@ -38,7 +38,7 @@ PATIENCE_S = 90.0
 """Mail is stuck if none has left for so long after the faults have ended."""
 LOST_REPLIES_SHARE = 0.5
 RESET_S = 1.0
-"""While a relay loses replies, its connections to keepers break so often."""
+"""The time between two resets of a relay's connections to keepers, during a fault that makes it lose replies."""
 RELEASE_S = 10.0
 """How long an operator lets a relay run with `copies = 1` before an export."""
 
@@ -92,7 +92,7 @@ class FaultPlayer:
             audit.check()
 
     async def _retry_if_due_late(self) -> None:
-        """Flush the queues if deferred mail may rightly wait for longer than this class does."""
+        """Flush a relay's queue if long retry pauses or a changed clock could make deferred mail look stuck."""
         for relay in self._relays.values():
             if self._clock_was_set or relay.configuration.queue.retry_max_s > PATIENCE_S / 3:
                 await self._order(relay, OrderAction.RETRY)
@@ -165,7 +165,10 @@ class FaultPlayer:
 
     @contextlib.contextmanager
     def _hold(self, key: tuple[object, ...], undo: Callable[[], None]) -> Iterator[None]:
-        """Call the `undo` of the first holder of a condition when its last holder leaves."""
+        """Keep the condition `key` in force during the block, which may overlap with other blocks for that key.
+
+        When the last block ends, the `undo` of the first one is called.
+        """
         self._active[key] += 1
         self._originals.setdefault(key, undo)
         yield

@@ -16,7 +16,7 @@ from smtp_edge.simulation.topology import MeshError
 KINDS_MIN, KINDS_MAX = 1, 3
 """Kinds of faults in one schedule."""
 DURATIONS_S = ((0.02, 1.0), (1.0, 4.0), (4.0, 6.0), (4.0, 6.0), (6.0, 12.0))
-"""Ranges for the duration of a fault: too short to be noticed, about as long as that takes, and past a takeover."""
+"""Ranges for the duration of a fault, from too short for the relays to notice to long enough for a takeover."""
 LONG_SHARE, LONG_S = 0.01, (30.0, 40.0)
 """A few faults outlast the half minute for which relays wait for one that was stopped, or for a lost reply."""
 RECOVERY_SHARE, RECOVERY_EXPONENTS = 0.5, (-1.7, 0.2)
@@ -61,7 +61,7 @@ OFTEN = (
     (FaultKind.EXPORT, 0.2),
     (FaultKind.UPGRADE, 0.2),
 )
-"""Kinds that hand mail over or disturb the order of handovers, each with the share of schedules that get it anyway."""
+"""Kinds of faults that cause or disturb takeovers, each with the probability that it is added to a schedule's kinds."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,10 @@ from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 
 T = TypeVar("T")
 JOB_SHARE = 0.1
-"""An executor job takes this share of the time of a commit on a healthy disk, and all that a slow disk adds to it."""
+"""The duration of an executor job, as a share of `COMMIT_S`.
+
+On a slow disk, the disk's extra delay is added in full.
+"""
 CANCELS_MAX = 20
 """How often the tasks of a dead process are cancelled. A task may catch one cancellation and wait again."""
 

@@ -261,7 +261,7 @@ class ModelledClient:
 
 
 async def _wait(until: float, at_end: bool, registers: Iterable[dict[asyncio.Future[bool], None]]) -> bool:
-    """Return the result that is set through one of the registers, or `at_end` at the time limit."""
+    """Add a future to each of `registers` and return its result, or `at_end` if it has none by the time `until`."""
     loop = asyncio.get_running_loop()
     waiting: asyncio.Future[bool] = loop.create_future()
     for register in registers:

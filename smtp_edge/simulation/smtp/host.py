@@ -85,7 +85,7 @@ class ModelledHost(ModelledServer):
     """A pair of sender and recipient is deferred until so long after its first attempt."""
     _first_seen: dict[tuple[str, str], float] = field(default_factory=dict)
     _recent: dict[HostReply, deque[float]] = field(default_factory=lambda: defaultdict(deque))
-    """For each reply with a limit, the times at which it has let something pass."""
+    """For each reply with `beyond_per_minute`, the times of the recent commands that were within that limit."""
 
     @classmethod
     def named(cls, name: str, deliver: Callable[[DeliveryJob], None], now: Callable[[], float]) -> ModelledHost:
