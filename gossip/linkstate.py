@@ -117,8 +117,10 @@ class LearnedRate:
     finding: int = 0
     """Sequence number of what the nodes have learned about the host. The finding with the highest number is used."""
     placed: int | None = None
-    """Messages that the host accepted from the origin in the minute before this finding. The sum over all nodes is the
-    limit. None if the limit was not found that way."""
+    """How many messages the host accepted from the advertising node in the minute before it began to defer mail.
+
+    The sum of this value over all nodes is the host's limit. None if the limit was found in another way.
+    """
     confirmed: int = 0
     """How often the host refused an attempt to exceed the limit."""
     tried: int = 0

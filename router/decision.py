@@ -221,7 +221,7 @@ class Candidate:
     stride: float = 0.0
     """Recently sent messages divided by the link's weight, plus its cost. The free exit with the smallest wins."""
     sideways: float = 0.0
-    """Messages by which a relay that is no nearer must be emptier."""
+    """By how many messages the peer's backlog must be smaller than this node's, if it is no nearer to an exit."""
     plan_share: float | None = None
     """What the joint plan sends to this relay, or to the exits together, 0..1; None = nothing is planned here."""
     plan_stride: float = math.inf

@@ -19,18 +19,21 @@ class RouterSettings:
     """A peer that is no nearer must also have a backlog that is smaller by this share, since large backlogs fluctuate.
     """
     hops_max: int = 25
-    """Transfers between relays that one message may make; twice the number of relays where that is less."""
+    """Most transfers between relays for one message. In a small cluster the limit is about twice its size."""
     window_max: int = 20
     """Transactions in flight on a peer link; exits have their own bound."""
     window_first: int = 2
     """Transactions in flight before anything is known of a link."""
     queued_low: float = 3
     queued_high: float = 6
-    """TCP Vegas: messages that may queue at the next hop; below `low` the window grows, above `high` it shrinks."""
+    """The window grows while fewer than `queued_low` messages queue at the next hop, and shrinks above `queued_high`.
+
+    This is the rule of TCP Vegas.
+    """
     latency_floor_s: float = 0.02
     """Latency below this is no sign of queueing: a fast host's jitter must not close its window."""
     suspect_after: int = 3
-    """Consecutive failures of a session, at least: more on a link that is known to lose some (`links.breaker`)."""
+    """Failures in a row that make a link suspect. A link that often fails needs more (`links.breaker`)."""
     down_after: int = 5
     retry_first_s: float = 1
     retry_max_s: float = 3
@@ -48,7 +51,10 @@ class RouterSettings:
     """The first and the longest pause before MX hosts that refuse sessions are retried. They may count connections."""
     login_first_s: float = 60
     login_max_s: float = 3600
-    """Pauses between logins that fail. Providers lock accounts; a reload tries at once."""
+    """The first and the longest pause after a refused login. They are long because providers lock accounts.
+
+    A reload retries at once.
+    """
     retry_jitter: float = 0.2
     """The share by which a pause varies at random, so that relays do not retry in step."""
     trial_successes: int = 3

@@ -71,7 +71,10 @@ def path_to_neighbour(
 
 REACH_MIN_S = 0.05
 REACH_S_PER_MEMBER = 0.001
-"""The walk over all sessions costs about a microsecond for each session of each member; this keeps it below 2 %."""
+"""The pause between two computations of the reachable members, for each member of the cluster.
+
+A computation takes about a microsecond for each session of each member, so it uses less than 2 % of the time.
+"""
 
 
 class Neighbourhood:

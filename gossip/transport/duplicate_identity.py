@@ -25,7 +25,8 @@ MARGIN_S = 0.3
 REPORTED_S = 180.0
 """A member counts as duplicated this long after the last sighting; a refused machine tries again each minute."""
 REFUSED_S = 600.0
-"""A refused machine stays refused this long after both were seen, so that it does not take over during a restart."""
+"""How long the later of two machines with one key stays refused, so that it cannot take over while the other restarts.
+"""
 UNKNOWN_REPLACED_MAX = 3
 UNKNOWN_WINDOW_S = 10.0
 """Peers of 0.1.0 send no instance. After `UNKNOWN_REPLACED_MAX` replacements of a live session within this time, the

@@ -47,9 +47,9 @@ class KeptMemos:
             self.keep(author, memo)
 
     def keep(self, author: NodeId, memo: Memo) -> None:
-        """Store a memo in place of those whose history it continues.
+        """Store a memo, and drop the author's earlier memos about the same queue.
 
-        The others stay: a node may run with an empty data folder before its backup is put back.
+        Memos about another queue stay, because a node may run with an empty data folder before its backup is restored.
         """
         runs = _read_runs(memo)
         others = [old for old in self.by_node.pop(author, ()) if _read_runs(old)[-1] not in runs]

@@ -20,7 +20,10 @@ FAST_TAU_S, SLOW_TAU_S = 5.0, 20.0
 """Time constants of two averages of the arrival rate. The slow one is advertised, unless the fast one differs greatly.
 """
 JUMP_RATIO, JUMP_MESSAGES = 1.5, 10.0
-"""The averages differ greatly if by this factor and this many messages. Less is chance (3 sigma at 4 a second)."""
+"""The fast average of the arrival rate is used if it differs from the slow one by this factor and this many messages.
+
+A smaller difference may be chance (3 sigma at 4 messages a second).
+"""
 TOLD_RATIO = 1.2
 """The advertised rate is updated when the measured one differs by this factor, so that a steady load keeps its plan."""
 INGRESS_MIN_MPS = 0.4

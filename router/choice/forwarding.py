@@ -369,7 +369,11 @@ def build_view(
     refusing: Mapping[Hop, str] | None = None,
     beyond: Mapping[str, frozenset[Hop]] | None = None,
 ) -> ClassView:
-    """Build the view of a class with its links sorted. `there` must hold only relays that accept mail."""
+    """Build the `ClassView` of the class `wanted`, with its links sorted by hop id.
+
+    `here` is this node's rank (its distance from an exit). `there` has the ranks of the neighbours by node id, and must
+    list only relays that accept mail; other `peers` are left out. `ClassView` describes the remaining arguments.
+    """
     reaching = [(edge, there[edge.hop.name]) for edge in sorted(peers, key=_by_id) if edge.hop.name in there]
     return ClassView(
         wanted,

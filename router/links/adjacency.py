@@ -41,7 +41,7 @@ UNUSED_ADVERTISED_MAX = 200
 """Most smart hosts that are advertised although they are down or untried. Other relays treat a missing link as down."""
 DRIFT_S = 0.5
 PER_LINK_S = 0.002
-"""A scan of all links waits this long for each link, so that its cost stays small however many there are."""
+"""The pause between two scans of all links is this time multiplied by their number, which bounds the cost."""
 TRIALS_PER_S = 10
 """Most trials of closed links a second, in total. With a hundred dead hosts, each is tried every 10 s."""
 PROBES_AT_ONCE = 50

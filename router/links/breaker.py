@@ -28,7 +28,10 @@ CLOSED = frozenset({HopState.DOWN, HopState.REFUSING})
 REFUSED = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.LOGIN_REFUSED})
 """The outcomes in which an exit answered but refused the session."""
 REFUSED_MIN = 3
-"""This many refused sessions in a row, with no success for `TAKING_S`, mean more than "too many connections"."""
+"""An exit counts as refusing after this many refused sessions in a row, with no success for `TAKING_S`.
+
+Fewer refusals may only mean that this node has too many connections there.
+"""
 TAKING_S = 1.0
 USABLE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT, HopState.HALF_OPEN})
 ONE_MESSAGE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
@@ -41,7 +44,7 @@ SUSPECT_CHANCE, DOWN_CHANCE = 1e-3, 1e-5
 """A run of failures that is this unlikely makes a link suspect, or down. At the loss of 0.1 that is assumed for a new
 hop, that takes 3 and 5 failures."""
 PATIENCE_MAX = 3
-"""Upper bound of the required failures in a row, as a multiple of the settings."""
+"""A lossy link needs more failures in a row to become suspect or down: at most this multiple of the setting."""
 LOSS_MAX = 0.9
 TRIFLE = 1.0
 """A penalty below this is forgotten."""

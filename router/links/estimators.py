@@ -27,12 +27,12 @@ PRIOR_SUCCESSES, PRIOR_FAILURES = 1.8, 0.2
 BIN_S = 1.0
 BINS_KEPT = 30
 FULL_SHARE_MIN = 0.9
-"""A bin is proof of the capacity if all slots were taken for this share of it."""
+"""A measuring interval (bin) shows the link's capacity if all slots were taken for this share of its time."""
 PROOF_QUANTILE = 0.9
 BEST_KEPT_S = 60.0
 PROOF_KEPT_S = 300.0
 PROOF_DOUBLES_S = 10.0
-"""A proven limit that was not reached for this long may have doubled, because a slow host can recover."""
+"""A measured capacity is assumed to double in this time while the link is not full, since slow hosts can recover."""
 UNPROVEN_GROWTH = 2.0
 """Unproven capacity is this multiple of the best recent second: it doubles while demand fills it, like slow start."""
 CAPACITY_PRIOR_MPS = 10.0
@@ -40,8 +40,11 @@ CAPACITY_PRIOR_MPS = 10.0
 DELAY_TAU_S = 6.0
 """The time constant of the mean delay. It hides the noise of single messages, and forgets trouble in half a minute."""
 DELAY_SCALE_S, DELAY_EXPONENT = 0.1, 3
-"""A share of mail falls with this power of the delay plus `DELAY_SCALE_S`. In simulation (one and three relays, two and
-three hosts, load 0.3 to 0.92) shares find what each host carries, and do not swing."""
+"""A link's share of mail is proportional to `(1 + delay / DELAY_SCALE_S) ** -DELAY_EXPONENT`.
+
+With these values the shares settle at what each host can carry, without oscillating (simulated with one and three
+relays, two and three hosts, and loads from 0.3 to 0.92).
+"""
 DELAY_KEPT_S = 0.1
 """Up to this much of a link's delay is never forgotten, so that infrequent mail uses the quicker link."""
 FAILURE_S = 2.0
@@ -186,7 +189,10 @@ class Capacity:
             self.known_mps = max(proven, min(limit, self.known_mps))
 
     def _roll(self, now: float) -> None:
-        """End the bin if it is old enough. A long one was idle, unless its slots were taken all the time."""
+        """Close the current measuring interval (bin) if it has lasted `BIN_S`, and record its rate.
+
+        A much longer bin is taken to have been mostly idle, unless nearly all of its time had no free slot.
+        """
         length_s = now - self.bin_began
         if length_s < BIN_S:
             return

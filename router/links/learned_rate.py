@@ -46,13 +46,13 @@ TRIES_S = (10.0, 600.0, 3600.0)
 """The time until the first, second and third test for a higher limit. After that it doubles each time."""
 TRIES_MAX_S = 86400.0
 SAID = 2
-"""A limit that the host's reply mentions counts as confirmed this often, and so needs no early tests."""
+"""The number of confirmations with which a limit starts if the host's reply mentions it. This skips the early tests."""
 TURN_S = 5.0
 """The time between the tests of two relays, so that the first one's result is known before the second begins."""
 GUESS_KEPT_S = 2.0
 """A guess is dropped if the host accepts more and no relay reports a deferral within this time."""
 KEPT_S = 65.0
-"""A higher rate that has caused no deferral anywhere for this long, over a minute, is within the limit."""
+"""A higher rate counts as allowed if it has caused no deferral for this long, which is just over a minute."""
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class RateFinder:
     _has_taken: bool = False
     """The host accepted mail after the finding."""
     _dropped: tuple[int, float] = (0, -math.inf)
-    """This relay's messages in the minute before the last guess was dropped, and when that was."""
+    """When a guessed limit was last dropped: how many messages the host had accepted in that minute, and the time."""
     _others_try: bool = False
     """Another relay is testing a higher rate, so a deferral here is the result of that test."""
     _test: str = ""

@@ -26,7 +26,7 @@ from router.decision import Hop, MailFacts, RefusalChange, Standing
 CONTRASTS_MIN = 2
 """How many messages another exit must accept after a hop refused them, before the hop counts as refusing the class."""
 ALIKE_MIN = 5
-"""How many different messages a hop must refuse in a row for the same conclusion, if no other exit was tried."""
+"""A hop also counts as refusing a class when it has permanently refused this many different messages in a row."""
 TRIAL_FIRST_S, TRIAL_MAX_S = 1.0, 40.0
 """Pauses between two trials of a refused class. The longest is below a minute, so that a hop is used again within a
 minute after it accepts mail."""
@@ -41,7 +41,8 @@ REMEMBERED_MAX = 64
 SENDERS_MAX = 1000
 """Most senders that are kept away from hops, in total. The oldest are forgotten first."""
 DISCERNING_S, DISCERNING_MAX = 10.0, 3
-"""A hop judges messages individually if it accepted mail this recently, and has refused fewer messages than this since.
+"""A refusal is blamed on the message if the hop has accepted other mail within `DISCERNING_S`, and has refused fewer
+than `DISCERNING_MAX` messages since.
 """
 REPEATED_MIN = 2
 """If a hop accepts other mail but has refused this many messages of one sender, that sender is kept away from it."""
@@ -68,7 +69,11 @@ class Evidence:
     trial_at: float = 0.0
 
     def is_unlike(self, mail: MailFacts) -> bool:
-        """Return True if a message differs from all refused ones in sender and domains, and these may be the reason."""
+        """Return True if a message shares neither sender nor recipient domain with any refused one.
+
+        Return False once `ALIKE_MIN` different senders and sets of domains were refused, because these are then not the
+        cause.
+        """
         refused = self.messages.values()
         if min(len({item.sender for item in refused}), len({item.domains for item in refused})) >= ALIKE_MIN:
             return False

@@ -32,7 +32,7 @@ SETTLED = 0.003
 ROUNDS = 1
 """How often mail is moved between the known paths after each search, which is cheaper than another search."""
 KNEE = 0.95
-"""Share of the capacity from which the cost goes on as a parabola."""
+"""Above this share of a link's capacity, its cost follows a parabola, so that it stays finite under overload."""
 DUST_MPS = 0.0001
 """Paths with less flow are dropped while the plan is made. With a larger value paths would come and go forever."""
 

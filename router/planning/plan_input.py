@@ -24,7 +24,10 @@ HEADROOM = 1.05
 DRAIN_S = 10.0
 """The plan empties a backlog within this time, at no more than the arriving rate plus `DRAIN_MPS`."""
 DRAIN_MPS, DRAIN_FREE, DRAIN_FREE_S = 5.0, 20, 2.0
-"""This many messages, plus the arrivals of this many seconds, are normal and no backlog."""
+"""Only mail beyond `DRAIN_FREE` messages plus the arrivals of `DRAIN_FREE_S` seconds counts as a backlog.
+
+The plan empties a backlog at no more than the arrival rate plus `DRAIN_MPS`.
+"""
 DEMAND_MIN_MPS = 0.5
 """Smaller demands are left out of the plan: the forwarding rule alone serves them, and a quiet cluster computes
 nothing."""

@@ -43,7 +43,10 @@ from smtp_edge.sinks.api import Route, RouteRequest, Unreachable
 log = structlog.get_logger()
 
 HEADS_SCANNED_MAX = 8
-"""A class counts as blocked when this many deliveries at its front are. They differ only in trace and back-off."""
+"""A class counts as blocked when no hop can take any of this many deliveries at the front of its queue.
+
+The deliveries of a class differ only in the relays that they have visited and the hops that they avoid.
+"""
 PARK_AFTER_S = 5.0
 SWEEP_S = 1.0
 NOT_SURE = "the queue's database does not confirm that the mail is still this relay's"
@@ -51,7 +54,7 @@ EXPANDING = "other messages are being expanded"
 
 Scan = Generator[RouteRequest, Route | Unreachable, None]
 FEW_QUEUES, PER_QUEUE_S = 20, 0.001
-"""With more than `FEW_QUEUES` blocked queues, passes over all of them are `PER_QUEUE_S` per queue apart."""
+"""With more than `FEW_QUEUES` blocked queues, passes over them pause for `PER_QUEUE_S` times their number."""
 
 
 class Scheduler:
@@ -328,5 +331,5 @@ class BlockedQueues:
 
 
 def _still_has_no_path(waiting: WaitingDelivery, reason: str) -> bool:
-    """Return True if the delivery was on disk for lack of a path, and there is still none: it goes back at once."""
+    """Return True if the delivery was last deferred for lack of a path, and `reason` says that there is still none."""
     return reason == NO_PATH and waiting.claim.delivery.last_reply == NO_PATH

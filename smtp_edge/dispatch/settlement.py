@@ -145,7 +145,7 @@ def _all_is_said(claim: Claim, hop: Hop, result: AttemptResult) -> bool:
 def _hold_untold_report(
     claim: Claim, state: DeliveryState, reply: str, notes: Sequence[HistoryNote]
 ) -> tuple[DeliveryState, str]:
-    """Return the state and reply to store: an undeliverable bounce of which nobody is told is held."""
+    """Return the state and reply to store. A bounce that fails and cannot be reported is held for the operator."""
     if state.final and is_report(claim.entry) and UNTOLD in [note.event for note in notes]:
         return DeliveryState.HELD, f"{REPORT_REFUSED}: {reply}"
     return state, reply

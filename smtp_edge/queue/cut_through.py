@@ -46,9 +46,12 @@ PEER_S = 0.1
 EXTENDED_COUNT_MAX = 32
 """If more messages in a row than this need `PEER_S`, the peer is far away or slow, and the class is paused."""
 PASS_BYTES_MAX = 1024 * 1024
-"""Mail up to this size passes from memory; larger mail passes from the file into which it was received."""
+"""Cut-through sends mail up to this size from memory, and larger mail from its spool file."""
 LARGE_BYTES = 64 * 1024
-"""Mail data of this size is freed as soon as the next hop has it, smaller data with its history."""
+"""Mail data of at least this size is freed once the next hop has it.
+
+Smaller data stays until its history is written.
+"""
 LOOK_S = 0.005
 """Shortest time between two checks for messages whose time is up."""
 PAUSE_COUNT_MAX = 64

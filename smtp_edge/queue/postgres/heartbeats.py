@@ -14,7 +14,7 @@ SURE_S = 2.0
 """A relay that could not raise its counter for this long begins no attempt, because others will soon declare it dead.
 """
 GAP_S = 1.5
-"""After a longer pause between two readings all counts restart, because this relay or the database was away."""
+"""If two readings are further apart than this, this relay or the database was away, and silence is timed anew."""
 
 
 class Heartbeats:

@@ -40,7 +40,10 @@ class CopyFeed(Protocol):
     """Takes the changes to the keeper. Its methods are called on the event loop."""
 
     def begin(self, lineage: Sequence[Mark]) -> None:
-        """Take note of the lineage of the queue, which has just been opened. It is empty if it could not be stored."""
+        """Store the list of the queue's starts, from which a keeper can tell whether the queue is a restored backup.
+
+        The list is empty if the current start could not be recorded.
+        """
 
     def add(self, changes: QueueChanges) -> None:
         """Send the changes of the next commit."""
@@ -57,13 +60,16 @@ class CopyFeed(Protocol):
 
     @property
     def asks(self) -> bool:
-        """True while another relay may have taken over."""
+        """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
 
     def may_send(self) -> bool:
         """Return True if the stored mail is certainly this relay's, and the keeper is not far behind."""
 
     async def confirm(self) -> bool:
-        """Return True if no relay would deliver from copies that lack the changes so far. Waits a few seconds."""
+        """Wait a few seconds for the keeper to confirm all changes.
+
+        Return True if no relay has outdated copies to send.
+        """
 
 
 class CopyingWriter(SQLiteWriter):
