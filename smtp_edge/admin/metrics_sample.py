@@ -34,7 +34,10 @@ SLICE = 500
 
 @dataclass(frozen=True, slots=True)
 class HopSample:
-    """One link of this node, or all unnamed links together, with sums of counts, means of shares, and no latency."""
+    """The metrics of one link of this node, or of all links that get no label of their own.
+
+    For a group of links, counts are added, shares are averaged, and there is no latency.
+    """
 
     next_hop: str
     """Hop id."""

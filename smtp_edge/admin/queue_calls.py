@@ -46,7 +46,7 @@ OPEN_TO_MOVES = frozenset(
         CandidateVerdict.NOT_DUE,
     }
 )
-"""Verdicts on a node that still let an operator move mail there."""
+"""An operator may move mail to a peer only if the router's verdict on that peer is one of these."""
 
 
 class QueueService(OrdersService):

@@ -69,7 +69,7 @@ class UsersFile(Authenticator):
         return user if right and hashed is not None else None
 
     def _find_decoy(self, user: str) -> str:
-        """Return a real user's hash to check in place of an unknown user's.
+        """Return a real user's hash to check for an unknown user, so that the delay does not reveal who exists.
 
         A name always gets the same hash, because kinds of hashes differ in the time that they take.
         """

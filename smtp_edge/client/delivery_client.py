@@ -264,7 +264,7 @@ class DeliveryClient:
     async def _attempt(
         self, target: DeliveryTarget, job: DeliveryJob, pooled: AttemptResult | Exception | None = None
     ) -> AttemptResult:
-        """Try a pooled connection, and then new ones. `pooled` is the outcome of the former if it is known already."""
+        """Try a pooled connection, and then new ones. Pass `pooled` if a pooled connection has already been tried."""
         if pooled is None and (connection := self._pool.take(target, job)) is not None:
             pooled = await self._transact(connection, job)
         if isinstance(pooled, AttemptResult):

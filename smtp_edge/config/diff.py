@@ -132,7 +132,7 @@ def _compare_keys(name: str, old: Section, new: Section) -> Iterator[str]:
 
 
 def _find_meaning(section: Section, name: str) -> object:
-    """Return the value to compare for a key. For a smart host's `connections_max`, include its scope."""
+    """Return the value to compare for a key. For `connections_max`, add whether it is for the whole cluster."""
     if isinstance(section, SmartHostSettings) and name == "connections_max":
         return section.connections_max, section.shares_connections
     return getattr(section, name)

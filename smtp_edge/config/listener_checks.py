@@ -143,7 +143,7 @@ def _check_users(key: str, rule: AccessSettings, listeners: Sequence[ListenerSet
 
 
 def _check_reach(number: int, rules: Sequence[AccessSettings]) -> Iterator[Problem]:
-    """Report a rule that is never reached, because an earlier rule with another action matches all that it does."""
+    """Report an access rule that never applies, because an earlier one with another action covers all its cases."""
     for before, earlier in enumerate(rules[:number]):
         if _includes(earlier, rules[number]) and earlier.action != rules[number].action:
             text = (

@@ -30,7 +30,7 @@ COUNTED_MAX = 100
 """Most messages that are counted. Beyond that, the one whose last crash is oldest is forgotten."""
 REASON = f"the node crashed or hung {CRASHES_MAX} times while it worked on this message"
 CHECK_S = 1.0
-"""Time between two checks whether such messages are held here."""
+"""The time between two checks whether the queue holds messages that have crashed the node."""
 
 
 class CrashingMail:
@@ -42,7 +42,7 @@ class CrashingMail:
         """By queue id, in the order of the last crashes."""
 
     def begin(self) -> None:
-        """Count the end of the previous process, and leave breadcrumbs from now on.
+        """Count a crash against the message that ended the previous process, if any, and start leaving breadcrumbs.
 
         Call this when the queue is open, because its lock shows that the previous process has ended.
         """

@@ -10,9 +10,9 @@ from __future__ import annotations
 import heapq
 
 LATE_S = 0.25
-"""The largest delay of a turn that the worker's next turn makes up for.
+"""If a worker is released late by at most this time, its next turn is shortened by the delay.
 
-This keeps the rate when timers overshoot. A longer delay, as from a slow client, postpones the next turn.
+This keeps the rate when timers overshoot. A longer delay, as from a slow client, is not made up for.
 """
 
 

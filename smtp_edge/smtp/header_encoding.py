@@ -125,10 +125,10 @@ def _encode_phrase(text: str) -> str:
 
 
 def _encode_text(text: str, needs_encoding: Callable[[str], bool]) -> str:
-    """Replace each run of words that need encoding by encoded words.
+    """Replace each run of words that need encoding by encoded words (RFC 2047).
 
-    A reader drops the blanks between two encoded words. So a blank next to a word that the sender has encoded
-    already is also put inside ours.
+    Readers drop the blanks between two encoded words. So if a run is next to a word that is encoded already, the blank
+    between them is also encoded as part of the run.
     """
     words: list[tuple[str, str]] = _WORD.findall(text.strip(" \t"))
     out, end = [], 0

@@ -10,7 +10,10 @@ MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
 _MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
 _EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>[ \t]*)?\r\n)(?![ \t])", re.IGNORECASE)
-"""These patterns need an LF in front of the header. A pattern that begins with `^` would be tried at every byte."""
+"""Matches an empty Message-ID field. Put an LF before the header, as for `_DATE` and `_MESSAGE_ID`.
+
+The patterns begin with LF because one that begins with `^` would be tried at every byte.
+"""
 
 
 def build_missing(header: bytes, *, queue_id: str, hostname: str, at: datetime) -> bytes:

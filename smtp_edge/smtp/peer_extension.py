@@ -4,10 +4,10 @@
     MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
     250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT CLASS=COUNT
 
-The last three tell the state of mail that was deferred before. They are sent to a peer whose EHLO says STATE, and where
-they say something; another one gets the mail without them. For STREAM see peer_stream.py.
+XATTEMPTS, XDUE and XDELAYED describe mail that was deferred before. Each is sent only if its value is not zero or
+false, and only to a peer whose EHLO reply lists STATE. For STREAM see peer_stream.py.
 
-Offered and understood on the mesh listener only, where both ends have shown a certificate of the cluster.
+The extension exists only on the mesh listener, where both ends have shown a certificate of the cluster.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ class TransferFault(ValueError):
 
 
 def mark_token(transfer: Transfer) -> str:
-    """Return the token as it is sent: from the second transfer on, `.h` and the length of the trace are appended.
+    """Return the transfer token to send. From the second transfer on, it ends in `.h` and the length of the trace.
 
-    A peer of an earlier release answers "already have it" to every token that it has seen, even if it has passed the
-    message on to this relay since. With the mark it recognises only transfers that came with a trace at least as long,
-    which is the rule of `smtp_edge.queue.sql.custody`.
+    The suffix is for peers of earlier releases, which treat every token that they have seen as a repeat, even if they
+    have since passed the message on to this relay. With the suffix they recognise only true repeats (see
+    `smtp_edge.queue.sql.custody`).
     """
     return transfer.token if len(transfer.trace) < 2 else f"{transfer.token}.h{len(transfer.trace)}"
 

@@ -39,7 +39,7 @@ MARGIN = 1.5
 IDLE_MAX = 20
 """Most idle connections that are kept for reuse."""
 _DATA, _CONSTRAINT, _FOREIGN_KEY, _UNIQUE = "22", "23", "23503", "23505"
-"""The SQLSTATE classes that blame the message, and two codes that may only mean that another change is late."""
+"""SQLSTATE classes 22 and 23 are the message's fault, but 23503 and 23505 may only mean that a change is late."""
 
 _IN_THE_WAY = ("40P01", "40001")
 """The SQLSTATE codes for a deadlock and a serialization failure."""

@@ -47,7 +47,7 @@ The count is so high that the timeouts of the transaction expire first.
 ALLOWED_MIN_S = 1.0
 USUAL_FACTOR = 4.0
 USUAL_WEIGHT = 0.2
-"""How much a faster session lowers the usual duration. A slower session replaces it at once."""
+"""The weight of a faster connection setup in a host's usual setup time. A slower one replaces that time at once."""
 ENDPOINTS_MAX = 10_000
 """Most addresses whose usual duration is tracked. The table is cleared when full."""
 

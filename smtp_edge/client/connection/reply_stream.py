@@ -141,7 +141,7 @@ class ReplyStream(asyncio.Protocol):
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Wake the writers, and a follower that has put off replies while the buffer was full."""
+        """Wake the writers, and have the replies processed that arrived while the write buffer was full."""
         self._moved_at = self._loop.time()
         self._resume_writers()
         if self.replies:

@@ -114,7 +114,7 @@ class PostgresStore(DatabaseStore):
     # -- opening and closing -------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """See MessageStore. StoreError also if the server could lose mail that it has confirmed."""
+        """Open the queue (see `MessageStore.open`). Also raises StoreError if the server could lose confirmed mail."""
         if self._writer is not None:
             raise StoreError(f"the queue of {self._name} is open already")
         if len(self._name.encode()) > NAME_BYTES_MAX:
@@ -203,7 +203,11 @@ class PostgresStore(DatabaseStore):
             time.sleep(LOCK_LOOK_S)
 
     def _register(self, connection: PostgresConnection) -> PostgresConnection:
-        """Show the others that this relay is alive. They may just be ending the sessions of its dead predecessor."""
+        """Record in the shared tables that this relay is alive, and return the connection.
+
+        Raises StoreInUse if the connection is lost, as happens while other relays take over from this relay's previous
+        process.
+        """
         try:
             create_shared_tables(connection)
             register(connection, self._name)

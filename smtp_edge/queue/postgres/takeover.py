@@ -104,9 +104,10 @@ class TakeOver(Change[TakenOver]):
         return TakenOver(len(sizes), max(sizes))
 
     def _move(self, cursor: Cursor, source: str, queue_ids: list[str]) -> None:
-        """Move the rows with one statement, which returns class, time and state of each delivery.
+        """Move the messages with one statement, which returns the class, time and state of each delivery.
 
-        Claims end as at the start of a relay. A transfer that its sender has repeated here keeps its key only once.
+        Claims are released as at the start of a relay. If this queue already has an entry with the same transfer key,
+        the moved entry loses its key.
         """
         known = "EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key)"
         entry = {"accept_key": f"CASE WHEN NOT {known} THEN accept_key END"}

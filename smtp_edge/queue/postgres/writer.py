@@ -211,7 +211,7 @@ class PostgresWriter(GroupCommitWriter):
         return bool(row[0] > self._number)
 
     def _with_warnings(self, results: list[JobResult]) -> list[JobResult]:
-        """Fail the new mail of a commit that was cut short while it waited for the standby, as a warning shows."""
+        """Mark the new mail in `results` as failed if the server warned that a standby may not have the commit."""
         if not self._warnings:
             return results
         log.error("queue.commit_not_replicated", reason=self._warnings[0])

@@ -94,7 +94,7 @@ def claim_early(
 def _claim_rows(
     connection: Connection, totals: TotalsChanges, rows: Sequence[Row], at: datetime, by: Claimant
 ) -> list[Claim]:
-    """Claim these rows. They keep a future `due_at`, so that a delivery given back unchanged is deferred as before."""
+    """Claim the deliveries in `rows`. One that is not due keeps its `due_at`, in case it is given back."""
     claims: list[Claim] = []
     entries = _Entries(connection, by.find_file)
     for part in split_rows(rows):

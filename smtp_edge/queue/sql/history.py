@@ -1,7 +1,7 @@
 """SQL that stores the history of messages that were relayed by cut-through, without having been stored.
 
-They are those that a stored message leaves behind. Under load nearly all rows are such, so columns that are the same
-in all of them stand in the statements and are not sent for each row.
+The rows are the same as those that a stored message leaves behind. Under load nearly all rows are written here, so
+values that never differ are part of the statements and are not sent for each row.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ def prepare_history(
 ) -> tuple[list[Row], list[Row], list[Row]]:
     """Return the rows of entries, deliveries and notes for relayed messages, and add the messages to the totals.
 
-    The keys of their transfers are made free. A message passes without a look at the disk if its sender says that it is
-    young, and a sender with a wrong clock may say so of a message that was here before.
+    Their transfer keys are removed from older entries. Such entries can exist: cut-through does not look for a repeat
+    on disk if the peer says that a message is young, and the peer's clock may be wrong.
     """
     entries, deliveries, notes = list[Row](), list[Row](), list[Row]()
     for item in passed:

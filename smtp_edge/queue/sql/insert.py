@@ -48,10 +48,10 @@ class KnownTransfer(NamedTuple):
     """The length of the trace that came with the transfer."""
 
     def covers(self, offered: QueueEntry) -> bool:
-        """Return True if the sender of `offered` may end its custody without this relay storing the message again.
+        """Return True if `offered` is a repeat of this transfer, so that it can be confirmed without being stored.
 
-        A longer trace means that the sender's custody is no older than the known entry. The sender may be the very
-        relay to which this one has passed the message, so "I had it once" would destroy the last copy.
+        An offer with a longer trace is not a repeat. It may come from the very relay to which this one passed the
+        message, and confirming it without storing it would destroy the last copy.
         """
         return self.relays >= len(offered.trace)
 
@@ -92,7 +92,7 @@ def find_transfers(connection: Connection, keys: Sequence[str]) -> dict[str, Kno
 
 
 def release_keys(connection: Connection, keys: Sequence[str]) -> None:
-    """Take these keys from the entries that have them, so that newer entries of the same messages can have them."""
+    """Remove these transfer keys from stored entries, so that newer entries of the same messages can use them."""
     for some in split_rows(keys):
         connection.execute(
             f"UPDATE entry SET accept_key = NULL WHERE accept_key IN ({', '.join('?' * len(some))})", some
@@ -102,9 +102,8 @@ def release_keys(connection: Connection, keys: Sequence[str]) -> None:
 def insert_all(connection: Connection, insert: str, rows: Sequence[Row], count_max: int = ROWS_TOGETHER) -> None:
     """Insert many rows with few statements.
 
-    Each statement releases the interpreter's lock and takes it again. With one for each row, this thread and the event
-    loop would spend more time on switching than on their work. Their sizes are powers of two, so that few have to be
-    compiled.
+    Each statement releases and retakes the GIL, so one statement for each row would waste most of the time on thread
+    switches. The number of rows in a statement is a power of two, so that few different statements are compiled.
     """
     into, _, values = insert.partition(" VALUES ")
     start = 0

@@ -338,7 +338,7 @@ class DatabaseStore(MessageStore):
         """Note that gossip has lost a relay, whose mail may be in the same database."""
 
     async def confirm_changes(self) -> None:
-        """See MessageStore. There are no copies, unless a subclass makes them."""
+        """Do nothing, because this store has no second copies. Subclasses that make copies override this."""
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
         return self.adopted
@@ -398,7 +398,7 @@ class DatabaseStore(MessageStore):
         return await self._ask(lambda connection: find_received(connection, transfers))
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> dict[str, int]:
-        """Return those of the messages that this queue has, or has had, with at least so many adoptions."""
+        """Return the messages that the queue has or had with at least the given number of adoptions (takeovers)."""
         return await self._ask(lambda connection: find_adopted(connection, adoptions))
 
     async def adopt(
@@ -421,7 +421,7 @@ class DatabaseStore(MessageStore):
         return len(added)
 
     def _expect_repeats(self) -> None:
-        """Look at the disk for all transfers of earlier mail, since their senders may repeat them to the heir."""
+        """Make transfers of mail from before now be checked on disk, because peers may repeat adopted mail here."""
         self._recent = RecentTransfers(asyncio.get_running_loop().time())
 
     async def _spool_whole(self, data: MailData) -> MailData:

@@ -109,7 +109,7 @@ class AddMessages(Change[frozenset[str]]):
     adds_mail: ClassVar[bool] = True
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
-        """Use few statements for all messages, because each statement waits for the interpreter's lock again."""
+        """Store the messages with few statements, because each statement has to wait for the GIL again."""
         new = self._make_room(connection, totals)
         in_use = set(find_transfers(connection, [key for message, _ in new if (key := message["entry"]["accept_key"])]))
         transfers = {key: count for message, _ in new for key, count in list_transfers(message).items()}
@@ -146,7 +146,7 @@ class AddMessages(Change[frozenset[str]]):
         return frozenset(message["entry"]["queue_id"] for message, _ in new)
 
     def _make_room(self, connection: Connection, totals: TotalsChanges) -> list[tuple[Message, MailData]]:
-        """Apply the table above to the entries that this queue has, and return the messages that are to be stored."""
+        """Return the messages to be stored, and update or delete existing entries as the class's docstring says."""
         ids = [message["entry"]["queue_id"] for message, _ in self.messages]
         documents = dict(_select(connection, "queue_id, document FROM entry", ids))
         waiting = {row[0] for row in _select(connection, "queue_id FROM body", ids)}  # in PostgreSQL: at any relay
@@ -173,7 +173,7 @@ def _select(connection: Connection, columns_from_table: str, queue_ids: Sequence
 
 
 def _give_back(delivery: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the row of a delivery without its claim, which has ended with the other queue."""
+    """Return the row of a delivery from another queue, with any claim released."""
     state = QUEUED if delivery["state"] == CLAIMED else delivery["state"]
     notified = bool(delivery["delay_notified"])
     return {**delivery, "state": state, "claimed_by": "", "delay_notified": notified}
@@ -185,7 +185,10 @@ def _was_given_up(connection: Connection, queue_id: str) -> bool:
 
 
 def list_transfers(message: Mapping[str, Any]) -> dict[str, int]:
-    """Map the keys under which a peer would have the open deliveries of a message to the length of its trace."""
+    """Return the transfer key of each open delivery of a message, mapped to the length of the message's trace.
+
+    A peer that has received such a delivery has stored it under that key.
+    """
     relays, found = read_custody(message["entry"]["document"]).relays, dict[str, int]()
     for delivery in message["delivery"]:
         if delivery["transfer_token"] and delivery["state"] not in FINAL_STATES and (key := _find_key(delivery)):
@@ -214,9 +217,10 @@ def find_adopted(connection: Connection, adoptions: Mapping[str, int]) -> dict[s
 
 @dataclass(frozen=True, slots=True)
 class GiveUp(Change[frozenset[str]]):
-    """End the custody of waiting messages that have a higher number elsewhere. The result is the ids that have ended.
+    """End the waiting messages that another queue has adopted. The result is the ids of those that have ended.
 
-    A message whose own number is as high stays: the other side may be about to give it up to this relay.
+    A message stays unless its custody number there is higher than here, because the other side may be about to give it
+    up to this relay.
     """
 
     adoptions: Mapping[str, int]

@@ -117,9 +117,10 @@ class CopiedStore(SQLiteStore):
         return writer
 
     async def _keep(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
-        """Store a message and wait for its copy. If a copy is required and cannot be made, take the message back.
+        """Store a message and wait for its second copy. If a required copy cannot be made, raise StoreError.
 
-        A peer's transfer stays, because an heir of that peer may already rely on it. Its repeat is recognised.
+        A client's message is then deleted again. A peer's message stays, because a relay that has taken over that
+        peer's mail may already rely on it; when the peer sends it again, it is recognised as a repeat.
         """
         if self.feed.refuses():
             raise StoreError("no other relay is there to keep a copy (queue.copies_missing)")

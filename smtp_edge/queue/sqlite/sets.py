@@ -25,7 +25,7 @@ _FIELDS = ", ".join(f"value ->> {index} AS {name}" for index, name in enumerate(
 _ENDS = f"(SELECT {_FIELDS} FROM json_each(?)) s"
 _IS_CURRENT = f"""d.queue_id = s.queue_id AND d.copy = s.copy
  AND d.token = s.token AND d.claimed_by = ? AND +d.state = '{CLAIMED}'"""
-"""The plus hides a condition from the partial indexes, so that the primary key serves."""
+"""An SQL condition for a claim that is still current. The unary plus makes SQLite use the primary key."""
 _LISTED = "IN (SELECT value FROM json_each(?))"
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 

@@ -174,7 +174,7 @@ RESERVE = "reserve"
 RESERVE_BYTES_MAX = 8 * 1024 * 1024
 """Enough space for some hundred settlements. A checkpoint then frees the log, and the reserve is created again."""
 SHARE = 32
-"""The reserve takes at most one part in this many of a small disk."""
+"""The reserve is at most the size of the disk divided by this number."""
 
 
 class DiskReserve:

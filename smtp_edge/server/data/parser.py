@@ -98,7 +98,8 @@ class LineEnds:
 def has_bare(chunk: bytes) -> bool:
     """Return True if a chunk has a bare CR or LF. The chunk must not begin or end in the middle of a CRLF.
 
-    The decoder notes in one pass which kinds of line ends it has met. Nothing else in the standard library is as fast.
+    This uses `IncrementalNewlineDecoder`, which finds all kinds of line ends in one pass and is the fastest way in the
+    standard library.
     """
     decoder = IncrementalNewlineDecoder(None, translate=False)
     decoder.decode(chunk.decode("latin-1"), final=True)

@@ -136,7 +136,7 @@ class Listener:
         return PreparedListener(settings, options, guard)
 
     def _choose_guard(self, limits: LimitsSettings) -> Guard:
-        """Keep the counted failures unless their limits change."""
+        """Return the current counter of failed logins, or a new one if the limits on failed logins have changed."""
         bounds = limits.auth_failures_per_client, limits.auth_failures_per_user
         if self._guard is not None and self._guard.bounds == bounds:
             return self._guard

@@ -32,9 +32,9 @@ PLAIN_PATH = re.compile(
     r"([A-Za-z]{2,4}):<(([a-z0-9_+=-]+(?:\.[a-z0-9_+=-]+)*)@[a-z0-9][a-z0-9-]{0,62}(?<!-)(?:\.[a-z0-9][a-z0-9-]{0,62}(?<!-)){1,3})>",
     re.IGNORECASE | re.ASCII,
 )
-"""The form of nearly all paths."""
+"""Matches the usual simple form of `FROM:<address>` and `TO:<address>`, which needs no full parser."""
 _PLAIN_PARAMETER = re.compile(r" ([A-Z]+)=([!-<>-~]+)(?= |\Z)")
-"""The form of nearly all parameters."""
+"""Matches the usual simple form of an ESMTP parameter: `KEYWORD=value` with an upper-case keyword."""
 _KEYWORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]*")
 _ESMTP_VALUE = beyond_ascii("".join(chr(code) for code in range(33, 127) if chr(code) != "="))
 _VALUE = re.compile(f"{_ESMTP_VALUE}+")
@@ -156,7 +156,7 @@ class MailParameters:
 
 PLAIN_MAIL = MailParameters()
 BESIDES_SIZE = frozenset({"BODY", "RET", "ENVID", "AUTH", "SMTPUTF8", "REQUIRETLS"})
-"""The other parameters that `take_mail_parameters` knows."""
+"""The parameters of MAIL, other than SIZE, that `take_mail_parameters` knows."""
 
 
 def take_mail_parameters(parameters: dict[str, str | None], *, tls: bool) -> MailParameters:

@@ -62,7 +62,7 @@ BAD_SEQUENCE = Reply(503, "bad sequence of commands", "5.5.1")
 NOT_IMPLEMENTED = Reply(502, "command not implemented", "5.5.1")
 SENDER_NEEDS_UTF8 = Reply(550, "SMTPUTF8 is required for this address", "5.6.7")
 RECIPIENT_NEEDS_UTF8 = Reply(553, "SMTPUTF8 is required for this address", "5.6.7")
-"""RFC 6531 section 3.5 has different codes for senders and recipients."""
+"""The reply to a non-ASCII recipient without SMTPUTF8. A sender gets another code (RFC 6531 section 3.5)."""
 UNKNOWN_VERB = Reply(500, "command not recognised", "5.5.1")
 HELLO_NEEDED = Reply(503, "EHLO or HELO first", "5.5.1")
 MAIL_NEEDED = Reply(503, "MAIL first", "5.5.1")

@@ -100,7 +100,7 @@ class SessionHooks:
         }
         """The state of each aiosmtpd handler in this session, by the name of its binding."""
         self.asked = self._always_asked = chain.asked | {b"MAIL"} if self._handler_sessions else chain.asked
-        """The commands that the session has to report. MAIL is among them whenever it has to reset some state."""
+        """The commands for which the session must call these hooks. MAIL is included if it has to reset state."""
         chain.hold()
 
     def asks(self, event: str) -> bool:

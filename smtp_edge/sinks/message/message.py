@@ -197,7 +197,7 @@ class Message:
 
     @property
     def protected(self) -> Protection:
-        """How the header says that the message is signed or encrypted, without what a sink chose to remove."""
+        """How the message is signed or encrypted, judging by its header. Protection that a sink removed is left out."""
         return detect(self.fields) | (NONE if self.editing is None else self.editing.guarded)
 
     # -- editing -------------------------------------------------------------------------------------------------------
@@ -266,7 +266,10 @@ class Message:
         return self.protected | scan.finish()
 
     async def entity(self) -> Entity:
-        """Return what a new body replaces with STRIP or RESIGN: the signed content, or else the whole body."""
+        """Return the content inside a MIME signature, or the whole body if the message has no such signature.
+
+        This is what `replace_body` replaces with `Signed.STRIP` or `Signed.RESIGN`.
+        """
         media_type = media_type_of(self.fields)
         if media_type.kind == "multipart/signed":
             return await first_part(self.body, media_type)
