@@ -16,7 +16,7 @@ from gossip.status import Standing
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 CALL_TIMEOUT_S = 2.0
-"""How long to wait for a connection, or for the answer to a question."""
+"""How long to wait for a connection to another relay, or for its answer to a single call."""
 
 
 class RefusedError(ConnectionError):
@@ -24,13 +24,16 @@ class RefusedError(ConnectionError):
 
 
 class Stream(Protocol):
-    """The owner's end of a session. The other end is `Keeper.keep`."""
+    """The sending end of a session in which a relay copies its mail to another. `Keeper.keep` is the receiving end."""
 
     async def write(self, part: pb.Part) -> None:
-        """Send a part. Raises OSError."""
+        """Send one gRPC message of the session to the relay that keeps the copies. Raises OSError."""
 
     async def read(self) -> pb.Receipt:
-        """Wait for the next receipt. Raises OSError, also when the keeper has ended the session."""
+        """Wait for the next confirmation from the relay that keeps the copies.
+
+        Raises OSError, also when that relay has ended the session.
+        """
 
     def cancel(self) -> None:
         """End the session."""
@@ -57,10 +60,10 @@ class Cluster(Protocol):
         """The id of this relay."""
 
     def standing(self) -> Standing:
-        """Return which relays hear this one and which are away, with times from the clock of the running loop."""
+        """Return which other relays are reachable and which are away, with times from the clock of the running loop."""
 
     def name_of(self, node: NodeId) -> str:
-        """Return the name of a relay, for people."""
+        """Return the name of a relay, for log lines and messages to the operator."""
 
     def zone_of(self, node: NodeId) -> str:
         """Return the zone of a relay, which may be this one; empty if it is unknown."""
@@ -82,7 +85,10 @@ async def ask(cluster: Cluster, node: NodeId, question: pb.Question) -> pb.Answe
 
 
 async def ask_transfers(connection: Connection, transfers: pb.Transfers) -> pb.Received | None:
-    """Ask another relay what it has of some messages. Returns None if the relay does not answer in time."""
+    """Ask a relay which of the given messages it has received, taken over, or has newer copies of.
+
+    Returns None if the relay does not answer in time.
+    """
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S):
             return await connection.find_transfers(transfers)

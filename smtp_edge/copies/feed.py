@@ -1,4 +1,4 @@
-"""Sends what this relay stores to the keeper of its copies. This is the shell around owner.py.
+"""Sends what this relay stores to the keeper of its copies. This module does the I/O; owner.py has the logic.
 
 A session begins with the question what the keeper has taken over. Then the feed sends the changes that the last keeper
 has not confirmed, new changes in the order of their commits, and between those all mail that was already waiting.
@@ -34,29 +34,35 @@ T = TypeVar("T")
 
 TICK_S = 0.2
 AGAIN_S = 0.5
-"""The pause before a keeper that has failed is tried again."""
+"""The pause before reconnecting to the relay that keeps this relay's copies, after a session has failed."""
 PAGE_COUNT = 100
-"""How many waiting messages are copied again in one transaction."""
+"""How many messages are read in one transaction when a new session copies the mail that was already waiting."""
 GROUPS_AHEAD = 4
-"""How many groups may be unconfirmed while waiting messages are copied again."""
+"""Bulk copying pauses while the keeper has more than this many commits to confirm, as they are held in memory."""
 STOP_S = 1.0
-"""How long a relay that stops waits for the last confirmation."""
+"""How long a relay that shuts down waits for the keeper of its copies to confirm the last changes."""
 CONFIRM_S = 3.0
-"""How long an operator's order, or a returning owner, waits for the keeper's confirmation."""
+"""The longest wait for the keeper of the copies to confirm an operator's command, or mail that was taken over."""
 ASK_MIN_S = 2 * CONFIRM_S
-"""A returning owner waits at least this long for its keeper, which may need `CONFIRM_S` before it answers."""
+"""The least time that a relay waits, after an absence, for its keeper to say which mail it has taken over.
+
+The keeper may itself wait for `CONFIRM_S` before it answers.
+"""
 SURVEY_S = 2.0
-"""After its start, a relay asks all others whether they have copies of its mail. It waits this long for absent ones."""
+"""How long a relay that has started waits for absent relays, to ask whether they have copies of its mail."""
 OPEN_S = 60.0
-"""How long a keeper may take to begin a session. It first finishes a takeover that is in progress."""
+"""How long a keeper of copies may take to accept a new session. It first finishes any takeover in progress."""
 CHECK_S = 2.0
-"""The time between two checks for a better keeper."""
+"""The time between two checks whether the copies should move to another relay."""
 MOVE_PAUSE_MAX_S = 3600.0
-"""Each move to the preferred zone copies all mail, so the pause before the next one doubles up to this bound."""
+"""The longest pause between two attempts to move the copies to a relay in the preferred zone.
+
+Each move copies all waiting mail, so the pause doubles after each one.
+"""
 
 
 class KeeperError(Exception):
-    """Another relay has to keep the copies; `str()` says why."""
+    """The relay that keeps the copies has to be replaced by another one. `str()` says why."""
 
 
 class CopySource(Protocol):
@@ -65,7 +71,10 @@ class CopySource(Protocol):
     feed: CopyFeed
 
     async def copy_again(self, after: str, limit: int) -> str:
-        """Pass on the waiting messages that follow a queue id. Returns the last id; empty if there are no more."""
+        """Pass up to `limit` waiting messages whose queue ids follow `after` to `feed`, to be copied.
+
+        Returns the last queue id, or an empty string if there are no more messages.
+        """
 
 
 class Feed:
@@ -100,17 +109,21 @@ class Feed:
         """The keeper with which a session is open or being opened."""
         self._outbox: deque[Group] = deque()
         self._awaits = False
-        """The last transaction is not confirmed. What is committed meanwhile is merged into the next one."""
+        """True while the keeper has not confirmed the last batch of changes. Later commits are merged into the next."""
         self._news, self._confirmed = asyncio.Event(), asyncio.Event()
         self._failure: dict[NodeId, str] = {}
         self._move_pause_s = CHECK_S
         self._saving = ThreadPoolExecutor(1, "copies-record")
-        """One thread keeps the saves in order, even if a caller is cancelled."""
+        """The thread that saves `record`. A single thread keeps the saves in order, even if a caller is cancelled."""
 
     # -- for the store -------------------------------------------------------------------------------------------------
 
     def begin(self, lineage: Sequence[Mark]) -> None:
-        """Store the list of the queue's starts, from which a keeper can tell whether the queue is a restored backup."""
+        """Remember the history of the queue, which is sent to the keeper at the beginning of each session.
+
+        `lineage` has one item for each start of this relay on the queue, with the number of messages stored since that
+        start. The keeper compares it with what it has seen, to detect a queue that was restored from a backup.
+        """
         self._lineage = list(lineage)
 
     def add(self, changes: QueueChanges) -> None:
@@ -122,7 +135,10 @@ class Feed:
             self._news.set()
 
     def wait_kept(self) -> asyncio.Future[bool]:
-        """Return a future that is True when a keeper has all changes so far, and False when none was found in time."""
+        """Return a future that becomes True when another relay has a copy of all changes so far.
+
+        It becomes False if copies are turned off, or if no relay was found in time to keep them.
+        """
         kept: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self.wanted:
             self._owner.when_kept(lambda result: None if kept.done() else kept.set_result(result))
@@ -136,7 +152,7 @@ class Feed:
         return self.wanted and self._settings().copies_missing == "defer"
 
     def refuses(self) -> bool:
-        """Return True while new mail needs a keeper and there is none."""
+        """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
         return self._owner.alone and self.defers
 
     def may_send(self) -> bool:
@@ -149,10 +165,11 @@ class Feed:
         return self._owner.is_unsure(self._now())
 
     async def confirm(self) -> bool:
-        """Wait until the keeper has all changes so far, but for `CONFIRM_S` at most.
+        """Wait until the keeper of the copies has all changes so far, but for `CONFIRM_S` at most.
 
-        Return True if no relay could deliver from outdated copies. That also holds in a cluster of two whose other
-        relay has been missing for a while: it takes nothing over unless `copies_takeover` is `alone`.
+        Return True if no other relay could deliver mail from outdated copies. The result is also True in a cluster of
+        two whose other relay is missing: that relay has no majority for a takeover, and needs one unless
+        `copies_takeover` is `alone`.
         """
         if self._owner.alone or not self.wanted:
             standing = self._cluster.standing()
@@ -173,7 +190,10 @@ class Feed:
         return self._cluster.name_of(owner.current) if owner.current and owner.whole else ""
 
     def answer(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell a keeper whether this relay still has the mail of its copies, and whether it needs them."""
+        """Answer a relay that has copies of this relay's mail and asks whether they are still needed.
+
+        The answer also tells it whether this relay's queue was replaced, or restored from a backup.
+        """
         answer = pb.Answer(own_queue=self.record.queue)
         if question.queue == self.record.queue:
             mark = decode_mark(question.mark)
@@ -184,7 +204,10 @@ class Feed:
         return answer
 
     async def wait_room(self) -> None:
-        """Wait until the keeper has confirmed most of what was sent, because the rest is kept in memory."""
+        """Wait until the keeper has confirmed all but a few commits.
+
+        This bounds the memory that unconfirmed ones use.
+        """
         while len(self._owner.groups) > GROUPS_AHEAD and not self._owner.alone:
             self._confirmed.clear()
             await self._confirmed.wait()
@@ -205,7 +228,7 @@ class Feed:
                     await self._confirmed.wait()
 
     def close(self) -> None:
-        """Release everybody who waits for a keeper. Call it when the tasks have ended."""
+        """Wake all callers that still wait for a second copy. Call this after the background tasks have ended."""
         self._owner.lose(self._now())
         self._owner.go_alone()
         self._confirmed.set()
@@ -230,7 +253,7 @@ class Feed:
             await asyncio.sleep(TICK_S)
 
     async def ask_former(self) -> None:
-        """Ask the former keepers whether they have taken over any of this relay's mail."""
+        """Ask the relays that kept copies earlier whether they have taken over any mail. Runs until cancelled."""
         await self._survey()
         while True:
             owner = self._owner
@@ -258,7 +281,10 @@ class Feed:
             await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
 
     async def _survey(self) -> None:
-        """Ask all relays after a start whether they have copies: a restored list of keepers may be incomplete."""
+        """Ask all relays after a start whether they have copies of this relay's mail.
+
+        The saved list of such relays is not enough, because it may have been restored from a backup.
+        """
         asked, question = set(self._owner.keepers), pb.Question(owner=self._cluster.node_id, queue=self.record.queue)
         while self._owner.surveying:
             standing = self._cluster.standing()
@@ -283,7 +309,10 @@ class Feed:
         return same == (self._settings().copies_zone == "same")
 
     async def _try(self, node: NodeId, work: Callable[[NodeId, Connection], Awaitable[None]]) -> bool:
-        """Connect to a relay and do some work. Returns False after a failure, which is logged unless it repeats."""
+        """Connect to a relay and run `work` on the connection. Returns False after a failure.
+
+        A failure is logged unless the previous one with this relay had the same reason.
+        """
         try:
             async with self._cluster.connect(node) as connection:
                 await work(node, connection)
@@ -301,7 +330,7 @@ class Feed:
         (await self._open(node, connection)).cancel()
 
     async def _release(self, node: NodeId, connection: Connection) -> None:
-        """Make a former keeper discard its copies."""
+        """Tell a relay that kept copies of this relay's mail to discard them."""
         stream = await self._open(node, connection)
         await stream.write(pb.Part(number=1, whole=True, mark=encode_mark(self._mark)))
         await self._while_there(node, stream.read())
@@ -309,7 +338,7 @@ class Feed:
             self._owner.keepers.remove(node)
 
     async def _open(self, node: NodeId, connection: Connection) -> Stream:
-        """Begin a session with a keeper, and give up the messages that the keeper has taken over."""
+        """Begin a session with a keeper of copies, and end the local messages that it reports as taken over."""
         asked_at = self._now()
         session = self.record.session = self.record.session + 1
         await self._save()
@@ -331,7 +360,7 @@ class Feed:
         return stream
 
     async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
-        """Await a call to a relay. Raises ConnectionError if gossip loses the relay, or after `OPEN_S`."""
+        """Await a call to a relay. Raises ConnectionError if the relay becomes unreachable, or after `OPEN_S`."""
         task, deadline = asyncio.create_task(call), self._now() + OPEN_S
         try:
             while not (await asyncio.wait({task}, timeout=TICK_S))[0]:
@@ -342,7 +371,7 @@ class Feed:
         return task.result()
 
     async def _hold_session(self, node: NodeId, connection: Connection) -> None:
-        """Send and receive until something fails, or until there is a keeper in the preferred zone."""
+        """Send changes to a keeper until the session fails, or a relay in the preferred zone can replace it."""
         self._owner.name_keeper(node)
         stream = await self._open(node, connection)
         self._owner.open(node)
@@ -399,7 +428,7 @@ class Feed:
         self._move_pause_s = min(2 * self._move_pause_s, MOVE_PAUSE_MAX_S)
 
     async def _copy_waiting(self) -> None:
-        """Copy all waiting mail, a page at a time. After that the former keepers are not needed any more."""
+        """Send all waiting mail to the current keeper in batches, making the copies at earlier keepers obsolete."""
         after = await self._store.copy_again("", PAGE_COUNT)
         while after:
             await self.wait_room()
@@ -410,7 +439,11 @@ class Feed:
         log.info("copies.whole", keeper=self.keeper)
 
     async def _watch(self, node: NodeId) -> None:
-        """Raise KeeperError if the keeper is silent, or if it is away, draining or full and there is another one."""
+        """Monitor the keeper of the copies, and raise KeeperError when it should be replaced.
+
+        That is when it stops confirming changes, or when it is away, draining or overloaded and another relay is
+        available.
+        """
         check_at = self._now() + CHECK_S
         while True:
             await asyncio.sleep(TICK_S)

@@ -1,7 +1,8 @@
 """Keeps copies of other relays' mail, and takes the mail over when its owner is dead or has lost it.
 
-This is the shell around the keeper's rules in states.py. Every relay runs a keeper, whatever its own `queue.copies`.
-Each queue that it keeps has a file (kept_queue.py) and a thread. Whatever makes copies wait is shown by `health`.
+This module does the I/O; the rules are in states.py. Every relay runs a keeper, whatever its own `queue.copies`. Each
+queue that it keeps has a file (kept_queue.py) and a thread. `health` reports copies that are due to be taken over and
+cannot be.
 """
 
 from __future__ import annotations
@@ -52,13 +53,19 @@ T = TypeVar("T")
 LOOK_S = 0.5
 """The time between two checks whether the owners of the copies are alive."""
 PAUSE_MAX_S = 10.0
-"""The pause between questions to other relays grows up to this bound while the answers change nothing."""
+"""The longest pause between two rounds of asking other relays what to do with the copies of a queue."""
 QUIET_S = 30.0
-"""After this much silence in a session the owner is asked whether it still has the queue: it may have been replaced."""
+"""When a relay has sent no changes for this long, it is asked whether it still has the queue that was copied.
+
+Its disk may have been replaced.
+"""
 IDS_MAX = 50_000
-"""The most queue ids in one receipt."""
+"""The most queue ids in one gRPC message that tells a relay which of its mail was taken over."""
 RETIRED_COUNT_MAX = 64
-"""The most files that are kept although they hold no copies any more. Beyond this, each check deletes one."""
+"""The most files that are kept after their copies were taken over or dropped, to answer other relays.
+
+While there are more, each periodic check deletes one.
+"""
 
 _QUEUE = re.compile(r"[0-9a-f]{32}")
 _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
@@ -69,22 +76,32 @@ _WAITS_FOR = {
 
 
 class Heir(Protocol):
-    """The relay on which the keeper runs. Methods that use its queue raise StoreError."""
+    """What a `Keeper` needs from its own relay, whose queue receives the mail that is taken over.
+
+    Methods that use that queue raise StoreError.
+    """
 
     def may_take_alone(self) -> bool:
-        """Return True if a takeover needs no majority."""
+        """Return True if this relay may take over mail without a majority agreeing that its owner is dead."""
 
     def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Return the part of an answer that concerns this relay's own queue."""
+        """Tell the relay `keeper` which queue this relay has now, and whether the copies at `keeper` are needed."""
 
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
-        """Add messages to the queue. `received` has the transfers of them that other relays have accepted."""
+        """Add messages that are taken over from another relay to this relay's queue.
+
+        `received` identifies the deliveries that the other relay had already passed on, and that must not be sent
+        again.
+        """
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
-        """Return the messages that the queue has or had with at least the given number of adoptions (takeovers)."""
+        """Return those of the given messages that this relay has already taken over, even if they have ended since.
+
+        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+        """
 
     async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
-        """Return the queue ids of those transfers that this relay has accepted."""
+        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
 
     async def has_held_mail(self) -> bool:
         """Return True if any delivery in the queue is held."""
@@ -93,42 +110,48 @@ class Heir(Protocol):
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
 
     def note_takeover(self, state: KeptState, count: int) -> None:
-        """React to the end of a takeover by this relay."""
+        """Handle the news that this relay has finished taking over `count` messages of the relay named in `state`."""
 
     def note_heir(self, owner: NodeId, heir: NodeId) -> None:
-        """React to the end of a takeover by any relay."""
+        """Handle the news that the relay `heir`, which may be this one, has taken over the mail of `owner`."""
 
 
 class _Shelf:
-    """One kept queue, with its thread and with what is known about it only in memory."""
+    """The open file with the copies of one other relay's queue, its I/O thread, and related state in memory."""
 
     def __init__(self, kept: KeptQueue) -> None:
         self.kept = kept
         self._thread = ThreadPoolExecutor(1, "kept-queue")
         self.lock = asyncio.Lock()
-        """Held while a verdict is carried out, and while a session begins."""
+        """Held while the copies are taken over or dropped, and while their owner begins a session."""
         self.opening: pb.Opening | None = None
-        """The session in progress."""
+        """The request with which the owner of the copies began its current session, or None."""
         self.openings = 0
-        """Counts sessions. A verdict is void if a session began while the other relays were being asked."""
+        """The number of sessions so far. A decision about the copies is discarded if a session began meanwhile."""
         self.current = False
-        """True if the copies were complete and this keeper has been in touch since, so the owner has no newer keeper.
+        """True if the copies are known to be up to date.
+
+        They were complete, and this relay has been in contact with the cluster ever since, so their owner cannot have
+        switched to another keeper unnoticed.
         """
         self.pause_s = self.ask_at = 0.0
-        """The last pause between two questions about the owner, and the time of the next question."""
+        """`ask_at` is when other relays are next asked about these copies; `pause_s` is the last pause."""
 
     async def run(self, function: Callable[..., T], *values: Any) -> T:
-        """Call a method of the file on its thread."""
+        """Call a blocking method of the `KeptQueue` in the thread that is reserved for it."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *values)
 
     async def close(self, *, remove: bool = False) -> None:
-        """Close the file. The thread ends when the last user drops the shelf."""
+        """Close the file of copies, and delete it if `remove` is set. The thread ends when this object is freed."""
         self.opening = None
         await self.run(self.kept.remove if remove else self.kept.close)
 
 
 class Keeper:
-    """The copies that other relays keep in `folder`. `name` is the name of this relay."""
+    """Stores copies of other relays' mail in `folder`, and takes the mail over when its owner dies or loses it.
+
+    `name` is the name of this relay.
+    """
 
     def __init__(self, folder: Path, cluster: Cluster, heir: Heir, problems: Problems, *, name: str) -> None:
         self._folder, self._cluster, self._heir, self._problems, self._name = folder, cluster, heir, problems, name
@@ -144,7 +167,7 @@ class Keeper:
         """The ids of the relays in `taken`."""
 
     def owners(self) -> list[str]:
-        """Return the names of the relays whose copies are here."""
+        """Return the names of the relays whose mail this relay has copies of."""
         states = (shelf.kept.state for shelf in self._shelves.values())
         return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
 
@@ -191,7 +214,10 @@ class Keeper:
                 found.opening, found.pause_s, found.ask_at = None, 0.0, 0.0
 
     async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_Shelf, list[tuple[str, int]]]:
-        """Begin a session, after any takeover in progress. Returns the taken messages with their adoptions."""
+        """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
+
+        Returns the open file, and for each message that was taken over its queue id and its number of takeovers.
+        """
         deadline = _now() + AWAY_S
         while is_dead(self._cluster.standing(), owner):  # the new copies would be taken over at once
             if _now() >= deadline:
@@ -220,7 +246,10 @@ class Keeper:
                 return shelf, list(taken.items())
 
     async def _read_taken(self, owner: NodeId, queue: str) -> list[tuple[str, int]]:
-        """Return the taken messages with their adoptions, without writing to the disk."""
+        """Return the queue id and number of takeovers of each message taken over from `owner`.
+
+        Writes nothing to disk.
+        """
         shelf = self._shelves.get(queue)
         if shelf is None or shelf.kept.state.owner != owner:
             return []
@@ -234,7 +263,10 @@ class Keeper:
         return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt()]
 
     async def _rescue(self, shelf: _Shelf) -> None:
-        """Take over the copies before a session of a restored owner replaces them. Raises RefusedError if too early."""
+        """Take over the copies of a relay that was restored from a backup, before its older queue overwrites them.
+
+        Raises RefusedError if the takeover has to wait for answers of other relays.
+        """
         verdict = await self._judge_orphans(shelf, abandoned=True)
         await self._carry_out(shelf, verdict)
         if verdict in _WAITS_FOR:
@@ -255,7 +287,10 @@ class Keeper:
         return answer
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
-        """Say what this relay has of the mail that another one is taking over. Raises RefusedError."""
+        """Tell a relay that is taking over mail which of the messages it need not deliver. Raises RefusedError.
+
+        These are the ones that this relay has received, has taken over itself, or has newer copies of.
+        """
         shelf, mark = self._shelves.get(request.queue), decode_mark(request.mark)
         try:
             newer = await shelf.run(shelf.kept.find_newer, request.sessions, mark) if shelf is not None else []
@@ -267,7 +302,10 @@ class Keeper:
     # -- watching the owners -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Look after the copies until cancelled. Trouble with one queue does not affect the others."""
+        """Check periodically whether copies have to be taken over or dropped. Runs until cancelled.
+
+        An error with the copies of one queue does not affect the others.
+        """
         heard = set[NodeId]()
         while True:
             if heard != (heard := set(self._cluster.standing().heard_at)):
@@ -283,7 +321,7 @@ class Keeper:
             await asyncio.sleep(LOOK_S)
 
     def _note_presence(self, heard: set[NodeId]) -> None:
-        """Cancel the pauses between questions about the owners, because relays have come or gone."""
+        """Update the state after relays have joined or left, so that the next check asks about their copies at once."""
         for owner in self._dead & heard:
             self._dead.discard(owner)
             self.taken.pop(self._cluster.name_of(owner), None)
@@ -314,7 +352,7 @@ class Keeper:
                 await self._carry_out(shelf, verdict)
 
     async def _remember(self, shelf: _Shelf, standing: Standing) -> None:
-        """Keep the list of members in the file up to date, and remind the operator of held mail."""
+        """Store the current members of the cluster with the copies, and report taken-over mail that is still held."""
         state = shelf.kept.state
         members = set(state.members) - standing.forgotten
         if state.owner in standing.heard_at:
@@ -330,7 +368,7 @@ class Keeper:
             await shelf.run(shelf.kept.remember, tuple(sorted(members)), held)
 
     async def _judge_present(self, shelf: _Shelf) -> Verdict:
-        """Ask the owner whether it still has the mail, and whether it still needs these copies."""
+        """Decide what to do with copies whose owner is reachable, by asking whether it has the mail and needs them."""
         kept, question = shelf.kept, _build_question(shelf.kept)
         question.unreported = kept.state.phase is KeeperState.TAKING or bool(await shelf.run(kept.count_taken))
         answer = await ask(self._cluster, kept.state.owner, question)
@@ -356,7 +394,10 @@ class Keeper:
         return judge_orphans(orphans, votes, self._cluster.standing(), alone=self._heir.may_take_alone())
 
     async def _carry_out(self, shelf: _Shelf, verdict: Verdict) -> None:
-        """Act on a verdict. The caller holds the lock of the shelf."""
+        """Take over, drop or keep the copies as `verdict` says, or report why they wait.
+
+        The caller holds `shelf.lock`.
+        """
         kept = shelf.kept
         if verdict in _WAITS_FOR and (count := await shelf.run(kept.count_copies)):
             text = (
@@ -377,7 +418,10 @@ class Keeper:
     # -- taking over ---------------------------------------------------------------------------------------------------
 
     async def _take_over(self, shelf: _Shelf, *, hold: bool) -> None:
-        """Move the mail into this relay's queue, step by step. After an error or a restart it continues."""
+        """Move the copies into this relay's queue in batches; as held mail if `hold` is set.
+
+        A call after an error or a restart continues where the last one stopped.
+        """
         kept, began, count = shelf.kept, _now(), 0
         shelf.opening = None
         if kept.state.phase is KeeperState.KEEPING:
@@ -439,7 +483,10 @@ class Keeper:
     # -- the files -----------------------------------------------------------------------------------------------------
 
     async def _find_shelf(self, queue: str, *, create: bool = True) -> _Shelf:
-        """Return the shelf of a queue, and open its file if necessary. Raises _RemovedError unless `create` is set."""
+        """Return the open file with the copies of a queue, and open it first if necessary.
+
+        If there is no such file, create it if `create` is set, and otherwise raise _RemovedError.
+        """
         async with self._files:
             if queue not in self._shelves:
                 if not create and queue not in self._unopened:
@@ -459,7 +506,7 @@ class Keeper:
                 await shelf.close(remove=True)
 
     async def _note_failure(self, queue: str, error: Exception) -> None:
-        """Show that the copies of a queue cannot be read or taken over."""
+        """Log and report to `health` that the copies of a queue cannot be read or taken over."""
         shelf = self._shelves.get(queue)
         owner = shelf.kept.state.owner_name if shelf is not None else f"queue {queue}"
         log.error(

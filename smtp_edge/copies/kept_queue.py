@@ -49,9 +49,9 @@ CREATE TABLE IF NOT EXISTS ended (queue_id TEXT PRIMARY KEY, session INTEGER NOT
 """
 SUFFIX, DAMAGED_SUFFIX = ".copies", ".damaged"
 STEP_COUNT, STEP_BYTES = 250, 8 * 1024 * 1024
-"""A step of a takeover ends after this many messages, or this much mail data."""
+"""A takeover moves mail in batches, which end after `STEP_COUNT` messages or `STEP_BYTES` of mail data."""
 BRANCHES_MAX = 4
-"""Most entries of `KeptState.wholes`. Each restored backup of the owner can start a new history, and so add one."""
+"""The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
 
 _FACTS = ("mark", "wholes", "members", "held")
 _CONTENT = ("piece", "delivery", "history")
@@ -60,24 +60,30 @@ _FILE_SUFFIXES = ("", "-wal", "-shm")
 
 @dataclass(frozen=True, slots=True)
 class KeptState:
-    """Whose queue it is, and what has become of the copies."""
+    """The stored facts about the copies of another relay's queue: who owns the queue, and what became of the copies."""
 
     owner: NodeId
     owner_name: str
     session: int = 0
-    """The session of the latest whole copy."""
+    """The number of the latest session in which the owner finished copying all its waiting mail; 0 if none."""
     phase: KeeperState = KeeperState.KEEPING
     mark: Mark | None = None
-    """How far the owner's queue had come with the latest group; None if its release sends no marks."""
+    """The point in the history of the owner's queue that the copies have reached; None if its release does not say."""
     wholes: tuple[tuple[int, tuple[Mark, ...]], ...] = ()
-    """The session and lineage of the latest complete copy, and of those from before the owner restored a backup."""
+    """The latest complete copy for each history of the owner's queue; restoring a backup starts a new history.
+
+    Each item has the number of the session that made the copy, and the owner's list of its starts at that time.
+    """
     members: tuple[NodeId, ...] = ()
-    """The other relays at the time of the last session, sorted, less those that an operator has forgotten."""
+    """The ids of the other relays at the time of the last session, sorted, except those removed by `node forget`."""
     held: bool = False
-    """Mail was taken over as held, and the operator has not dealt with it yet."""
+    """True if mail from possibly outdated copies was put on hold, and the operator has not dealt with it yet."""
 
     def find_whole(self, mark: Mark | None) -> int:
-        """Return the session of the latest whole copy that descends from `mark`, or 0."""
+        """Return the number of the latest session that made a complete copy of the owner's queue, or 0.
+
+        Only copies count whose history includes the point `mark`. That of a queue restored from a backup may not.
+        """
         if mark is None or not self.wholes:
             return self.session
         return max((session for session, lineage in self.wholes if descends_from(lineage, mark)), default=0)
@@ -85,13 +91,13 @@ class KeptState:
 
 @dataclass(frozen=True, slots=True)
 class KeptMessage:
-    """A message in the form that `DatabaseStore.adopt` takes."""
+    """The copy of another relay's message, read for a takeover, in the form that `DatabaseStore.adopt` takes."""
 
     message: Message
     header_bytes: int
     content: bytes
     session: int = 0
-    """The session in which this copy was made."""
+    """The number of the session in which the owner sent this copy. A higher number means a newer copy."""
 
     @property
     def queue_id(self) -> str:
@@ -100,25 +106,25 @@ class KeptMessage:
 
 
 class SessionOverError(Exception):
-    """Another session of the owner, or a takeover, has ended this session."""
+    """Changes arrived in a session that was ended by a newer session of the same relay, or by a takeover."""
 
 
 class KeptQueue:
-    """The file in `folder` for one queue. It is created if it does not exist."""
+    """The SQLite file in `folder` with the copies of one other relay's queue. It is created if it does not exist."""
 
     def __init__(self, folder: Path, queue: str) -> None:
         self.queue, self._folder = queue, folder
         folder.mkdir(mode=0o700, exist_ok=True)
         self._connection = sqlite3.connect(folder / f"{queue}{SUFFIX}", isolation_level=None, check_same_thread=False)
         self._opening: pb.Opening | None = None
-        """The session that may change the copies."""
+        """The request that began the current session. Only that session may change the copies."""
         try:
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute("PRAGMA synchronous = FULL")
             self._connection.executescript(f"BEGIN; {SCHEMA}; COMMIT")
             self.state = self._load()
             self.latest = self._find_latest()
-            """The session of the newest copy, whether that session became whole or not."""
+            """The number of the latest session that stored a copy, even if it did not copy all waiting mail."""
         except BaseException:
             self._connection.close()
             raise
@@ -145,12 +151,15 @@ class KeptQueue:
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns != ''").fetchone()[0])
 
     def read_taken(self) -> dict[str, int]:
-        """Return the messages that were taken over and not given up by the owner yet, each with its adoptions here."""
+        """Return the messages that this relay has taken over and whose owner has not yet acknowledged that.
+
+        The result maps each queue id to the number of times that the message has been taken over.
+        """
         query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
         return dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
 
     def count_taken(self) -> int:
-        """Count the messages that have been taken over, and that the owner has not given up yet."""
+        """Count the messages that this relay has taken over and whose owner has not yet acknowledged that."""
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
 
     # -- sessions ------------------------------------------------------------------------------------------------------
@@ -161,7 +170,10 @@ class KeptQueue:
         return opening.session <= self.latest or bool(mark and lineage and not descends_from(lineage, mark))
 
     def open(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
-        """Begin a session. Returns the ids of the messages that were taken over, each with its adoptions here."""
+        """Begin a session in which `owner` sends changes to the copies.
+
+        Returns the messages that this relay has taken over from it, as a map from queue id to number of takeovers.
+        """
         self.end_session()
         state = self._advance(Event.SESSION_OPENED)
         session = state.session if state.session < opening.session else 0
@@ -174,9 +186,10 @@ class KeptQueue:
         return taken
 
     def add(self, opening: pb.Opening, part: pb.Part) -> int:
-        """Apply a part of a group. Returns the number of the group if it is complete, else 0.
+        """Apply one gRPC message of changes from the owner. Several of them can form one numbered transaction.
 
-        Raises SessionOverError unless `opening` is the very object that began the current session.
+        Returns the number of the transaction if this part completed and committed it, else 0. Raises SessionOverError
+        unless `opening` is the very object that began the current session.
         """
         if opening is not self._opening:
             raise SessionOverError("another session, or a takeover, has ended this one")
@@ -219,13 +232,16 @@ class KeptQueue:
             self.latest = session
 
     def end_session(self) -> None:
-        """Refuse further parts, and discard a group that is not complete."""
+        """Refuse further changes from the owner's current session, and roll back an incomplete transaction."""
         self._opening = None
         if self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
 
     def remember(self, members: tuple[NodeId, ...], held: bool) -> None:
-        """Store these fields of `state`. Does nothing in the middle of a group: the caller tries again later."""
+        """Store new values for `state.members` and `state.held`.
+
+        Does nothing while a transaction of the owner's changes is open. The caller tries again later.
+        """
         if not self._connection.in_transaction:
             with self._transaction(replace(self.state, members=members, held=held)):
                 pass
@@ -239,7 +255,8 @@ class KeptQueue:
             pass
 
     def read(self, after: str = "") -> list[KeptMessage]:
-        """Return the copies for one step of a takeover: those that follow a queue id, in the order of their ids.
+        """Return the next batch of copies to take over: those whose queue ids follow `after`, in the order of their
+        ids.
 
         Text is fetched as one row for all messages, because each row makes the thread wait for the interpreter's lock.
         """
@@ -306,9 +323,10 @@ class KeptQueue:
         return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
 
     def finish_step(self, taken: Mapping[str, int], left: Sequence[str] = ()) -> None:
-        """Record which messages are in this relay's queue now, with their adoptions there.
+        """Record that a batch of copies was moved into this relay's queue, and delete their content from this file.
 
-        The messages in `left` are forgotten: another keeper knows more about them.
+        `taken` maps their queue ids to their numbers of takeovers. The messages in `left` were not moved, because
+        another relay has a newer version, and are deleted entirely.
         """
         with self._transaction(self.state):
             self._delete(left)
@@ -334,7 +352,7 @@ class KeptQueue:
         self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def close(self) -> None:
-        """Close the file. A group that is not complete is discarded."""
+        """Close the file, and roll back an incomplete transaction."""
         self._opening = None
         self._connection.close()
 

@@ -38,7 +38,7 @@ class GrpcCluster:
         return self._identity.node_id
 
     def standing(self) -> Standing:
-        """Return which relays hear this one, and which are away."""
+        """Return which other relays are reachable and which are away, according to gossip."""
         return self._gossip.standing()
 
     def name_of(self, node: NodeId) -> str:
@@ -87,7 +87,7 @@ class CopiesService(pb_grpc.CopiesServicer):
         pb_grpc.add_CopiesServicer_to_server(self, server)
 
     async def Keep(self, request_iterator: AsyncIterator[pb.Part], context: Context) -> AsyncIterator[pb.Receipt]:
-        """Store the changes that an owner sends, and confirm them."""
+        """Store the changes that another relay sends of its queue, and confirm each transaction."""
         owner = await self._identify(context)
         try:
             async with aclosing(self._keeper.keep(owner, request_iterator)) as receipts:
@@ -105,7 +105,7 @@ class CopiesService(pb_grpc.CopiesServicer):
             raise
 
     async def FindTransfers(self, request: pb.Transfers, context: Context) -> pb.Received:
-        """Say what this relay has of the mail that another one is taking over."""
+        """Tell a relay which of the given messages this relay has received, taken over, or has newer copies of."""
         await self._identify(context)
         try:
             return await self._keeper.find_transfers(request)

@@ -16,23 +16,26 @@ from smtp_edge.copies.states import OWNER_TRANSITIONS, Event, OwnerState
 from smtp_edge.queue.sqlite.copy_capture import QueueChanges
 
 PATIENCE_S = 5.0
-"""How long clients wait for a keeper."""
+"""How long SMTP clients are kept waiting while no relay can be found to keep a second copy of their mail."""
 SILENT_S = 5.0
 """A keeper that confirms nothing for this long is replaced."""
 AVOID_S = 30.0
-"""After a failure of a keeper, other relays are preferred for this long."""
+"""After a relay has failed as the keeper of copies, other relays are preferred for this long."""
 ENDS_MAX = 16
 """The owner stops sending when this many messages have ended without the keeper's confirmation.
 
 After a takeover, the keeper would deliver these messages a second time.
 """
 FRESH_S = 0.5
-"""`ENDS_MAX` does not apply for this long after a confirmation, so that it does not limit the rate."""
+"""For this long after each confirmation by the keeper, any number of messages may end unconfirmed.
+
+Otherwise `ENDS_MAX` would limit the delivery rate even when the keeper works well.
+"""
 
 
 @dataclass(slots=True)
 class Group:
-    """The changes of one commit."""
+    """The changes of one commit to the queue, numbered and held until the keeper of the copies confirms them."""
 
     number: int
     changes: QueueChanges
@@ -51,16 +54,19 @@ class Owner:
         self.keepers, self._hold_s = list(keepers), hold_s
         self.state = OwnerState.SEEKING
         self.current: NodeId | None = None
-        """The keeper with which there is a session."""
+        """The relay to which copies are being sent; None while there is no session."""
         self.groups: deque[Group] = deque()
-        """The groups that are not confirmed, in order."""
+        """The commits that the keeper has not confirmed yet, oldest first."""
         self.surveying = False
         """True after a start, until the other relays have said whether they have copies.
 
         They are asked because a list of keepers that was restored from a backup may be incomplete.
         """
         self.unasked = dict.fromkeys(keepers, math.inf)
-        """The keepers that may have taken over, each with the time until which its answer is awaited."""
+        """The relays that may have taken over this relay's mail and have yet to say so, each with a deadline.
+
+        The deadline is infinite until this relay is in contact with the cluster again.
+        """
         self._suspected = set[NodeId]()
         self._number = self._ends = 0
         self._waiting: deque[tuple[int, Callable[[bool], None]]] = deque()
@@ -81,15 +87,23 @@ class Owner:
     # -- may mail be sent? ---------------------------------------------------------------------------------------------
 
     def may_send(self, now: float) -> bool:
-        """Return True if stored mail is certainly this relay's, and few messages would be sent again if it died now."""
+        """Return True if this relay may attempt deliveries without risking many duplicates.
+
+        That requires that no other relay can have taken over the mail, and that the keeper of the copies is not far
+        behind in learning which messages have ended.
+        """
         return not self.is_unsure(now) and (self._ends < ENDS_MAX or now - self._confirmed_at < FRESH_S)
 
     def is_unsure(self, now: float) -> bool:
-        """Return True if a keeper may have taken over, and has not been asked."""
+        """Return True if another relay may have taken over this relay's mail and has not yet said whether it did."""
         return self.surveying or bool(self.unasked) or (now >= self._sure_until and bool(self.keepers))
 
     def judge(self, sure_until: float, now: float) -> None:
-        """Record until when no majority can consider this relay dead. Call it several times a second."""
+        """Record `sure_until`, the time until which no majority can consider this relay dead.
+
+        Once that time has passed, all relays with copies have to be asked whether they took over the mail. Call this
+        several times a second.
+        """
         if now >= sure_until or now >= self._sure_until > -math.inf:
             self._unsure_at = now
             self.unasked = dict.fromkeys(self.keepers, math.inf)
@@ -115,11 +129,14 @@ class Owner:
                 self.keepers.append(node)
 
     def is_suspected(self, node: NodeId) -> bool:
-        """Return True if a relay may have taken over and has not answered, even if it is no longer awaited."""
+        """Return True if `node` has yet to say whether it took over mail, even if sending no longer waits for it."""
         return node in self.unasked or node in self._suspected
 
     def note_answer(self, node: NodeId, asked_at: float) -> None:
-        """Record that a keeper has answered the question sent at `asked_at`, and that the mail it took is given up."""
+        """Record that `node` has said which mail it took over, and that this relay has ended those messages.
+
+        The answer is ignored if a takeover was still possible after `asked_at`, when the question was sent.
+        """
         if asked_at >= self._unsure_at:
             self.unasked.pop(node, None)
             self._suspected.discard(node)
@@ -127,7 +144,11 @@ class Owner:
     # -- the keeper ----------------------------------------------------------------------------------------------------
 
     def choose(self, ranked: Sequence[NodeId], preferred: Container[NodeId], now: float) -> NodeId | None:
-        """Choose a keeper: one that has not failed lately, in the preferred zone, and if possible the last one."""
+        """Choose the relay that is to keep the copies from `ranked`. Returns None if `ranked` is empty.
+
+        The criteria are, in this order: it has not failed lately, it is in `preferred`, it already has copies, and it
+        comes early in `ranked`.
+        """
         order = [*(node for node in self.keepers if node in ranked), *ranked]
         return min(
             order, key=lambda node: (max(now, self._avoided.get(node, now)), node not in preferred), default=None
@@ -138,7 +159,10 @@ class Owner:
         self.keepers = [node, *(other for other in self.keepers if other != node)]
 
     def open(self, node: NodeId) -> None:
-        """Begin a session. The groups that are not confirmed have to be sent first."""
+        """Record that a session with the keeper `node` has begun.
+
+        The caller must first resend the unconfirmed commits.
+        """
         self._advance(Event.SESSION_OPENED)
         self.current = node
         for group in self.groups:  # "whole" was true of the last session, and would make this keeper drop its copies
@@ -155,23 +179,26 @@ class Owner:
             self.keepers = [node for node in self.keepers if node == self.current or node in self.unasked]
 
     def avoid(self, node: NodeId, now: float) -> None:
-        """Prefer other relays to one that has failed."""
+        """Record that `node` has failed as the keeper of copies, so that `choose` prefers other relays for a while."""
         self._avoided[node] = now + AVOID_S
 
     def lose(self, now: float) -> None:
-        """End the session, if there is one."""
+        """Record that the session with the keeper of the copies has ended. Does nothing if there was none."""
         if self.current is not None:
             self._advance(Event.SESSION_LOST)
             self.current, self._lost_at = None, now
 
     def is_silent(self, now: float) -> bool:
-        """Return True if the keeper should have confirmed something by now."""
+        """Return True if the keeper of the copies has left a change unconfirmed for more than `SILENT_S`."""
         return bool(self.current and self.groups) and now - self.groups[0].sent_at > SILENT_S
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def add(self, changes: QueueChanges) -> Group | None:
-        """Add the changes of a commit. Returns the group to be sent, or None if the owner is alone."""
+        """Assign a number to the changes of a commit, and return them for sending to the keeper.
+
+        Returns None while this relay works without a keeper.
+        """
         if self.alone:
             return None
         self._number += 1
@@ -187,7 +214,7 @@ class Owner:
             self._waiting.append((self._number, then))
 
     def confirm(self, node: NodeId, number: int, now: float) -> None:
-        """Record that the keeper has a group, and all before it, on disk."""
+        """Record that the keeper `node` has the commit `number`, and all earlier ones, on disk."""
         self._confirmed_at = now
         while self.groups and self.groups[0].number <= number:
             group = self.groups.popleft()
@@ -197,12 +224,15 @@ class Owner:
             self._waiting.popleft()[1](True)
 
     def check_patience(self, now: float) -> None:
-        """Go on alone if there has been no keeper for `PATIENCE_S`."""
+        """Stop waiting for a relay to keep the copies if none has been found for `PATIENCE_S`."""
         if now - self._lost_at >= PATIENCE_S:
             self.go_alone()
 
     def go_alone(self) -> None:
-        """Stop waiting for a keeper, unless there is a session."""
+        """Continue without second copies: drop the unconfirmed changes, and tell their waiters that no copy was made.
+
+        Does nothing while there is a session with a keeper.
+        """
         if self.state is OwnerState.SEEKING:
             self._advance(Event.PATIENCE_ENDED)
             self._ends = 0

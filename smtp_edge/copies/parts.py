@@ -13,7 +13,10 @@ PART_BYTES = 1024 * 1024
 
 
 async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncIterator[pb.Part]:
-    """Yield the parts of a group. `spool` is the folder with the files of large messages."""
+    """Encode the changes of a transaction as gRPC messages of about `PART_BYTES`. Only the last carries `number`.
+
+    `spool` is the folder with the files of large messages.
+    """
     part, size_bytes = pb.Part(), 0
     for message in changes.messages:
         count = 0
@@ -47,22 +50,25 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
 
 
 def encode_mark(mark: Mark | None) -> pb.Mark:
-    """Convert a mark for the wire, where start 0 stands for no mark."""
+    """Convert a point in the history of a queue to protobuf. None becomes a message whose `start` is 0."""
     return pb.Mark(start=mark.start, stored=mark.stored) if mark is not None else pb.Mark()
 
 
 def decode_mark(mark: pb.Mark) -> Mark | None:
-    """Convert a mark from the wire. Earlier releases send none."""
+    """Convert a point in the history of a queue from protobuf. Returns None if it is unset, as by earlier releases."""
     return Mark(mark.start, mark.stored) if mark.start else None
 
 
 def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[Mark, ...]:
-    """Convert the lineage of an opening from the wire."""
+    """Convert the history of a queue, which has one item for each start of its relay, from protobuf."""
     return tuple(Mark(mark.start, mark.stored) for mark in marks)
 
 
 async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:
-    """Yield the mail data, or nothing if its file is gone: then the message has ended, as a later group will say."""
+    """Yield the mail data of a message in pieces of at most `PART_BYTES`.
+
+    Yields nothing if the spool file is gone. The message has then ended, and a later commit tells the keeper so.
+    """
     if not message.spool:
         for start in range(0, len(message.content), PART_BYTES):
             yield message.content[start : start + PART_BYTES]

@@ -16,12 +16,18 @@ FILE = "copies"
 
 @dataclass(slots=True)
 class CopiesRecord:
-    """The content of the file. It is saved before a relay gets its first copy."""
+    """What a relay saves beside its queue about the second copies of its mail: mainly which relays may have some.
+
+    It is saved before another relay gets its first copy.
+    """
 
     queue: str = field(default_factory=lambda: uuid.uuid4().hex)
-    """A new disk gets a new id, which tells the keeper to take over."""
+    """A random id of the queue. It changes when the disk is replaced, which tells the keeper to take over the mail."""
     session: int = 0
-    """Counts sessions with keepers."""
+    """The number of sessions that this relay has opened with keepers of its copies.
+
+    It tells newer copies from older.
+    """
     keepers: Sequence[NodeId] = ()
 
     def save(self, directory: Path) -> None:

@@ -37,10 +37,16 @@ class CopiesObserver(Protocol):
     """The rest of the relay, which has to act when mail changes its owner."""
 
     def taken_over(self, relay: str, count: int, *, done: bool) -> None:
-        """Deliver `count` more messages of a dead relay. The last call has `done` set, and gives the total."""
+        """Start delivering `count` messages that were just taken over from the dead relay named `relay`.
+
+        A final call has `done` set, and its `count` is the total of the takeover.
+        """
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
-        """Forget the claims that are `lost` to another relay. `left` messages remain in the queue."""
+        """Abandon the deliveries for which `lost` returns True, because another relay has taken over their messages.
+
+        `left` is the number of messages that remain in the queue.
+        """
 
     def resume_sending(self) -> None:
         """Look for mail to send: the store allows attempts again."""
@@ -48,14 +54,18 @@ class CopiesObserver(Protocol):
     def resolve_doubts(
         self, relay: NodeId, find_received: Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
     ) -> None:
-        """Find out which unanswered transfers to a dead relay had arrived. `find_received` asks its heir."""
+        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
+
+        `find_received` asks the relay that has taken over its mail.
+        """
 
 
 class SecondCopies:
-    """The keeper of a relay, and its feed if its own mail has copies. Build it before the store is opened.
+    """Keeps copies of other relays' mail, and has this relay's mail copied. Build it before the store is opened.
 
-    `source` is the store again if it passes on its changes, and then needs a `record`. `settings` returns the current
-    settings, and `clock` the time for lines of history. Towards the keeper this class is the `Heir`.
+    `source` is the same object as `store` if this relay's mail has or had copies, and then `record` is required.
+    Otherwise it is None. `settings` returns the current settings, and `clock` the time for lines of history. This class
+    implements `Heir` for its `Keeper`.
     """
 
     def __init__(
@@ -93,7 +103,10 @@ class SecondCopies:
             )
         self._tasks = BackgroundTasks()
         self._handover = asyncio.Lock()
-        """Keeps a message from being adopted again before the claims from its last stay here are forgotten."""
+        """Serializes taking over and giving up messages.
+
+        A message that comes back to this relay must not be added before its earlier delivery attempts are abandoned.
+        """
 
     def start(self) -> None:
         """Start the background tasks. Gossip must have started."""
@@ -133,11 +146,11 @@ class SecondCopies:
     # -- for the keeper ------------------------------------------------------------------------------------------------
 
     def may_take_alone(self) -> bool:
-        """Return True if a takeover needs no majority."""
+        """Return True if this relay may take over mail without a majority agreeing that its owner is dead."""
         return self._settings().copies_takeover == "alone"
 
     def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Return the part of an answer that concerns this relay's own queue."""
+        """Tell the relay `keeper` which queue this relay has now, and whether the copies at `keeper` are needed."""
         if self.feed is not None:
             return self.feed.answer(keeper, question)
         return pb.Answer(own_queue=self._record.queue if self._record is not None else "")
@@ -159,11 +172,14 @@ class SecondCopies:
             await self.feed.wait_room()
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
-        """Return the messages that the queue has or had with at least the given number of adoptions (takeovers)."""
+        """Return those of the given messages that this relay has already taken over, even if they have ended since.
+
+        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+        """
         return await self._store.find_adopted(adoptions)
 
     async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
-        """Return the queue ids of those transfers that this relay has accepted."""
+        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
         return await self._store.find_received(transfers)
 
     async def has_held_mail(self) -> bool:
@@ -180,7 +196,10 @@ class SecondCopies:
         self._observer.taken_over(state.owner_name, count, done=True)
 
     def note_heir(self, owner: NodeId, heir: NodeId) -> None:
-        """Tell the observer how to ask `heir` whether unanswered transfers had reached the dead relay `owner`."""
+        """Handle the news that the relay `heir` has taken over the mail of the dead relay `owner`.
+
+        The observer can now ask `heir` whether messages that were sent to `owner` without an answer had arrived.
+        """
 
         async def find_received(transfers: Mapping[str, int]) -> Mapping[str, str]:
             if heir == self._cluster.node_id:

@@ -22,18 +22,24 @@ from gossip.status import Standing
 from smtp_edge.queue.sqlite.copy_capture import Mark
 
 SURE_S = 3.0
-"""Gossip sends a hello every second, and needs at least 3 seconds of silence to lose a relay."""
+"""For this long after another relay last heard from this one, it cannot consider this one dead.
+
+Gossip sends a hello every second, and needs at least 3 seconds of silence to declare a relay unreachable.
+"""
 AWAY_S = 3.0
 """A relay is considered dead when it has been away for this long. A quick restart takes less."""
 STOPPED_S = 30.0
-"""Replaces `AWAY_S` for a relay that was stopped in an orderly way: it will be back, or it has no mail."""
+"""A relay that shut down in an orderly way is considered dead only after this long.
+
+The wait is longer than after a crash, because such a relay will be back or has no mail.
+"""
 
 
 class OwnerState(enum.Enum):
     """How far the owner's waiting mail is copied."""
 
     SEEKING = enum.auto()
-    """There is no session. Changes are collected for the next keeper, and clients wait."""
+    """No relay is receiving copies. Changes are collected for the next one that does, and SMTP clients wait."""
     COPYING = enum.auto()
     """New changes go to the keeper, and between them all mail that was already waiting."""
     WHOLE = enum.auto()
@@ -49,11 +55,15 @@ class KeeperState(enum.Enum):
     TAKING = "begun"
     """The copies are being moved into the keeper's own queue. No session can change them."""
     TAKEN = "done"
-    """No copies are left. The file still tells the owner what was taken, and former keepers that they are obsolete."""
+    """No copies are left, because they were taken over or dropped.
+
+    The file is kept to tell the owner which messages were taken over, and to tell earlier keepers that their copies are
+    obsolete.
+    """
 
 
 class Event(enum.Enum):
-    """What changes a state."""
+    """An event that changes the `OwnerState` of a relay, or the `KeeperState` of the copies of its queue."""
 
     SESSION_OPENED = enum.auto()
     ALL_COPIED = enum.auto()
@@ -87,9 +97,9 @@ KEEPER_TRANSITIONS: Mapping[tuple[KeeperState, Event], KeeperState] = {
 
 
 def find_sure_until(standing: Standing, *, alone: bool) -> float:
-    """Return the time until which no majority can consider this relay dead.
+    """Return the time until which no majority can consider this relay dead and let another take over its mail.
 
-    `alone` means that a keeper takes over without a majority.
+    `alone` means that the keeper of the copies may take over without a majority.
     """
     needed = (standing.members - 1) // 2
     if alone and standing.heard_at:
@@ -101,15 +111,20 @@ def find_sure_until(standing: Standing, *, alone: bool) -> float:
 
 
 def rank_keepers(owner: NodeId, candidates: Iterable[NodeId]) -> list[NodeId]:
-    """Sort the relays that could keep copies of the mail of `owner`, the preferred one first.
+    """Sort the relays that could keep copies of the mail of `owner` by a hash of both ids (rendezvous hashing).
 
-    Each owner gets a different order, which spreads the load.
+    The owner tries them in this order. It is stable, and differs between owners, which spreads the copies over the
+    cluster.
     """
     return sorted(candidates, key=lambda node: hashlib.sha256(f"{owner} {node}".encode()).digest())
 
 
 def descends_from(lineage: Sequence[Mark], mark: Mark) -> bool:
-    """Return True if a queue with this lineage has stored every message that had been stored at `mark`."""
+    """Return True if the history of a queue includes the point `mark`. A queue restored from an older backup fails.
+
+    `lineage` is that history: one item for each start of the relay, with the number of messages stored since that
+    start.
+    """
     return any(known.start == mark.start and known.stored >= mark.stored for known in lineage)
 
 
@@ -131,12 +146,15 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """What a third relay says about a queue and its owner."""
+    """The answer of another relay to a keeper that asks whether it should take over the mail of an absent relay."""
 
     away: bool = False
-    """It considers the owner dead."""
+    """True if the answering relay also considers the owner of the mail dead."""
     session: int = 0
-    """The session of its latest whole copy that descends from the copies of the asking keeper."""
+    """The number of the session in which the answering relay last got a complete copy of the queue; 0 if never.
+
+    A copy of a queue that was restored from a backup older than the asking keeper's copies does not count.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,17 +163,27 @@ class Orphans:
 
     owner: NodeId
     session: int
-    """The session of the newest copy."""
+    """The number of the latest session in which the owner sent copies to this keeper."""
     members: Set[NodeId]
-    """The other relays at the time of the last session. Gossip forgets a silent relay within an hour; this does not."""
+    """The other relays of the cluster at the time of the owner's last session.
+
+    They still count towards the size of a majority after gossip has forgotten them, which takes an hour at most.
+    """
     current: bool
-    """The copies were complete, and the keeper has been in touch since then, so the owner cannot have moved on."""
+    """True if the copies are known to be up to date.
+
+    They were complete, and the keeper has been in contact with the cluster ever since, so the owner cannot have
+    switched to another keeper unnoticed.
+    """
     abandoned: bool
     """The owner will never send this mail: it has a new or a restored disk, or an operator has forgotten it."""
 
 
 def is_dead(standing: Standing, node: NodeId) -> bool:
-    """Return True if this relay considers another one dead. An unknown relay counts as stopped."""
+    """Return True if `node` has been unreachable for long enough that its mail may be taken over.
+
+    A relay that gossip does not know gets the longer wait of one that shut down in an orderly way.
+    """
     if node in standing.heard_at:
         return False
     stopped = node in standing.stopped or node not in standing.away_s
@@ -163,7 +191,7 @@ def is_dead(standing: Standing, node: NodeId) -> bool:
 
 
 def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Standing, *, alone: bool) -> Verdict:
-    """Decide whether a keeper takes over. `votes` has the third relays that answered.
+    """Decide what to do with copies whose owner is dead or has lost the mail, given the other relays' `votes`.
 
     While copies move from one keeper to the next, each has a part of the mail, and both take over. A keeper that was
     out of touch relies on the others: if all of them answer and none has a newer copy, the owner had no later keeper.
