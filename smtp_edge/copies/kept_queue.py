@@ -255,8 +255,7 @@ class KeptQueue:
             pass
 
     def read(self, after: str = "") -> list[KeptMessage]:
-        """Return the next batch of copies to take over: those whose queue ids follow `after`, in the order of their
-        ids.
+        """Return the next batch of copies to take over: those whose queue ids follow `after`, sorted by id.
 
         Text is fetched as one row for all messages, because each row makes the thread wait for the interpreter's lock.
         """

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 BOUNDS_S = tuple(300.0 * 2**step for step in range(9))
 """Upper bounds of the columns: 5, 10, ... 1280 minutes. Older deliveries have one more column."""
 ROWS_MAX = 100_000
-"""Most names that get a row of their own. Further names share the row `OTHERS`."""
+"""Most domains or classes that get a row of their own in the age histogram. The rest share one row."""
 OTHERS = "(others)"
 
 
@@ -45,14 +45,14 @@ class AgeHistogramRow:
 
 
 class AgeHistogram:
-    """A table of deliveries by name and age, filled one delivery at a time."""
+    """A table that counts deliveries by age, with one row for each domain or class."""
 
     def __init__(self) -> None:
         self._counts: dict[str, list[int]] = {}
         self._all = [0] * (len(BOUNDS_S) + 1)
 
     def add(self, names: Iterable[str], age_s: float) -> None:
-        """Count a delivery once for each of its names."""
+        """Count a delivery of the given age in each of the rows `names`, which are its domains or its class."""
         column = bisect_left(BOUNDS_S, age_s)
         self._all[column] += 1
         for name in names:
@@ -67,7 +67,7 @@ class AgeHistogram:
 
     @property
     def all(self) -> AgeHistogramRow:
-        """The total row: each delivery counts once."""
+        """The row of totals, in which each delivery counts once even if it has several domains."""
         return AgeHistogramRow("TOTAL", tuple(self._all))
 
     @property

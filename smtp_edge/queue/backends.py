@@ -22,6 +22,6 @@ def create_store(directory: Path, settings: QueueSettings, *, name: str, copied:
     if not settings.store:
         kind = CopiedStore if copied else SQLiteStore
         return kind(directory, settings, incarnation=incarnation, clock=utc_now)
-    from smtp_edge.queue.postgres.store import PostgresStore  # psycopg is an extra
+    from smtp_edge.queue.postgres.store import PostgresStore  # psycopg is optional
 
     return PostgresStore(directory, settings, name=name, incarnation=incarnation, clock=utc_now)

@@ -16,11 +16,11 @@ from smtp_edge.queue.entry import Claim, ClassGroup, Reclassification
 UNROUTABLE = "unroutable:"
 """The prefix of the class id for recipients without a route. Their domain follows."""
 EXPANSION = "expand:"
-"""Class of recipients that sinks may replace by others (`expand`)."""
+"""The class id for recipients that a sink (plugin) may still replace with others, such as aliases and lists."""
 REFUSED = "refused:"
 """The class of recipients that were refused after the message had been accepted. They are bounced."""
 OWN_CLASSES = frozenset({EXPANSION, REFUSED})
-"""The classes that this node handles itself, without a next hop."""
+"""The ids of the destination classes that are not sent to a next hop, but expanded or bounced by this node."""
 ROUTES_FILE = "routes.digest"
 """The file in a worker's data folder that records the routes by which the stored mail was classified."""
 Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
@@ -28,7 +28,10 @@ Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
 
 
 class Classifier:
-    """Classifies by one route table. `hostname` is the domain of recipients that have none (postmaster)."""
+    """Assigns recipients to destination classes according to one route table.
+
+    `hostname` is the domain of recipients that have none (postmaster).
+    """
 
     def __init__(self, table: RouteTable, hostname: str) -> None:
         self.table, self._hostname = table, hostname.lower()
@@ -58,7 +61,7 @@ class Classifier:
         return {class_id: (found, tuple(members)) for class_id, (found, members) in groups.items()}
 
     def plan(self, claim: Claim) -> Reclassification | None:
-        """Plan the reclassification of a stored delivery. Return None if its class is still right."""
+        """Return the change of classes that the current routes require for a stored delivery, or None."""
         if claim.delivery.class_id in (
             EXPANSION,
             REFUSED,
@@ -86,15 +89,18 @@ def _name(found: DestinationClass | None, domain: str) -> str:
 
 
 def routed_bytes(size_bytes: int, from_peer: bool) -> int:
-    """Return the size by which a message is routed. Mail from clients gets room for the trace fields that it lacks."""
+    """Return the message size that is compared with the size conditions of routes.
+
+    For mail from a client, an allowance is added for the trace fields that relays will prepend.
+    """
     return size_bytes if from_peer else size_bytes + TRACE_ROOM_BYTES
 
 
 def split_token(token: str, recipients: Sequence[Recipient]) -> str:
     """Derive the transfer token for some of the recipients of a message that this relay splits.
 
-    The token depends on the recipients, so that relays which split differently never give two different parts one
-    token.
+    Peers recognise a repeated transfer by its token. The token depends on the recipients, so that relays which split
+    differently never give two different parts one token.
     """
     digest = hashlib.sha256("\0".join(sorted(recipient.address for recipient in recipients)).encode())
     return f"{token}.{digest.hexdigest()[:12]}"

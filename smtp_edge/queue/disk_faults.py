@@ -46,7 +46,7 @@ WAY_OUT = "stop the node and run `smtpmesh queue repair`"
 
 
 def find_fault(error: Exception) -> StoreFault | None:
-    """Return the lasting disk fault that an exception indicates, or None if only one change has failed."""
+    """Return the lasting disk fault that an exception indicates, or None if it affects only the failed write."""
     if isinstance(error, OSError):
         return StoreFault(
             StoreFaultKind.FULL if error.errno in FULL_ERRORS else StoreFaultKind.SUSPECT,

@@ -44,7 +44,7 @@ class DeliveryState(enum.StrEnum):
 
 IS_CLAIMED: Final = DeliveryState.CLAIMED
 IS_RELAYED: Final = DeliveryState.RELAYED
-"""The states of nearly every message, as constants, because reading a member of an enum class is slow."""
+"""An alias of the enum member for code that runs for every message, because reading it from the class is slow."""
 
 
 @value
@@ -70,14 +70,14 @@ class QueueEntry:
     """The authenticated user who submitted it; empty without authentication, or if another relay sent it."""
 
     def with_lifetime(self, lifetime_s: float) -> QueueEntry:
-        """Apply the current `queue.lifetime_s` if it is longer than the one under which the message was accepted."""
+        """Return the entry with its expiry postponed if `lifetime_s` is longer than its original lifetime."""
         expires_at = self.received_at + timedelta(seconds=lifetime_s)
         return replace(self, expires_at=expires_at) if expires_at > self.expires_at else self
 
 
 @value
 class QueuedDelivery:
-    """The recipients of an entry that share a class."""
+    """The recipients of a stored message that share a destination class, and are attempted together."""
 
     queue_id: str
     copy: int
@@ -93,7 +93,10 @@ class QueuedDelivery:
     """The id of a next hop that may have the message, because the connection was lost after the final dot."""
     delay_notified: bool = False
     transfer_token: str = ""
-    """Identifies the transfer between peers; the same on all hops while the recipients are the same."""
+    """The token by which a peer recognises that it has already received this delivery.
+
+    It stays the same on all hops unless the recipients are split.
+    """
 
     def but(self, **changes: object) -> QueuedDelivery:
         """Return a copy with the given fields changed."""
@@ -110,7 +113,7 @@ def as_sent(entry: QueueEntry, delivery: QueuedDelivery) -> QueueEntry:
 
 
 Key = tuple[str, int]
-"""Queue id and copy of a delivery."""
+"""Identifies a delivery: the queue id of its message, and its number (`copy`) within that message."""
 
 
 @value
@@ -124,12 +127,12 @@ class Claim:
 
 
 FRESH_TOKEN = 1
-"""Fencing token of a delivery that is born claimed."""
+"""The fencing token of a new delivery that is already claimed for an attempt when it is stored."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class EarlyMark:
-    """A position in the deferred deliveries of a class, in the order of their times."""
+    """A paging position among a class's deferred deliveries, which are ordered by the time of their next attempt."""
 
     due_at: datetime
     queue_id: str
@@ -154,7 +157,7 @@ class RecipientAction(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RecipientResult:
-    """Outcome for one recipient in a settlement."""
+    """The outcome of a delivery attempt for one recipient."""
 
     recipient: Recipient
     action: RecipientAction
@@ -165,7 +168,7 @@ class RecipientResult:
 
 @value
 class Settlement:
-    """The outcome of a claim, as it is recorded in the queue."""
+    """The outcome of an attempt on a claimed delivery: its new state, lines of history, and any bounces to store."""
 
     queue_id: str
     copy: int
@@ -191,7 +194,10 @@ class Settlement:
 
 @dataclass(frozen=True, slots=True)
 class OperatorDecision:
-    """An operator's order for a delivery; applied only if its state and token are still those that were found."""
+    """The change that an operator's command makes to one delivery.
+
+    It is applied only if the delivery's state and fencing token have not changed since the delivery was read.
+    """
 
     before: DeliveryState
     settlement: Settlement
@@ -208,9 +214,10 @@ class ClassGroup:
 
 @dataclass(frozen=True, slots=True)
 class Reclassification:
-    """A delivery gets another class, or is split, because the routes have changed. Ends the claim that it names.
+    """A request to give a delivery another class, or to split it, because the routes have changed.
 
-    Nothing is changed if the delivery has other recipients by now, or another claim.
+    Applying it ends the claim with the fencing token `token`. Nothing is changed if the delivery has other recipients
+    by now, or has been claimed again.
     """
 
     queue_id: str
@@ -250,7 +257,7 @@ class NewEntry:
 
 
 def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
-    """Return the claims of a new entry that is stored as claimed."""
+    """Return a claim for each delivery of a new message, so that it can be attempted without being read back."""
     entry, claims = new.entry, []
     for delivery in new.deliveries:
         born = delivery if delivery.state is IS_CLAIMED else delivery.but(state=DeliveryState.CLAIMED)
@@ -260,9 +267,10 @@ def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
 
 @value
 class Stored:
-    """The result of `put`.
+    """The result of storing a message with `MessageStore.put`.
 
-    If the transfer was a repeat, nothing was stored and `duplicate_of` names the earlier entry.
+    If a peer has repeated an earlier transfer, nothing was stored and `duplicate_of` is the queue id of the earlier
+    entry.
     """
 
     claims: tuple[Claim, ...] = ()
@@ -281,7 +289,7 @@ class ClassBacklog:
 
 @dataclass(frozen=True, slots=True)
 class QueueSummary:
-    """Totals by class, and of the finished deliveries that are remembered."""
+    """The totals of a queue: undelivered mail by class, and counts of finished deliveries that still have history."""
 
     classes: tuple[ClassBacklog, ...] = ()
     held: int = 0
@@ -294,7 +302,7 @@ class QueueSummary:
 
 @dataclass(frozen=True, slots=True)
 class RestoredMail:
-    """What a start did with the deliveries of a restored queue."""
+    """What the node did, when it started, with the deliveries in a queue that had been restored from a backup."""
 
     ended: int = 0
     """The number of deliveries that are not sent again, because they ended after the backup was made."""
@@ -303,7 +311,7 @@ class RestoredMail:
     held: int = 0
     """The number of deliveries that are held for the operator."""
     just_now: bool = False
-    """True if the running process has found the backup, and not an earlier one."""
+    """True if the restore was detected at the start of this process, and False if at an earlier start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,5 +325,5 @@ class MessageHistory:
 
 def to_us(at: datetime) -> int:
     """Convert an aware time to microseconds since 1970."""
-    since = at - EPOCH_AT  # to divide it by a microsecond is slower
+    since = at - EPOCH_AT  # faster than dividing by a timedelta
     return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds

@@ -46,7 +46,7 @@ class NextHopRefusal(StoreError):
 
 
 class StoreFaultKind(enum.StrEnum):
-    """Kinds of faults that last longer than one change."""
+    """Kinds of faults of the disk or database that affect all writes for some time, and not just one."""
 
     FULL = "full"
     SUSPECT = "suspect"

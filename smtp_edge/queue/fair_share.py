@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class FairShare:
-    """The number of free places for deliveries in memory, and the places that each class uses."""
+    """Divides the limited room for deliveries in memory among the classes, so that no class can take all of it."""
 
     free: int
     taken: Mapping[str, int]
     """The number of deliveries in memory for each class id."""
     retries: Mapping[str, int] = field(default_factory=dict)
-    """The number of deliveries in memory that a host has deferred, for each class id."""
+    """For each class id, the number of deliveries in memory that are retries after a host's 4yz reply."""
 
     def room(self, class_id: str, *, deferred: bool = False) -> int:
         """Return how many more deliveries of a class may be loaded into memory.

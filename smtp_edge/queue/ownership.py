@@ -8,7 +8,10 @@ from smtp_edge.queue.entry import Claim
 
 
 class OwnershipObserver:
-    """Receives notifications on the event loop. The methods do nothing; a node overrides them."""
+    """Receives notifications, on the event loop, when relays that share a database take over each other's mail.
+
+    The methods do nothing; a node overrides them.
+    """
 
     def wants_mail(self) -> bool:
         """Return False if this relay must not take over any mail now."""
@@ -21,7 +24,7 @@ class OwnershipObserver:
         """
 
     def shared(self, relay: str) -> None:
-        """Note that all mail of a dead relay has new owners, which may include this relay."""
+        """Note that the mail of the dead `relay` has been divided among the others, possibly including this one."""
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
         """Note that this relay was declared dead and is back, with `left` messages still its own.
@@ -30,4 +33,7 @@ class OwnershipObserver:
         """
 
     def failed(self, key: str, reason: str) -> None:
-        """Note that mail cannot change its owner or be sent. The call is repeated while the failure lasts."""
+        """Note that a takeover has failed, or that stored mail cannot be sent, for the given reason.
+
+        `key` identifies the problem. The call is repeated while the failure lasts.
+        """

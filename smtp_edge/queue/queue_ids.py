@@ -40,21 +40,24 @@ def encode_base62(number: int, digits: int) -> str:
 
 
 def run_digits(run: int) -> str:
-    """Return the characters with which all queue ids of a run end."""
+    """Return the last characters of all queue ids that a process generates. `run` is its random number."""
     return encode_base62(run, RUN_DIGITS)
 
 
 class QueueIds:
-    """Generates the queue ids of one run. Not thread-safe."""
+    """Generates queue ids for the lifetime of one process. Not thread-safe."""
 
     def __init__(self, node_id: str, rng: random.Random | None = None) -> None:
         node = int.from_bytes(hashlib.sha256(node_id.encode()).digest()[:8])
         self.run = (rng or random.SystemRandom()).getrandbits(RUN_BITS)
-        """The random number that identifies this run."""
+        """A random number, chosen at each start, that keeps ids unique even if the clock was set back."""
         self._suffix = encode_base62(node, NODE_DIGITS) + run_digits(self.run)
         self._last_us = self._high = -1
         self._prefix = ""
-        """The digits of `_high`, which are all digits of the time but the last four. They change every 15 seconds."""
+        """The cached leading digits of an id: all digits of the time but the last four.
+
+        They change every 15 seconds.
+        """
 
     def new(self, at: datetime) -> str:
         """Return a new id of 16 letters and digits for a message that is stored at the aware time `at`."""

@@ -15,7 +15,10 @@ from smtp_edge.config.settings import QueueSettings
 
 JITTER = 0.25
 LOOKS_PER_S = 10
-"""Most deliveries without a next hop that are re-examined per second. They are woken as soon as there is a next hop."""
+"""Most deliveries per second that are re-examined while they wait for a next hop to become available.
+
+The rate can be low, because they are all made due as soon as there is a next hop.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +52,8 @@ class RetryPolicy:
     def pause_at_age_s(self, age_s: float, waiting: int = 0) -> float:
         """Return the longest pause for a delivery of this age, as if it had been retried on schedule all along.
 
-        `waiting` is the number of messages in the queue. With thousands, the pause grows to respect `LOOKS_PER_S`.
+        `waiting` is the number of messages in the queue. If there are thousands, the pause is lengthened so that no
+        more than `LOOKS_PER_S` of them become due each second.
         """
         return min(self.max_s, max(self.first_s + max(0.0, age_s) * (self.factor - 1), waiting / LOOKS_PER_S))
 

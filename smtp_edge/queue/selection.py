@@ -49,7 +49,7 @@ class Selection:
         return self == Selection()
 
     def matches(self, claim: Claim) -> bool:
-        """Check the conditions that SQL cannot check exactly."""
+        """Return True if a delivery that the SQL from `where` has found really meets the conditions."""
         if self.domains and not any(map(self._is_to, claim.delivery.recipients)):
             return False
         if self.recipients and not any(

@@ -40,7 +40,10 @@ def demand_no_repair(directory: Path) -> None:
 
 
 def demand_whole_log(directory: Path) -> None:
-    """Raise StoreError if the log is damaged in the middle. SQLite would silently drop all later transactions."""
+    """Raise StoreError if SQLite's write-ahead log is damaged in the middle.
+
+    SQLite would silently drop all transactions after the damage.
+    """
     lost = count_lost_commits(directory / DATABASE)
     if lost:
         what = f"{lost} transactions in {DATABASE}-wal cannot be read although they had been synced"

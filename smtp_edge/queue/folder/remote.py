@@ -34,7 +34,10 @@ class RemoteQueue:
         replace_file(directory / FILE, json.dumps(asdict(self)).encode(), mode=0o644)
 
     def count(self) -> int:
-        """Count the undelivered messages. An unreadable database counts as one, so that somebody examines it."""
+        """Count the undelivered messages.
+
+        Returns 1 if the database is unreadable, so that it is not taken for empty.
+        """
         try:
             import psycopg
 
@@ -71,7 +74,7 @@ def forget_remote(directory: Path) -> None:
 
 TIMEOUT_S = 2.0
 COUNT_LOCAL = "SELECT (SELECT count(*) FROM entry) - (SELECT count(*) FROM entry WHERE finished_at IS NOT NULL)"
-"""Both counts use indexes, so a long history is not read."""
+"""SQL that counts the undelivered messages. Both subqueries use indexes, so a long history is not read."""
 
 
 def count_mail(directory: Path) -> int:
@@ -84,7 +87,10 @@ def count_mail(directory: Path) -> int:
 
 
 def count_local_mail(directory: Path) -> int:
-    """Count the undelivered messages in `queue.db`. An unreadable file counts as one, so that somebody examines it."""
+    """Count the undelivered messages in `queue.db`.
+
+    Returns 1 if it is unreadable, so that it is not taken for empty.
+    """
     database = directory / DATABASE
     if find_ready(directory) is not None:
         return 1

@@ -18,17 +18,20 @@ from io import FileIO
 from pathlib import Path
 
 HEADER = struct.Struct(">8I")
-"""Magic number, version, page size, checkpoint number, two salts, two checksums."""
+"""The header of SQLite's log: magic number, version, page size, checkpoint number, two salts, two checksums."""
 MAGIC = 0x377F0682
 """The log's magic number. It is higher by one if the checksums are computed from big-endian words."""
 FRAME = struct.Struct(">4I")
-"""Page number, size of the database after a commit (else 0), two salts; two checksums and the page follow."""
+"""The start of a frame in SQLite's log: page number, database size (0 unless it is a commit), and two salts.
+
+Two checksums and the page follow.
+"""
 FRAME_BYTES = 24
 BELIEVED = struct.Struct("=16xI")
 """The place in the -shm file that has the number of valid frames."""
 PAGE_BYTES_MIN = 512
 COMMITS_MAX_TORN = 1
-"""Commits after the end of the log that a power cut can explain."""
+"""The most commits after the last valid frame of the log that a power cut can explain. More indicate damage."""
 
 Salts = tuple[int, int]
 
@@ -54,7 +57,10 @@ def count_lost_commits(database: Path) -> int:
 
 
 def _count_believed(database: Path) -> int:
-    """Let SQLite count the valid frames, since it computes checksums fast. The log is opened read-only."""
+    """Return the number of frames in the write-ahead log that SQLite accepts as valid.
+
+    SQLite does the counting, since it computes checksums fast. The log is opened read-only.
+    """
     with contextlib.closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
         try:
             connection.execute("SELECT 1 FROM sqlite_master").fetchone()

@@ -11,14 +11,19 @@ from collections.abc import Mapping
 BEAT_S = 0.5
 DEAD_S = 3.0
 SURE_S = 2.0
-"""A relay that could not raise its counter for this long begins no attempt, because others will soon declare it dead.
+"""A relay begins no delivery attempts if it could not update its heartbeat counter for this long.
+
+Other relays will soon declare it dead and take over its mail.
 """
 GAP_S = 1.5
-"""If two readings are further apart than this, this relay or the database was away, and silence is timed anew."""
+"""If two readings of the heartbeat counters are further apart than this, the timing of silent relays restarts.
+
+This relay or the database was unavailable, so the gap says nothing about the other relays.
+"""
 
 
 class Heartbeats:
-    """The counters of all relays at the last reading. Times are monotonic seconds of this process."""
+    """The heartbeat counters of all relays, and how long each has been unchanged. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[int, float]] = {}
@@ -26,7 +31,10 @@ class Heartbeats:
         self._looked_at = 0.0
 
     def look(self, counters: Mapping[str, int], asked_at: float, now: float) -> dict[str, float]:
-        """Record counters that were read between `asked_at` and `now`. Return the seconds that each has stood still."""
+        """Record the heartbeat counters that were read between `asked_at` and `now`.
+
+        Return for each relay the seconds for which its counter has been unchanged.
+        """
         if asked_at - self._looked_at > GAP_S:
             self._seen.clear()
         self._looked_at = now

@@ -27,11 +27,11 @@ from smtp_edge.queue.sql.postgres_connection import PostgresConnection, find_ses
 log = structlog.get_logger()
 
 SUSPECT_LOOK_S = 0.1
-"""The pause between readings of the counters while gossip has lost a relay."""
+"""The shortened pause between readings of the heartbeat counters while gossip reports a relay as unreachable."""
 AGAIN_S = 10.0
-"""The time after which a dead relay's queue is searched again, because its heir may have died during the takeover."""
+"""The time after which a dead relay's queue is checked for mail again, in case a takeover was left unfinished."""
 STOP_S = 2.0
-"""How long a stopping process waits for a reading that is under way."""
+"""How long a stopping process waits for the heartbeat thread to finish its current query."""
 SHARED_TABLES = """
 CREATE SCHEMA IF NOT EXISTS _smtpmesh;
 CREATE TABLE IF NOT EXISTS _smtpmesh.body (queue_id TEXT COLLATE "C" PRIMARY KEY, header_bytes BIGINT NOT NULL,
@@ -52,7 +52,7 @@ READ = """SELECT r.name, r.counter, t.heir, t.messages FROM _smtpmesh.relay r
 
 
 class PostgresLease:
-    """A thread that raises this relay's counter and watches the counters of the others.
+    """A thread that increments this relay's heartbeat counter in the database, and watches those of the others.
 
     `on_dead` is called on that thread with the name of a dead relay, and `on_error` after each failed round. The thread
     ends when `has_failed` returns True, so that other relays take over the mail of a broken queue.
@@ -73,9 +73,9 @@ class PostgresLease:
         self._connection: PostgresConnection | None = None
         self._heartbeats = Heartbeats()
         self._confirmed_at = time.monotonic()
-        """The time at which the last successful raise of the counter was sent to the server."""
+        """The time at which the last successful update of the heartbeat counter was sent to the server."""
         self._suspects: dict[str, float] = {}
-        """The relays that gossip has lost, each with the time until which it counts as a suspect."""
+        """The relays that gossip reports as unreachable, each with the time until which it is checked more often."""
         self._told: dict[str, float] = {}
         """The dead relays, each with the time at which `on_dead` was last called for it."""
         self._wake, self._stopping = threading.Event(), False
@@ -97,7 +97,7 @@ class PostgresLease:
         return time.monotonic() - self._confirmed_at < SURE_S
 
     def suspect(self, name: str) -> None:
-        """Note that gossip has lost a relay, and check at once whether its database session has ended too."""
+        """Note that gossip reports a relay as unreachable, and check at once whether its database session has ended."""
         self._suspects[name] = time.monotonic() + DEAD_S
         self._wake.set()
 
@@ -155,7 +155,10 @@ class PostgresLease:
                 self._judge(connection, name, still_s, now)
 
     def _judge(self, connection: PostgresConnection, name: str, still_s: float, now: float) -> None:
-        """Declare a relay dead if its counter and its sessions show that it is, and call `on_dead`."""
+        """Declare a relay dead, and call `on_dead`, if its heartbeat has been unchanged for too long (`still_s`).
+
+        A relay that gossip cannot reach is declared dead at once if it has no database session either.
+        """
         if still_s < SUSPECT_LOOK_S:
             self._told.pop(name, None)
             return
@@ -176,7 +179,7 @@ class PostgresLease:
         if connection.execute("SELECT to_regclass(?)", (f"{quote(name)}.writer",)).fetchone()[0] is None:
             connection.execute("DELETE FROM _smtpmesh.relay WHERE name = ?", (name,))
             return False
-        same = "SELECT 1 FROM _smtpmesh.relay WHERE name = ? AND counter = ?"  # else it has just started again
+        same = "SELECT 1 FROM _smtpmesh.relay WHERE name = ? AND counter = ?"  # otherwise it has just restarted
         counted = name, self._heartbeats.counter(name)
         for pid in find_sessions(connection, name):
             connection.execute(f"SELECT pg_terminate_backend(?) WHERE EXISTS ({same})", (pid, *counted))

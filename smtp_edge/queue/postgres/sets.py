@@ -62,7 +62,7 @@ _SETTLE = f"""UPDATE delivery d SET state = s.state, claimed_by = '', due_at = s
  WHERE d.ctid = (SELECT ctid FROM delivery WHERE queue_id = s.queue_id AND copy = s.copy)
   AND (d.token = s.token AND d.claimed_by = %(by)s AND d.state = '{CLAIMED}') IS TRUE
  RETURNING d.queue_id, d.copy, d.class_id, d.received_at"""
-"""Ends claims.
+"""SQL that records the outcomes of several attempts and releases their claims.
 
 `IS TRUE` hides a condition from the partial indexes, so that the primary key is used. Those indexes look empty to the
 planner if the queue was empty when it was last analysed.
@@ -74,7 +74,10 @@ _FINISH = f"""WITH n AS ({_NOTES}),
   RETURNING queue_id, size_bytes),
  b AS (DELETE FROM body WHERE queue_id = ANY(ARRAY(SELECT queue_id FROM finished)))
  SELECT queue_id, size_bytes, (SELECT spool FROM entry WHERE queue_id = f.queue_id) FROM finished f"""
-"""Adds notes and does the work of `settle.finish_if_done`. Its last line sees the entries before the update."""
+"""SQL that adds lines of history and finishes the messages that have no open delivery left.
+
+It is the bulk form of `settle.finish_if_done`. Its last line sees the entries as they were before the update.
+"""
 
 
 class PostgresSets:

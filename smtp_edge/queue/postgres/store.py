@@ -61,9 +61,12 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 LOCK_WAIT_S, LOCK_LOOK_S = 15.0, 0.5
-"""How long a start waits for the lock of the queue; a server notices a lost machine after 11 seconds."""
+"""A starting relay tries to lock its queue every `LOCK_LOOK_S`, for `LOCK_WAIT_S` at most.
+
+The server needs 11 seconds to notice that the machine of an earlier lock holder is gone.
+"""
 STOP_WAIT_S = 5.0
-"""How long the end of the process waits for the server."""
+"""How long closing the store waits for the PostgreSQL server."""
 SESSION_LOOKS = 5
 NAME_BYTES_MAX = 63
 """PostgreSQL cuts longer names of schemas."""
@@ -304,9 +307,10 @@ class PostgresStore(DatabaseStore):
             task.add_done_callback(lambda _: self._takeovers.pop(relay))
 
     async def _take_over(self, relay: str) -> None:
-        """Take over the mail of a dead relay, step by step.
+        """Move the mail of a dead relay into this relay's queue, in batches.
 
-        A last pass from the start finds what other heirs have left.
+        At the end its queue is searched again from the beginning, for messages that other relays had locked but not
+        taken.
         """
         count, after = 0, ""
         try:

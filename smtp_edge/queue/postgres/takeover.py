@@ -46,7 +46,7 @@ from smtp_edge.queue.sql.settle import finish_if_done
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 STEP_COUNT = 1000
-"""Messages moved in one transaction; fresh mail is committed in between."""
+"""Most messages of a dead relay that are taken over in one transaction. New mail is committed in between."""
 QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
  WHERE to_regclass(quote_ident(name) || '.entry') IS NOT NULL ORDER BY name)"""
 """The relays that have a queue in this database."""
@@ -61,12 +61,12 @@ class QueueTaken(Exception):
 
 @dataclass(frozen=True, slots=True)
 class TakenOver:
-    """The result of one step of a takeover."""
+    """The result of one transaction that moves a batch of a dead relay's messages into this relay's queue."""
 
     count: int = 0
     """The number of messages that were moved."""
     last: str = ""
-    """The queue id after which the next step begins."""
+    """The queue id after which the next batch of the takeover begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,9 +174,10 @@ def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str,
 
 
 def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequence[str]) -> dict[Key, str]:
-    """Return the deliveries that another relay has received, each with a sentence that says where it is now.
+    """Return the deliveries in `doubts` that another relay has received, each with a sentence that says where.
 
-    Only an entry with a longer trace counts (see `sql.custody`), so two relays never each rely on the other.
+    Another relay's entry counts only if it has passed more relays than the dead relay's (see `sql.custody`). Otherwise
+    two relays could each drop the message in favour of the other.
     """
     found: dict[Key, str] = {}
     for name, queue_id, key, document in _find_accepted(cursor, relays, list(doubts)):
@@ -187,7 +188,7 @@ def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequenc
 
 
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
-    """Return the transfers that any relay of this database has received (see `sql.transfer.find_received`).
+    """Return those of the given transfers that any relay of this database has received, with their queue ids there.
 
     All queues are read in one statement, so that a message is not missed while it moves between them.
     """
@@ -269,7 +270,7 @@ class HoldStopped(Change[int]):
 
 @dataclass(frozen=True, slots=True)
 class Remainder:
-    """What is left of a queue after others had declared its relay dead."""
+    """The mail that a relay still has after others had wrongly declared it dead and begun to take over its queue."""
 
     claimed: frozenset[Key]
     """Deliveries that this process had claimed, and still has."""

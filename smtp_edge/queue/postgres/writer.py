@@ -52,8 +52,11 @@ BY_INDEX = (
     "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;"
     " SET enable_material = off; SET jit = off; SET plan_cache_mode = force_generic_plan"
 )
-"""Changes find their rows by an index, as in SQLite. A queue grows far faster than the server's statistics follow: with
-the plan for a small table each commit would read all of a large one."""
+"""Planner settings that make the writer's statements find their rows through an index.
+
+A queue grows far faster than the server's statistics follow. With the plan for a small table, each commit would read
+all of a large one.
+"""
 
 
 class DeclaredDead(Exception):
@@ -84,7 +87,7 @@ class PostgresWriter(GroupCommitWriter):
         self._connection: PostgresConnection | None = None
         self._regain, self._on_regained = regain, on_regained
         self._declared_dead = False
-        """True from a refused commit until `regain` has certainly been committed."""
+        """True from when a commit is refused because others declared this relay dead, until it has its queue back."""
         self._began_at: float | None = None
         """The time at which the current batch began, or None between batches."""
         self.stale = False
@@ -179,7 +182,7 @@ class PostgresWriter(GroupCommitWriter):
         return results
 
     def _demand_own(self, connection: PostgresConnection) -> None:
-        """Regain the queue if others have declared this relay dead."""
+        """Take back what is left of the queue if other relays have declared this relay dead."""
         if not self._declared_dead:
             return
         self.stale = True
@@ -195,8 +198,8 @@ class PostgresWriter(GroupCommitWriter):
     def _was_committed(self, connection: PostgresConnection) -> bool:
         """Find out whether the last batch was committed although its COMMIT got no answer.
 
-        The row in `writer` is locked while the server still works on that batch. The second commit returns when a
-        synchronous standby has both transactions.
+        Reading the batch number with FOR UPDATE waits until the server has finished that batch. A dummy update is then
+        committed, which waits until a synchronous standby has the batch too.
         """
         connection.execute("BEGIN")
         row = connection.execute(
@@ -221,7 +224,10 @@ class PostgresWriter(GroupCommitWriter):
     # -- the connection ------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Return True if the claims in memory are valid and their outcomes can be recorded soon. Thread-safe."""
+        """Return True if deliveries may be attempted: this relay still owns them, and can soon commit the outcomes.
+
+        Thread-safe.
+        """
         began_at = self._began_at
         if self.stale or self.fault is not None:
             return False
@@ -232,7 +238,7 @@ class PostgresWriter(GroupCommitWriter):
         return PING_S if self.fault is None else RETRY_S
 
     def recover(self) -> None:
-        """Test an idle connection, and connect again, even if no change waits."""
+        """Test the connection if it is idle, and reconnect if it is lost, even when there is nothing to commit."""
         now = time.monotonic()
         try:
             connection = self._connection

@@ -49,7 +49,10 @@ class Change(ABC, Generic[T]):
         """Make the change in the open transaction, and record its effect on the totals."""
 
     def claims_in(self, result: T) -> Sequence[Claim]:
-        """Return the claims in the result. They are released if the caller no longer waits for them."""
+        """Return the deliveries that this change has claimed, given its result.
+
+        The writer has them released if the caller was cancelled.
+        """
         return ()
 
     @property
@@ -60,7 +63,7 @@ class Change(ABC, Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Put(Change[Stored]):
-    """Store an entry, claimed by `incarnation` if that is given."""
+    """Store a new message. If `incarnation`, the id of this process, is given, its deliveries are stored as claimed."""
 
     new: NewEntry
     accept_token: str
@@ -103,7 +106,7 @@ class _Claiming(Change[list[Claim]]):
 
 @dataclass(frozen=True, slots=True)
 class ClaimNext(_Claiming):
-    """Claim the deliveries that have waited longest. `marks` remembers where the search of the classes ended."""
+    """Claim the deliveries that have waited longest. `marks` lets the search continue where the last one stopped."""
 
     limit: int
     at: datetime
@@ -118,7 +121,7 @@ class ClaimNext(_Claiming):
 
 @dataclass(frozen=True, slots=True)
 class ClaimThese(_Claiming):
-    """Claim certain deliveries."""
+    """Claim the deliveries with the given keys, even if they are not due."""
 
     keys: Sequence[Key]
     at: datetime
@@ -130,7 +133,7 @@ class ClaimThese(_Claiming):
 
 @dataclass(frozen=True, slots=True)
 class ClaimEarly(_Claiming):
-    """Claim deferred deliveries of a class before their time."""
+    """Claim deferred deliveries of a class whose next attempt is not due yet."""
 
     class_id: str
     limit: int
@@ -144,7 +147,7 @@ class ClaimEarly(_Claiming):
 
 @dataclass(frozen=True, slots=True)
 class Settle(Change[None]):
-    """End claims of `incarnation`: all of them, or none."""
+    """Record the outcomes of attempts by the process `incarnation`, and release its claims, in one transaction."""
 
     settlements: Sequence[Settlement]
     incarnation: str

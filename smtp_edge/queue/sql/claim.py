@@ -80,7 +80,7 @@ def claim_early(
     after: EarlyMark | None,
     by: Claimant,
 ) -> list[Claim]:
-    """Claim deferred deliveries that are not yet due, soonest first, beginning after a position."""
+    """Claim deferred deliveries of a class that are not yet due, soonest first, from the position `after` on."""
     mark = (to_us(after.due_at), after.queue_id, after.copy) if after is not None else (0, "", 0)
     rows = connection.execute(
         f"SELECT {DELIVERY_COLUMNS}, d.token, d.received_at FROM delivery d WHERE d.state = '{DEFERRED}'"
@@ -94,7 +94,7 @@ def claim_early(
 def _claim_rows(
     connection: Connection, totals: TotalsChanges, rows: Sequence[Row], at: datetime, by: Claimant
 ) -> list[Claim]:
-    """Claim the deliveries in `rows`. One that is not due keeps its `due_at`, in case it is given back."""
+    """Claim the deliveries in `rows`. One that is not due keeps its `due_at`, in case it is released unattempted."""
     claims: list[Claim] = []
     entries = _Entries(connection, by.find_file)
     for part in split_rows(rows):
@@ -171,9 +171,10 @@ def set_aside(connection: Connection, totals: TotalsChanges, queue_id: str, copy
 
 
 def void_claims(connection: Connection, at: datetime, offers: Mapping[Key, str]) -> int:
-    """Give back the claims of earlier processes, with a higher token, so that they can no longer be settled.
+    """Release the deliveries that earlier processes had claimed, and raise their fencing tokens.
 
-    `offers` names the peers that may have the deliveries whose transfer was interrupted.
+    A late result of such a process is then ignored. `offers` names the peers that may have the deliveries whose
+    transfer was interrupted.
     """
     connection.executemany(
         f"UPDATE delivery SET in_doubt_hop = ? WHERE queue_id = ? AND copy = ? AND state = '{CLAIMED}'",
@@ -197,13 +198,16 @@ def wake(connection: Connection, class_id: str, at: datetime, limit: int) -> int
 # -- choosing the next deliveries --------------------------------------------------------------------------------------
 
 CLASSES_MAX = 1000
-"""Most classes in one search."""
+"""Most destination classes that one search for deliverable mail examines. The next search continues after them."""
 PASSED_MAX = 1000
-"""Most due messages of a class that one search examines to find those that no host has deferred."""
+"""Most due deliveries of a class that one search reads to find those that were deferred for lack of a next hop."""
 PUT_OFF = re.compile(r"4(?!21)\d\d ")
 """Matches the last reply of a message that a host has deferred. 421 is excluded, because it concerns the session."""
 DUE_MAX = 200
-"""If at most this many deliveries are due, only their classes are searched. Thousands of others may be waiting."""
+"""If at most this many deferred deliveries are due, the search for them covers only their classes.
+
+That avoids visiting thousands of classes in which nothing is due.
+"""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -217,12 +221,12 @@ class PickedRow:
 
 @dataclass(slots=True)
 class SearchMarks:
-    """The positions at which the next search continues, if the last one did not reach the end."""
+    """The positions at which the next search for deliverable mail continues, if the last did not reach the end."""
 
     after: dict[str, str] = field(default_factory=dict)
-    """For each state, the class with which the next search begins."""
+    """For each delivery state (queued or deferred), the class id at which the next search for mail begins."""
     passed: dict[str, PickedRow] = field(default_factory=dict)
-    """For each class, the last deferred message that was skipped."""
+    """For each class id, where the search for deliveries that were deferred for lack of a next hop continues."""
 
 
 def pick(

@@ -32,16 +32,19 @@ _UNREADABLE = (ValueError, KeyError, TypeError, RecursionError)
 
 
 class Custody(NamedTuple):
-    """The number of one relay's custody of a message."""
+    """A counter that orders the relays which have the same message. It rises with each handover.
+
+    A relay may drop its copy only in favour of a relay with a higher number.
+    """
 
     relays: int = 0
     """How many transfers between relays the message has behind it: the length of its trace."""
     adoptions: int = 0
-    """How many takeovers and imports have followed the last transfer."""
+    """How often the message was taken over from a dead relay, or imported, since it was last sent between relays."""
 
 
 def read_custody(document: str) -> Custody:
-    """Return the custody number in the document of an entry, or the lowest number if the document is damaged."""
+    """Return the handover counts in the JSON document of a queue entry, or zeros if the document is damaged."""
     try:
         fields = json.loads(document)
         return Custody(len(fields["trace"]), int(fields.get("adoptions", 0)))
@@ -50,7 +53,10 @@ def read_custody(document: str) -> Custody:
 
 
 def set_adoptions(document: str, adoptions: int) -> str:
-    """Return the document of an entry with a new number of adoptions. A damaged document is returned unchanged."""
+    """Return the JSON document of an entry with its count of takeovers and imports set to `adoptions`.
+
+    A damaged document is returned unchanged.
+    """
     try:
         return to_json({**json.loads(document), "adoptions": adoptions})
     except _UNREADABLE:

@@ -54,7 +54,10 @@ def _create(path: Path) -> Iterator[IO[str]]:
 
 
 async def _write(store: DatabaseStore, file: IO[str]) -> AsyncIterator[tuple[str, int]]:
-    """Write all messages. Yield the queue id of each, and the adoptions that it will have after its import."""
+    """Write all undelivered messages to an export file.
+
+    Yield the queue id of each, and the count of takeovers and imports that it will have once it is imported.
+    """
     count, after = 0, ""
     print(json.dumps(HEAD), file=file)
     while messages := await store.read_messages(after, PAGE_COUNT):

@@ -44,7 +44,7 @@ class Job(Generic[T]):
     future: asyncio.Future[T]
 
     def apply(self, connection: Connection) -> JobResult:
-        """Make the change by itself, in the open transaction."""
+        """Make this one change in the open transaction, without combining it with others in bulk statements."""
         totals = TotalsChanges()
         return JobResult(self, self.change.apply(connection, totals), totals)
 
@@ -120,7 +120,7 @@ class GroupCommitWriter(ABC):
         """Commit a batch, and return one result for each of its jobs."""
 
     def recover(self) -> None:  # noqa: B027
-        """Try to recover from a fault. Called before each batch, and every `wait_s` while there is none."""
+        """Try to recover from a fault. Called before each batch, and every `wait_s` while the writer is idle."""
 
     def clean_up(self, results: Sequence[JobResult]) -> None:
         """Remove the spool files that a batch has freed. Called after the callers have been answered."""
@@ -145,7 +145,7 @@ class GroupCommitWriter(ABC):
                     pass
             finally:
                 self.close()
-        except BaseException as error:  # whatever it was: no caller may wait for ever or hear of a success
+        except BaseException as error:  # after any error, every caller must get a failure
             log.error("queue.writer_failed", exc_info=error)
             reason = f"the queue's writer has failed, restart the node: {error}"
         self.fault = StoreFault(StoreFaultKind.STOPPED, reason)

@@ -47,10 +47,11 @@ def record(connection: Connection, totals: TotalsChanges, passed: Sequence[CutTh
 def prepare_history(
     connection: Connection, totals: TotalsChanges, passed: Sequence[CutThroughResult]
 ) -> tuple[list[Row], list[Row], list[Row]]:
-    """Return the rows of entries, deliveries and notes for relayed messages, and add the messages to the totals.
+    """Return the rows of entries, deliveries and notes for cut-through messages, and add them to the totals.
 
-    Their transfer keys are removed from older entries. Such entries can exist: cut-through does not look for a repeat
-    on disk if the peer says that a message is young, and the peer's clock may be wrong.
+    If an older entry has the same key for recognising repeated transfers, the key is removed from it. Such entries can
+    exist: cut-through does not look for a repeat on disk if the peer says that a message is young, and the peer's clock
+    may be wrong.
     """
     entries, deliveries, notes = list[Row](), list[Row](), list[Row]()
     for item in passed:

@@ -41,11 +41,11 @@ NOTE_CHARACTERS_MAX = 1000
 
 
 class KnownTransfer(NamedTuple):
-    """The entry that this relay made of a transfer. The entry may be finished."""
+    """The queue entry, waiting or finished, that was stored when a peer transferred a message to this relay."""
 
     queue_id: str
     relays: int
-    """The length of the trace that came with the transfer."""
+    """The number of relays that the message had passed before this one."""
 
     def covers(self, offered: QueueEntry) -> bool:
         """Return True if `offered` is a repeat of this transfer, so that it can be confirmed without being stored.
@@ -59,7 +59,10 @@ class KnownTransfer(NamedTuple):
 def put(
     connection: Connection, totals: TotalsChanges, new: NewEntry, *, accept_token: str, incarnation: str, at: datetime
 ) -> Stored:
-    """Insert an entry, claimed if `incarnation` is given. A repeated transfer stores nothing."""
+    """Insert a new message, unless it repeats an earlier transfer from a peer.
+
+    If `incarnation`, the id of this process, is given, its deliveries are stored as claimed.
+    """
     key = accept_key(accept_token, new.entry.envelope.recipients) if accept_token else None
     if key is not None and (known := find_transfers(connection, [key]).get(key)):
         if known.covers(new.entry):

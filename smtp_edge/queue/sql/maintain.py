@@ -93,7 +93,7 @@ def _change_damaged(
 # -- changed routes ----------------------------------------------------------------------------------------------------
 
 PART_COLUMNS = "received_at, attempts, last_hop, last_reply, delay_notified"
-"""Columns that a part copies from the whole delivery."""
+"""The columns that each new delivery inherits from the original when a delivery is split."""
 
 
 def regroup(
@@ -175,9 +175,10 @@ def _add_parts(connection: Connection, item: Reclassification, after: str) -> No
 
 
 def prune(connection: Connection, totals: TotalsChanges, before: datetime, excess: int, limit: int) -> tuple[int, int]:
-    """Forget up to `limit` entries that finished before a time, and at least the `excess` oldest.
+    """Delete the history of up to `limit` finished messages, oldest first.
 
-    Returns the number of entries, and of rows in all tables.
+    A message is deleted if it finished earlier than `before`, or is among the `excess` oldest. Returns the number of
+    messages, and the number of deleted rows in all tables.
     """
     finished = connection.execute(
         "SELECT queue_id, finished_at FROM entry WHERE finished_at IS NOT NULL ORDER BY finished_at LIMIT ?", (limit,)

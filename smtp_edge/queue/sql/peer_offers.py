@@ -26,7 +26,10 @@ LENGTH_MAX = 1 << 20
 
 
 class PeerOffers:
-    """The list of unfinished transfers, for use on one event loop. A disk error can cause a duplicate, but no loss."""
+    """Records in a file which deliveries are being sent to which peer, so that this is known after a crash.
+
+    Use it on one event loop. A disk error can cause a duplicate, but no loss.
+    """
 
     def __init__(self, path: Path | None = None) -> None:
         """Create the list. Without a path, the transfers are kept in memory only."""

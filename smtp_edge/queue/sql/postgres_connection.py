@@ -40,7 +40,10 @@ SESSION = "SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp
 AWAY = frozenset({"57P01", "57P02", "57P03", "57P05", "53300", "25006"})
 """SQLSTATE of a server that shuts down, crashes, starts, has no free connection, or has become a standby."""
 LOGIN_REFUSED = re.compile(r"password|authentication|pg_hba")
-"""libpq gives no SQLSTATE when a connection fails. A refusal in another language is waited for, and logged."""
+"""Matches the text of a connection error that means a refused login, for which libpq gives no SQLSTATE.
+
+A refusal in another language does not match, and is logged and retried like an unreachable server.
+"""
 DAMAGED = frozenset({"XX001", "XX002"})
 Connection: TypeAlias = "psycopg.Connection[tuple[Any, ...]]"
 

@@ -20,7 +20,7 @@ from smtp_edge.queue.queue_ids import RUN_DIGITS, run_digits
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 RUNS_MAX = 64
-"""The most runs in a memo. A backup from before the oldest of them is not recognised."""
+"""The most starts of the node that a memo lists. A backup from before the oldest of them is not recognised."""
 MESSAGES_BYTES_MAX = 16 * 1024
 """The space for the digests in a memo: enough for about 2,000 messages with one recipient each."""
 RECIPIENTS_MAX = 1000
@@ -29,7 +29,7 @@ MESSAGE_BYTES, RECIPIENT_BYTES = 5, 3
 
 
 class MemoError(ValueError):
-    """A memo cannot be read."""
+    """A memo, the summary of a node's queue that a neighbour has kept for it, cannot be decoded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +37,9 @@ class Run:
     """One start of the node on the queue."""
 
     number: int
-    """A random number of 32 bits."""
+    """A random number of 32 bits that identifies this start of the node."""
     memos: int = 0
-    """How many memos the run has written so far."""
+    """How many summaries of its queue (memos) the node has written for its neighbours since this start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +48,25 @@ class WaitingList:
 
     messages: Mapping[int, frozenset[int] | None]
     last_id: str = ""
-    """Messages with a higher queue id did not fit. Empty if all messages are listed."""
+    """The last queue id that fitted into the size-limited list; empty if all waiting messages are listed."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueMemo:
-    """The mail that waited in a queue, and which queue that was."""
+    """A summary of the mail that waited in a node's queue at one time.
+
+    Neighbours keep it, so that the node can tell after a restore from a backup which mail has been delivered since.
+    """
 
     runs: tuple[Run, ...]
-    """The latest runs on the queue, oldest first."""
+    """The latest starts of the node on this queue, oldest first. They identify the queue and date the memo."""
     waiting: WaitingList
 
     def continues(self, runs: Sequence[Run]) -> bool:
-        """Return True if this memo is about the queue that has `runs`, and was written after that queue's backup."""
+        """Return True if this memo describes a later state of the queue whose recorded starts are `runs`.
+
+        That shows that the queue was restored from a backup that is older than the memo.
+        """
         if not runs:
             return False
         copied = runs[-1]
@@ -70,7 +76,10 @@ class QueueMemo:
         return False
 
     def find_left(self, queue_id: str, recipients: Sequence[Recipient]) -> tuple[Recipient, ...] | None:
-        """Return the recipients for whom a message still waited, or None if the memo cannot tell."""
+        """Return those of `recipients` for whom the message was still undelivered when this memo was written.
+
+        Returns None if the memo cannot tell.
+        """
         known_runs = {run_digits(run.number) for run in self.runs}
         if queue_id[-RUN_DIGITS:] not in known_runs or (self.waiting.last_id and queue_id > self.waiting.last_id):
             return None
@@ -92,9 +101,10 @@ def digest_recipient(queue_id: str, recipient: Recipient) -> int:
 
 
 def list_waiting(deliveries: Iterable[tuple[str, Sequence[Recipient] | None]]) -> WaitingList:
-    """Build the list from queue ids and their recipients (None if unreadable), which must be sorted by id.
+    """Build the list of digests of waiting mail that goes into a memo.
 
-    `deliveries` is read only as far as the memo has room.
+    `deliveries` yields queue ids with their recipients (None if unreadable), sorted by id. It is read only as far as
+    the memo has room.
     """
     messages: dict[int, frozenset[int] | None] = {}
     room, last_id = MESSAGES_BYTES_MAX, ""

@@ -41,7 +41,7 @@ def next_due_at(connection: Connection) -> datetime | None:
 
 
 def find_accepted(connection: Connection, new: NewEntry, accept_token: str) -> str:
-    """Return the queue id of the entry that makes this transfer a repeat, or an empty string."""
+    """Return the queue id under which this message from a peer was accepted before, or an empty string if it is new."""
     key = accept_key(accept_token, new.entry.envelope.recipients)
     known = find_transfers(connection, [key]).get(key)
     return known.queue_id if known is not None and known.covers(new.entry) else ""
@@ -98,7 +98,10 @@ def page(connection: Connection, after: Key, limit: int, find_file: FindFile) ->
 
 
 def history(connection: Connection, name: str, find_file: FindFile) -> MessageHistory | None:
-    """Return a message with its history, by queue id or else by origin. Of several entries the newest is chosen."""
+    """Return a message with its history, or None. `name` is a queue id, or an origin (`NODE_ID/QUEUE_ID`).
+
+    If several entries have that origin, the newest is chosen.
+    """
     row = connection.execute(
         f"SELECT {ENTRY_COLUMNS}, e.stored_at FROM entry e WHERE e.queue_id = :name OR e.origin = :name"
         " ORDER BY e.queue_id = :name DESC, e.queue_id DESC LIMIT 1",

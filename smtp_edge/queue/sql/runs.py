@@ -40,7 +40,10 @@ class Committing(Protocol):
 
 
 class QueueRuns:
-    """The runs on one queue directory. All methods raise StoreError."""
+    """Records each start (run) of the node in its queue's database, so that a restored backup can be recognised.
+
+    All methods raise StoreError.
+    """
 
     def __init__(self, ask: Asking, commit: Committing) -> None:
         self._ask, self._commit = ask, commit
@@ -50,11 +53,11 @@ class QueueRuns:
         return await self._ask(_has_mail)
 
     async def read(self) -> tuple[Run, ...]:
-        """Return the latest runs, oldest first. A queue that only older releases have used has none."""
+        """Return the latest recorded starts of the node, oldest first. Older releases recorded none."""
         return await self._ask(_read_runs)
 
     async def begin(self, number: int, restored: RestoredMail | None = None) -> None:
-        """Record a new run, and what it did with restored mail."""
+        """Record a start of the node under a random `number`, and what it did with mail restored from a backup."""
         await self._commit(BeginRun(number, restored or RestoredMail()))
 
     async def find_restored(self) -> RestoredMail | None:
@@ -66,14 +69,17 @@ class QueueRuns:
         return await self._ask(_read_waiting)
 
     async def write_memo(self) -> QueueMemo:
-        """Build a memo. Its count is committed first, so that every earlier backup has a lower one."""
+        """Build a summary (memo) of the waiting mail, for the neighbours to keep.
+
+        The count of memos in the database is incremented first, so that every earlier backup has a lower count.
+        """
         await self._commit(CountMemo())
         return QueueMemo(await self.read(), await self.read_waiting())
 
 
 @dataclass(frozen=True, slots=True)
 class BeginRun(Change[None]):
-    """Add a run."""
+    """Record a new start of the node in the table `run`."""
 
     number: int
     restored: RestoredMail
@@ -89,7 +95,7 @@ class BeginRun(Change[None]):
 
 @dataclass(frozen=True, slots=True)
 class CountMemo(Change[None]):
-    """Count a memo that the current run is about to write."""
+    """Increment the number of queue summaries (memos) that the node has written since its current start."""
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> None:
         connection.execute("UPDATE run SET memos = memos + 1 WHERE position = (SELECT max(position) FROM run)")

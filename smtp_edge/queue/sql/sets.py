@@ -27,7 +27,7 @@ from smtp_edge.queue.sql.settle import log_stale
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 SMALL_BYTES = 256 * 1024
-"""Larger mail is stored by itself: the database copies the mail data of a set all at once."""
+"""Larger messages are left out of bulk inserts, because the database copies all their mail data at once."""
 END_COLUMNS = "queue_id, copy, token, state, in_doubt_hop, delay_notified, last_reply, last_hop, attempts, due_at"
 Done = dict[Job[Any], JobResult]
 Puts = dict[Job[Any], Put]
@@ -40,9 +40,9 @@ def find_puts(batch: Sequence[Job[Any]]) -> Puts:
 
 
 class PutSet:
-    """The rows to insert for several messages, and the jobs that are `done` once the rows are inserted.
+    """The rows for inserting several new messages in bulk, and in `done` the result of each job that stores one.
 
-    A transfer whose key is in use is left out: `insert.put` decides whether it is a repeat.
+    A message from a peer whose transfer key is already known is left out: `insert.put` decides whether it is a repeat.
     """
 
     def __init__(self, connection: Connection, puts: Puts) -> None:
@@ -73,7 +73,10 @@ class PutSet:
 
 
 class EndSet:
-    """The settlements of a batch that only end or defer a delivery. Each concerns a different delivery."""
+    """The outcomes of attempts in a batch that can be recorded in bulk, because they only end or defer a delivery.
+
+    Each concerns a different delivery.
+    """
 
     def __init__(self, batch: Sequence[Job[Any]]) -> None:
         self.incarnation, self.at_us = "", 0
@@ -95,9 +98,10 @@ class EndSet:
             self._totals[job] = TotalsChanges()
 
     def note_current(self, current: Iterable[Row]) -> tuple[list[Row], list[str]]:
-        """Record which claims were current, given queue id, copy, class and time of receipt of each.
+        """Update the totals for the deliveries that the bulk UPDATE has changed, and log the other outcomes as stale.
 
-        Returns the rows of their history notes, and the queue ids of the entries that may now be finished.
+        `current` has the queue id, copy number, class and time of receipt of each changed delivery. Returns the history
+        rows to insert, and the queue ids of the messages that may now be finished.
         """
         found, notes = {(queue_id, copy): rest for queue_id, copy, *rest in current}, list[Row]()
         for key, (job, end) in self._ends.items():
@@ -112,7 +116,10 @@ class EndSet:
         return notes, list(self._final)
 
     def conclude(self, finished: Iterable[Row]) -> Done:
-        """Record the finished entries (queue id, size and spool file), and return the results of all jobs."""
+        """Update the totals for the messages that are now finished, and return the results of all jobs.
+
+        `finished` has the queue id, size and spool file of each such message.
+        """
         for queue_id, size_bytes, spool in finished:
             self._final[queue_id].finish_entry(size_bytes, spool)
         return {job: JobResult(job, None, totals) for job, totals in self._totals.items()}

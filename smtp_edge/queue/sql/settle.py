@@ -25,7 +25,10 @@ _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 def settle(
     connection: Connection, totals: TotalsChanges, settlement: Settlement, incarnation: str, at: datetime
 ) -> None:
-    """End a claim, and store its history and bounces. Changes nothing if the claim is not current."""
+    """Record the outcome of an attempt: the new state of the delivery, its history and its bounces.
+
+    Changes nothing if the process no longer holds the claim on the delivery.
+    """
     row = connection.execute(
         "SELECT class_id, received_at, due_at FROM delivery"
         " WHERE queue_id = ? AND copy = ? AND token = ? AND claimed_by = ?"
@@ -58,7 +61,7 @@ def settle(
 
 
 def log_stale(settlement: Settlement) -> None:
-    """Log a settlement that has come too late. It is a warning only if the message may now arrive twice."""
+    """Log an outcome that was ignored because its claim had expired; as a warning if the message may arrive twice."""
     sent = settlement.state is DeliveryState.RELAYED or settlement.in_doubt_hop or settlement.recipients is not None
     write = log.warning if sent else log.debug
     write("queue.stale_settlement", queue_id=settlement.queue_id, copy=settlement.copy)
@@ -103,7 +106,7 @@ def finish_if_done(connection: Connection, totals: TotalsChanges, queue_id: str,
     """Delete the mail data of a message if all its deliveries are final. The retention of its history then begins."""
     open_row = connection.execute(
         f"SELECT 1 FROM delivery WHERE queue_id = ? AND state NOT IN ({_FINAL}) ORDER BY copy DESC LIMIT 1",
-        (queue_id,),  # of thousands the first usually end first, so look at the last
+        (queue_id,),  # deliveries tend to end in order, so the last is most likely open
     ).fetchone()
     row = connection.execute(
         "SELECT size_bytes, spool FROM entry WHERE queue_id = ? AND finished_at IS NULL", (queue_id,)

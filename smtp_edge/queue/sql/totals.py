@@ -22,13 +22,18 @@ SECOND_US = 1_000_000
 BACKLOG_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value, DeliveryState.DEFERRED.value})
 """The states of undelivered mail that needs no operator to be delivered."""
 MOVING_STATES = frozenset({DeliveryState.QUEUED.value, DeliveryState.CLAIMED.value})
-"""Mail that can be delivered now. Deferred mail must not influence routes, nor make a relay with many greylisted
-messages look full."""
+"""The states of mail that can be delivered now, which is the backlog that routing considers.
+
+Deferred mail must not influence routes, nor make a relay with many greylisted messages look full.
+"""
 
 
 @value
 class TotalsChange:
-    """A change of state of `count` deliveries in a class. An empty state means that the deliveries do not exist."""
+    """A change of `count` deliveries in a class from the state `before` to the state `after`.
+
+    `before` is empty for new deliveries, and `after` for deleted ones.
+    """
 
     class_id: str
     received_us: int
@@ -90,7 +95,7 @@ class OldestTime:
         self._heap: list[int] = []
 
     def add(self, second: int, count: int) -> None:
-        """Change the count of a second."""
+        """Add `count` items with the timestamp `second`. A negative `count` removes items."""
         if second not in self._counts:
             self._counts[second] = 0
             heapq.heappush(self._heap, second)
@@ -118,11 +123,15 @@ class Totals:
         self._deferred: Counter[str] = Counter()
         self._moving: dict[str, int] = {}
         self.moving: Mapping[str, int] = MappingProxyType(self._moving)
-        """Deliveries in `MOVING_STATES` by class; a live view."""
+        """A live view of the number of deliveries in each class that can be sent now: queued or claimed."""
         self._ages: dict[str, OldestTime] = {}
 
     def restart(self, passing: Mapping[str, int]) -> None:
-        """Reset the totals, except for the cut-through messages of each class in `passing`. Call `begin` next."""
+        """Reset the totals before the rows are counted again. Pass the result of that count to `begin`.
+
+        `passing` has the number of cut-through messages in each class. They are not stored, so the count would miss
+        them.
+        """
         self.entries = self.finished = self._bytes_stored = 0
         for counts in (self._states, self._backlog, self._deferred, self._ages, self._moving):
             counts.clear()
@@ -130,9 +139,9 @@ class Totals:
         self._early = []
 
     def begin(self, base: TotalsChanges) -> None:
-        """Set the totals to a count of all rows, plus the changes since that count.
+        """Set the totals to `base`, a count of all rows, plus the changes that were committed during the count.
 
-        Does nothing if the totals have meanwhile begun with a later count.
+        Does nothing if the totals have already been set from another count.
         """
         if self._early is None:
             return

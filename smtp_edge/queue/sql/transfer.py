@@ -45,7 +45,7 @@ from smtp_edge.queue.sql.totals import TotalsChanges
 
 Message: TypeAlias = "dict[str, Any]"
 EXPORTED, TAKEN_OVER = "exported to ", "taken over by "
-"""The beginnings of `last_reply` in the deliveries that `GiveUp` has ended."""
+"""Prefixes of `last_reply` for deliveries that ended here because they were exported or taken over."""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
@@ -84,13 +84,13 @@ def decode_data(message: Mapping[str, Any]) -> MailData:
 
 
 def count_adoptions(message: Mapping[str, Any]) -> int:
-    """Return the adoptions in the custody number of a message. The relay that adopts the message has one more."""
+    """Return how often a message was taken over or imported since it was last sent between relays."""
     return read_custody(message["entry"]["document"]).adoptions
 
 
 @dataclass(frozen=True, slots=True)
 class AddMessages(Change[frozenset[str]]):
-    """Take custody of messages of another queue. The result is the ids of those that were stored.
+    """Add messages that are taken over or imported from another queue. The result is the ids of those stored.
 
         this queue has                                          what happens
         no entry with the id                                    the message is stored
@@ -105,7 +105,10 @@ class AddMessages(Change[frozenset[str]]):
     """Each message with its mail data as it is to be stored."""
     note: HistoryNote
     received: Mapping[str, str] = field(default_factory=dict)
-    """The transfers of these messages that other relays have received (`list_transfers`), and their names there."""
+    """The deliveries that other relays have already received, and that must not be sent again.
+
+    It maps their transfer keys (see `list_transfers`) to their queue ids at those relays.
+    """
     adds_mail: ClassVar[bool] = True
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
@@ -146,7 +149,10 @@ class AddMessages(Change[frozenset[str]]):
         return frozenset(message["entry"]["queue_id"] for message, _ in new)
 
     def _make_room(self, connection: Connection, totals: TotalsChanges) -> list[tuple[Message, MailData]]:
-        """Return the messages to be stored, and update or delete existing entries as the class's docstring says."""
+        """Return the messages that have to be stored, after dealing with existing entries that have the same ids.
+
+        A waiting entry is kept and updated. A finished entry is deleted if the new message supersedes it.
+        """
         ids = [message["entry"]["queue_id"] for message, _ in self.messages]
         documents = dict(_select(connection, "queue_id, document FROM entry", ids))
         waiting = {row[0] for row in _select(connection, "queue_id FROM body", ids)}  # in PostgreSQL: at any relay
@@ -185,9 +191,9 @@ def _was_given_up(connection: Connection, queue_id: str) -> bool:
 
 
 def list_transfers(message: Mapping[str, Any]) -> dict[str, int]:
-    """Return the transfer key of each open delivery of a message, mapped to the length of the message's trace.
+    """Return the keys under which a peer would have stored the open deliveries of a message, had it received them.
 
-    A peer that has received such a delivery has stored it under that key.
+    Each key maps to the number of relays that the message had passed before its current one.
     """
     relays, found = read_custody(message["entry"]["document"]).relays, dict[str, int]()
     for delivery in message["delivery"]:
@@ -204,27 +210,33 @@ def _find_key(delivery: Mapping[str, Any]) -> str:
 
 
 def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
-    """Return the queue ids of those `transfers` (see `list_transfers`) that this relay received with a longer trace."""
+    """Return the queue ids under which this relay has received any of `transfers` (see `list_transfers`).
+
+    An entry counts only if it has passed more relays than `transfers` says, so that it lies further along the path.
+    """
     known = find_transfers(connection, list(transfers))
     return {key: item.queue_id for key, item in known.items() if item.relays > transfers[key]}
 
 
 def find_adopted(connection: Connection, adoptions: Mapping[str, int]) -> dict[str, int]:
-    """Return the items of `adoptions` whose entry is here, waiting or finished, with at least that many adoptions."""
+    """Return those of the given messages that this queue has already taken over, even if they have ended since.
+
+    `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+    """
     rows = _select(connection, "queue_id, document FROM entry", list(adoptions))
     return {key: adoptions[key] for key, document in rows if read_custody(document).adoptions >= adoptions[key]}
 
 
 @dataclass(frozen=True, slots=True)
 class GiveUp(Change[frozenset[str]]):
-    """End the waiting messages that another queue has adopted. The result is the ids of those that have ended.
+    """End the waiting messages that another queue has taken over or imported. The result is their ids.
 
-    A message stays unless its custody number there is higher than here, because the other side may be about to give it
-    up to this relay.
+    A message stays unless its count of takeovers is higher there than here. Otherwise the other side may be about to
+    drop it in favour of this relay.
     """
 
     adoptions: Mapping[str, int]
-    """For each queue id, the adoptions in the custody number that the message has elsewhere."""
+    """For each queue id, the count of takeovers and imports that the message has in the other queue."""
     note: HistoryNote
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:

@@ -24,7 +24,7 @@ PAGES_PER_CHANGE_MIN = 0.5
 
 
 class WriteAheadLog:
-    """The log of one database. `lock` keeps the readers of this process out during a checkpoint."""
+    """Makes the checkpoints of one database's write-ahead log. `lock` keeps this process's readers out meanwhile."""
 
     def __init__(self, connection: sqlite3.Connection, lock: CheckpointLock) -> None:
         self._connection, self._lock = connection, lock

@@ -37,43 +37,50 @@ NO_COPY = "no other relay has a copy (queue.copies_missing)"
 
 
 class CopyFeed(Protocol):
-    """Takes the changes to the keeper. Its methods are called on the event loop."""
+    """Sends the changes of the queue to the keeper, the relay that has second copies of its mail.
+
+    Its methods are called on the event loop.
+    """
 
     def begin(self, lineage: Sequence[Mark]) -> None:
-        """Store the list of the queue's starts, from which a keeper can tell whether the queue is a restored backup.
+        """Remember the history of the queue, by which the keeper of the copies detects a restore from a backup.
 
-        The list is empty if the current start could not be recorded.
+        `lineage` has one item for each start of this relay, with the number of messages stored since that start. It is
+        empty if the current start could not be recorded.
         """
 
     def add(self, changes: QueueChanges) -> None:
-        """Send the changes of the next commit."""
+        """Send the changes of one commit to the relay that keeps the copies. Calls are in the order of the commits."""
 
     def wait_kept(self) -> Awaitable[bool]:
-        """Wait until a keeper has all changes so far. The result is False if none was found in time."""
+        """Wait until another relay has a copy of all changes so far. The result is False if none was found in time."""
 
     @property
     def defers(self) -> bool:
         """True if mail may be accepted only with a second copy."""
 
     def refuses(self) -> bool:
-        """Return True while new mail needs a keeper and there is none."""
+        """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
 
     @property
     def asks(self) -> bool:
         """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
 
     def may_send(self) -> bool:
-        """Return True if the stored mail is certainly this relay's, and the keeper is not far behind."""
+        """Return True if no other relay can have taken over the stored mail, and its copies are nearly up to date."""
 
     async def confirm(self) -> bool:
-        """Wait a few seconds for the keeper to confirm all changes.
+        """Wait a few seconds for the keeper of the copies to confirm all changes so far.
 
-        Return True if no relay has outdated copies to send.
+        Return True if no other relay could deliver mail from outdated copies.
         """
 
 
 class CopyingWriter(SQLiteWriter):
-    """Passes on what each commit has changed, in the order of the commits and before their callers are answered."""
+    """A writer that also passes the changes of each commit to a `CopyFeed`, to be copied to another relay.
+
+    It does so in the order of the commits, and before their callers are answered.
+    """
 
     feed: CopyFeed
     _has_lineage = False
@@ -105,7 +112,7 @@ class CopyingWriter(SQLiteWriter):
 
 
 class CopiedStore(SQLiteStore):
-    """A queue directory that passes its changes to `feed`, which has to be set before `open`."""
+    """An SQLite queue whose changes are copied to another relay through `feed`, which must be set before `open`."""
 
     feed: CopyFeed
     _writer_type = CopyingWriter
@@ -167,13 +174,16 @@ class CopiedStore(SQLiteStore):
             )
 
     async def copy_again(self, after: str, limit: int) -> str:
-        """Pass on the waiting messages that follow a queue id. Returns the last id; empty if there are no more."""
+        """Pass up to `limit` waiting messages whose queue ids follow `after` to `feed`, to be copied.
+
+        Returns the last queue id, or an empty string if there are no more messages.
+        """
         return await self._commit(CopyAgain(after, limit))
 
 
 @dataclass(frozen=True, slots=True)
 class Withdraw(Change[bool]):
-    """Delete a message whose client is about to get 451. The result is False if it has ended in another way.
+    """Delete a stored message that got no second copy, before its client gets 451. False means it had already ended.
 
     No history is left: a cut-through attempt may still succeed, and then records the message under the same id.
     """

@@ -26,9 +26,12 @@ from smtp_edge.queue.sql.rows import CLAIMED, CORRUPT, FINAL_STATES
 from smtp_edge.queue.sql.totals import TotalsChanges
 
 STARTS_MAX = 256
-"""The most starts in a lineage. A keeper whose copies are older than all of them treats the queue as restored."""
+"""The most starts of the relay that the history of its queue lists.
+
+A relay whose copies of the queue are older than all of them treats the queue as restored from a backup.
+"""
 WHOLE = -1
-"""Stands for a message and all its deliveries, in place of the number of one delivery."""
+"""Used in place of a delivery's number to note that a message has to be copied with all its deliveries."""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 CAPTURE = (
     "CREATE TEMP TABLE touched"
@@ -62,17 +65,17 @@ _NOTES = f"n.queue_id || ' ' || {_as_json('n', NOTE_COLUMNS)}"
 
 
 class Mark(NamedTuple):
-    """A point in the history of a queue."""
+    """A point in the history of a queue: a start of the relay, and the number of messages stored since then."""
 
     start: int
     """A random number, never 0, that identifies one start of the relay."""
     stored: int
-    """How many messages had been stored since that start."""
+    """How many messages the relay had stored since the start that `start` identifies."""
 
 
 @dataclass(frozen=True, slots=True)
 class CopiedMessage:
-    """A waiting message without its deliveries."""
+    """The entry and mail data of a waiting message, as sent to the relay that keeps its second copy."""
 
     queue_id: str
     columns: str
@@ -85,7 +88,7 @@ class CopiedMessage:
 
 @dataclass(frozen=True, slots=True)
 class QueueChanges:
-    """What one commit has changed, or several."""
+    """The rows that one or more commits have changed, as sent to the relay that keeps second copies."""
 
     messages: Sequence[CopiedMessage] = ()
     deliveries: Sequence[tuple[str, int, str]] = ()
@@ -95,11 +98,11 @@ class QueueChanges:
     ended: Sequence[str] = ()
     """The queue ids of messages that no longer wait."""
     whole: bool = False
-    """True if every waiting message has been sent since the session began."""
+    """True if, with these changes, the relay that keeps the copies has been sent every waiting message."""
     missed: bool = False
-    """True if the changes could not be read."""
+    """True if the changes of a commit could not be read, so that all waiting mail has to be copied again."""
     mark: Mark | None = None
-    """How far the queue had come after these changes, if they add messages."""
+    """The point that the queue's history has reached with these changes; None if they add no messages."""
 
     def __bool__(self) -> bool:
         return bool(self.messages or self.deliveries or self.ended or self.missed)
@@ -128,14 +131,17 @@ def merge(commits: Iterable[QueueChanges]) -> QueueChanges:
 
 
 def begin_capture(connection: Connection) -> None:
-    """Note changes that this connection makes from now on."""
+    """Create the temporary triggers that record which messages and deliveries this connection changes."""
     connection.execute("PRAGMA temp_store = MEMORY")
     for statement in CAPTURE:
         connection.execute(statement)
 
 
 def begin_lineage(connection: Connection) -> list[Mark]:
-    """Record a new start and count the messages that are stored from now on. Returns the lineage, oldest first."""
+    """Record a new start of the relay in the database, and count the messages that are stored from now on.
+
+    Returns the history of the queue: the recorded starts with their counts, oldest first.
+    """
     with connection:
         connection.execute("BEGIN IMMEDIATE")
         connection.execute(
@@ -153,7 +159,7 @@ def begin_lineage(connection: Connection) -> list[Mark]:
 
 
 def read_mark(connection: Connection) -> Mark:
-    """Return the last mark of the lineage."""
+    """Return the current point in the queue's history: this start, and the number of messages stored since."""
     return Mark(*connection.execute("SELECT start, stored FROM lineage ORDER BY position DESC LIMIT 1").fetchone())
 
 
@@ -214,7 +220,10 @@ def _build_message(row: Sequence[Any], header_bytes: int, content: bytes) -> Cop
 
 @dataclass(frozen=True, slots=True)
 class CopyAgain(Change[str]):
-    """Have the waiting messages that follow a queue id copied again. The result is the last id, or empty."""
+    """Mark a batch of waiting messages as changed, so that they are sent to the relay that keeps second copies.
+
+    The batch begins after a given queue id. The result is its last id, or empty if there are no more messages.
+    """
 
     after: str
     limit: int

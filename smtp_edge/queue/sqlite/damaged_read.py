@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from typing import Any
 
 PROBES_MAX = 200_000
-"""Most ranges of a table that are tried. Trying so many takes about ten seconds."""
+"""Most ranges of rowids that are tried when reading a damaged table. Trying so many takes about ten seconds."""
 BEYOND = 1 << 20
 """The number of rowids that are searched after the first damage, if the end of the table cannot be read."""
 ENDLESS = 1 << 62
 BEHIND_ALL = "\U0010ffff"
 """A string that sorts after every queue id."""
 COPIES_MAX = 64
-"""Most deliveries of a message that are tried one by one."""
+"""If a message's deliveries cannot be read together, the delivery numbers below this are tried one by one."""
 
 WITHIN = "rowid > ? AND rowid <= ?"
 
@@ -95,7 +95,7 @@ def read_deliveries(connection: sqlite3.Connection, columns: str, queue_id: str)
 
 
 def read_ends(connection: sqlite3.Connection, columns: str) -> Iterator[Row]:
-    """Yield the deliveries before and after the damage. Some may be yielded twice."""
+    """Yield the rows of the table `delivery` from each end up to the first damage. Some may be yielded twice."""
     for order in ("ASC", "DESC"):
         yield from _read(connection, f"SELECT {columns} FROM delivery ORDER BY queue_id {order}, copy {order}", ())
 

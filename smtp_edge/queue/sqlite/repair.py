@@ -166,7 +166,7 @@ def _finish(directory: Path, folder: Path, ready: Path) -> int:
     for part in PARTS:
         if (directory / (DATABASE + part)).exists():
             (directory / (DATABASE + part)).rename(folder / (DATABASE + part))
-    for place in (folder, directory):  # the old log is away before the new database is here
+    for place in (folder, directory):  # the old log must be gone before the new database appears
         sync_directory(place)
     ready.rename(directory / DATABASE)
     sync_directory(directory)

@@ -65,9 +65,9 @@ class SalvageReport:
     held: list[str] = field(default_factory=list)
     damaged: list[str] = field(default_factory=list)
     lost: list[str] = field(default_factory=list)
-    """One line for each message, with what is known of it."""
+    """One line of text for each message that could not be recovered, with what is known about it."""
     files: int = 0
-    """The number of spool files that no message names."""
+    """The number of spool files that were set aside because no recovered message refers to them."""
     holes: bool = False
     """True if some rows of messages could not be read, so that messages may be lost without a trace."""
 
@@ -93,7 +93,10 @@ class SalvageReport:
 
 
 class Salvage:
-    """Copies from the old connection to the new one in one transaction. Only the new one raises sqlite3.Error."""
+    """Copies everything readable from a damaged database into a new one, in one transaction.
+
+    Errors in reading the old database are handled. Errors in writing the new one raise sqlite3.Error.
+    """
 
     def __init__(
         self,
@@ -190,7 +193,10 @@ class Salvage:
     def _hold(
         self, entry: QueueEntry, rows: Sequence[Sequence[Any]], missing: Sequence[Recipient], *, whole: bool
     ) -> None:
-        """Add a held delivery for each class of recipients without one."""
+        """Add held deliveries for the `missing` recipients, whose delivery rows were lost; one for each class.
+
+        Unless the mail data is `whole`, they are marked as corrupt instead.
+        """
         groups: dict[str, list[Recipient]] = {}
         for recipient in missing:
             groups.setdefault(self._class_of(recipient.domain), []).append(recipient)
@@ -228,7 +234,7 @@ class Salvage:
         return True
 
     def _keep_strays(self, bodies: dict[str, int], known: set[str]) -> None:
-        """Save mail data and open recipients of messages that are lost."""
+        """Report the messages whose entry is lost, with any recipients that are known, and save their mail data."""
         recipients: dict[str, set[str]] = {}
         for queue_id, state, packed in read_ends(self._old, "queue_id, state, recipients"):
             if queue_id not in known and state not in FINAL_STATES:

@@ -19,7 +19,7 @@ from smtp_edge.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, fi
 VERSION_MIN = (3, 38)
 """The first SQLite that always has JSON and `->>`. With an older one, changes are made one by one."""
 COUNT_MIN = 4
-"""Fewer changes than this are faster one by one."""
+"""The fewest changes in a batch for which bulk statements are faster than making the changes one by one."""
 
 _FIELDS = ", ".join(f"value ->> {index} AS {name}" for index, name in enumerate(END_COLUMNS.split(", ")))
 _ENDS = f"(SELECT {_FIELDS} FROM json_each(?)) s"

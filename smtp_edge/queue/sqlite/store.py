@@ -154,7 +154,7 @@ class SQLiteStore(DatabaseStore):
         orphans = remove_orphans(self._directory, sql_read.find_spooled(connection))
         sync_directory(self._directory)
         sync_directory(self._directory.parent)
-        with contextlib.suppress(OSError):  # a start on a full disk delivers what is there
+        with contextlib.suppress(OSError):  # a relay must start on a full disk, to deliver its mail
             self._reserve.hold()
         log.info("queue.open", claims_voided=voided, orphans_removed=orphans)
 

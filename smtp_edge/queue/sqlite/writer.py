@@ -34,10 +34,10 @@ TRIAL_S = 1.0
 
 
 class SQLiteWriter(GroupCommitWriter):
-    """Group commits to SQLite.
+    """The thread that commits batches of changes to SQLite, and handles a full or failing disk.
 
-    `test_disk` writes a test file and restores the reserve, or raises. `free_reserve` returns False if there was none.
-    Both are called on the thread.
+    `test_disk` writes a test file and recreates the file that reserves disk space, or raises. `free_reserve` deletes
+    that file, and returns False if there was none. Both are called on the thread.
     """
 
     def __init__(
@@ -56,7 +56,9 @@ class SQLiteWriter(GroupCommitWriter):
         self._test_disk, self._free_reserve = test_disk, free_reserve
         self._tested_at = 0.0
         self._doubtful_files: set[str] = set()
-        """Spool files of failed changes that may be on disk nevertheless."""
+        """The spool files of commits that reported an error but may have reached the disk, and so cannot be removed
+        yet.
+        """
 
     def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         if self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT:
@@ -74,7 +76,10 @@ class SQLiteWriter(GroupCommitWriter):
         return [result for job in batch for result in self.commit([job])]
 
     def _commit_on_full_disk(self, batch: Sequence[Job[Any]], fault: StoreFault) -> list[JobResult]:
-        """Try again without new mail, using the reserve if there is one, and finally one by one."""
+        """Retry a batch that found the disk full, and refuse the changes in it that add new mail.
+
+        The reserved disk space is freed for the other changes. If that is not enough, they are tried one by one.
+        """
         urgent = [job for job in batch if not job.change.adds_mail]
         results = [JobResult(job, error=fault.error) for job in batch if job.change.adds_mail]
         if not urgent:
@@ -156,7 +161,10 @@ class SQLiteWriter(GroupCommitWriter):
             self.fault = None
 
     def _empty_log(self) -> bool:
-        """Discard the failed changes and their spool files for good. Return False if the disk still fails."""
+        """Empty the write-ahead log, so that failed commits cannot reappear, and remove their spool files.
+
+        Return False if the disk still fails.
+        """
         try:
             self._wal.empty()
         except Exception as error:
@@ -172,13 +180,16 @@ class SQLiteWriter(GroupCommitWriter):
 
 RESERVE = "reserve"
 RESERVE_BYTES_MAX = 8 * 1024 * 1024
-"""Enough space for some hundred settlements. A checkpoint then frees the log, and the reserve is created again."""
+"""The most disk space that is reserved for recording the outcomes of deliveries when the disk is full.
+
+It is enough for some hundred outcomes. A checkpoint then frees the log, and the space is reserved again.
+"""
 SHARE = 32
-"""The reserve is at most the size of the disk divided by this number."""
+"""The space that is reserved for use on a full disk is at most the size of the disk divided by this number."""
 
 
 class DiskReserve:
-    """A file that reserves disk space for settlements. Used on the writer's thread.
+    """A file that reserves disk space for recording the outcomes of deliveries. Used on the writer's thread.
 
     A relay with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
     sends that mail again. The file is deleted when a commit finds no space, and new mail is refused until the file can
