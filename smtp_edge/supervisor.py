@@ -43,7 +43,10 @@ log = structlog.get_logger()
 
 EXIT_DONE, EXIT_BAD_CONFIGURATION = 0, 78
 PAUSE_FIRST_S, PAUSE_FACTOR, PAUSE_MAX_S = 1.0, 2.0, 30.0
-"""The pauses before a worker is restarted, from its second failure on."""
+"""The backoff for restarting a worker that keeps failing: the first pause, its growth factor, and its maximum.
+
+After its first failure a worker is restarted at once.
+"""
 WELL_S = 60.0
 """A worker that has run for this long is restarted without a pause."""
 SILENCE_MAX_S = 60.0
@@ -51,7 +54,7 @@ SILENCE_MAX_S = 60.0
 STOP_MAX_S = 72.0
 """Workers that have not stopped after this time are killed.
 
-Most of the time is for replies to messages that were sent completely (`node.running`).
+It is long because a stopping worker waits for the replies to messages that it has sent completely.
 """
 LOCKS_MAX_S = 75.0
 """How long to wait for the workers of a killed supervisor to stop."""
@@ -70,7 +73,7 @@ class SupervisorError(Exception):
 
 @dataclass(slots=True)
 class Restarts:
-    """How long one worker waits before each start."""
+    """The backoff for one worker: computes the pause before each restart."""
 
     _pause_s: float = 0.0
 
@@ -159,7 +162,9 @@ class Supervisor:
         processes = {item.process.pid: item for item in self._workers if item.process is not None}
         for process, lines in reports.read():
             item = processes.get(process)
-            if item is not None and not all(line.startswith("STATUS=") for line in lines):  # else it still starts
+            if item is not None and not all(
+                line.startswith("STATUS=") for line in lines
+            ):  # otherwise it is still starting
                 item.heard_at = self._clock()
                 item.ready |= "READY=1" in lines
 
@@ -193,7 +198,7 @@ class Supervisor:
             item.due_at, item.started_at = None, now
             try:
                 item.process = subprocess.Popen(self._command(item.worker), stdin=subprocess.DEVNULL, env=environment)
-            except OSError as error:  # no more processes, or no memory: later there may be
+            except OSError as error:  # out of processes or memory, which may pass
                 item.due_at = now + item.restarts.note_exit(0.0)
                 log.error("worker.not_started", worker=item.worker.number, reason=str(error))
                 continue
@@ -382,7 +387,7 @@ def end_with(supervisor: int) -> bool:
     has a handler for it, so that an early reload does not end the worker.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
-    import ctypes  # workers alone need it
+    import ctypes  # only workers need it
 
     try:
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)

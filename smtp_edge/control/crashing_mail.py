@@ -27,22 +27,22 @@ log = structlog.get_logger()
 FILE = "crashes.json"
 CRASHES_MAX = 3
 COUNTED_MAX = 100
-"""Most messages that are counted. Beyond that, the one whose last crash is oldest is forgotten."""
+"""Most messages for which crashes of the node are counted. Beyond that, the least recent one is forgotten."""
 REASON = f"the node crashed or hung {CRASHES_MAX} times while it worked on this message"
 CHECK_S = 1.0
 """The time between two checks whether the queue holds messages that have crashed the node."""
 
 
 class CrashingMail:
-    """Counts the crashes of each message. `folder` is the node's data directory."""
+    """Counts how often each message has crashed the node, so that it can be held. `folder` is the data directory."""
 
     def __init__(self, folder: Path, store: MessageStore, problems: Problems) -> None:
         self._folder, self._store, self._problems = folder, store, problems
         self._counts: dict[str, int] = {}
-        """By queue id, in the order of the last crashes."""
+        """The number of crashes for each queue id. The message that crashed the node most recently comes last."""
 
     def begin(self) -> None:
-        """Count a crash against the message that ended the previous process, if any, and start leaving breadcrumbs.
+        """Count a crash for the message that the previous process died on, if any, and start recording for this one.
 
         Call this when the queue is open, because its lock shows that the previous process has ended.
         """
@@ -72,7 +72,7 @@ class CrashingMail:
             self._save()
 
     async def run(self) -> None:
-        """Keep the reported problem up to date, until cancelled."""
+        """Keep the report in `health` about messages that crash the node up to date. Runs until cancelled."""
         while True:
             try:
                 await self.check()

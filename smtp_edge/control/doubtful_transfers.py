@@ -1,4 +1,4 @@
-"""Resolves transfers to a relay that died before it replied, by asking its heir whether they had arrived.
+"""Finds out whether messages had reached a relay that died before it replied, by asking whoever took its mail.
 
 Without the answer this relay would send such a message again, while the heir delivers it too.
 """
@@ -24,22 +24,31 @@ from smtp_edge.queue.sql.store import DatabaseStore
 log = structlog.get_logger()
 
 FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
-"""Returns the transfers that have arrived, and where they are now. See `DatabaseStore.find_received`."""
+"""A function that looks up which of some relay-to-relay transfers have arrived, and where those messages are now.
+
+See `DatabaseStore.find_received`.
+"""
 PAGE = 500
 ROUNDS_MAX = 5
 ROUND_PAUSE_S = 0.2
-"""The pause before another round. A delivery cannot be ended while it is being claimed or attempted."""
+"""The pause before trying again to end deliveries that could not be changed because they were being attempted."""
 
 
 class DoubtfulTransfers:
-    """Resolves unanswered transfers in background tasks."""
+    """Finds out in the background whether messages had reached a relay that died before it replied.
+
+    Those that had are not sent again.
+    """
 
     def __init__(self, store: DatabaseStore, dispatcher: Dispatcher) -> None:
         self._store, self._dispatcher = store, dispatcher
         self._tasks = set[asyncio.Task[None]]()
 
     def look(self, relay: NodeId, find_received: FindReceived) -> None:
-        """Start to resolve the transfers to a dead relay, whose mail has been taken over."""
+        """Start a task that ends the deliveries which had reached the dead `relay`, although it never replied.
+
+        `find_received` asks the relay that has taken over its mail.
+        """
         task = asyncio.create_task(self._look(relay, find_received))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -83,7 +92,10 @@ async def _end_once(
     hop: str,
     find_received: FindReceived,
 ) -> tuple[int, int]:
-    """Return how many deliveries had arrived, and how many of those could be ended now."""
+    """Make one attempt to end the deliveries that the dead peer `hop` had received without replying.
+
+    Returns how many it had received, and how many of those could be ended now.
+    """
     found = changed = 0
     after: SearchPosition | None = FIRST
     while after is not None:

@@ -22,7 +22,10 @@ FILE = "limits.json"
 
 
 class LearnedLimitsFile:
-    """The file of one node. `apply` is called with the limits by hop id, now and after each change."""
+    """Saves the limits that this node has learned from smart hosts, so that they survive a restart.
+
+    `apply` is called with the limits by hop id, at once and after each change.
+    """
 
     def __init__(
         self,

@@ -15,11 +15,14 @@ log = structlog.get_logger()
 
 LOOK_S = 1.0
 BYTES_PER_S = 200.0
-"""The average rate of memos to each neighbour. A memo of 2,000 messages is renewed every 70 s."""
+"""The average bandwidth for sending summaries of the queue (memos) to each neighbour.
+
+At this rate, a summary of 2,000 messages is renewed every 70 s.
+"""
 
 
 class MemoWriter:
-    """Writes the memos of one queue.
+    """Sends summaries of the waiting mail (memos) to the neighbours, for use after a restore from a backup.
 
     `runs` is None if the queue is in a shared database, which is not restored together with this node. `commits`
     returns the number of commits so far, and `leave` sends a memo to the neighbours.
@@ -32,13 +35,16 @@ class MemoWriter:
         self._pause_s = LOOK_S
 
     async def run(self) -> None:
-        """Write memos until cancelled. Returns at once for a shared database."""
+        """Keep the neighbours' summary of this queue up to date until cancelled.
+
+        Returns at once for a shared database.
+        """
         while self._runs is not None:
             await self.write()
             await asyncio.sleep(self._pause_s)
 
     async def write(self) -> None:
-        """Write a memo, unless the same mail waits as at the last one."""
+        """Send the neighbours a new summary of the waiting mail, unless that mail is unchanged since the last one."""
         commits = self._commits()
         if self._runs is None or commits == self._seen_commits:
             return

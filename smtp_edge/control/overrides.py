@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 PIN_DEFAULT_S, PIN_MAX_S = 3600.0, 7 * 86400.0
 RETIRED = "the supervisor: this worker is no more"
-"""Stored as the author of the drain of a worker whose number is above node.workers.
+"""Stored in place of an operator's name when a worker is drained because node.workers was lowered.
 
 The drain ends if the worker is added again. Existing files contain this text, so it must not change.
 """
@@ -46,7 +46,7 @@ class OrderError(Exception):
 
 
 class Overrides:
-    """Stores and applies the overrides of one node.
+    """Stores and applies an operator's overrides for one node: drains, and pins of a class to one next hop.
 
     `act` logs, advertises and applies route changes. `on_drain` begins (True) or ends the drain in the rest of the
     node. `publish` shows a line in `smtpmesh monitor`.
@@ -81,7 +81,10 @@ class Overrides:
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def restore(self, *, retiring: bool = False) -> None:
-        """Apply the stored overrides. With `retiring`, also drain the node. Raises OrdersError."""
+        """Load the stored drains and pins, and apply them. Raises OrdersError.
+
+        Set `retiring` for a worker that was removed from the configuration; it is then drained too.
+        """
         orders, now = await asyncio.to_thread(load_orders, self._path), self._now()
         if retiring:
             orders = orders.with_drain(self._order(RETIRED))
@@ -118,7 +121,7 @@ class Overrides:
                     orders = orders.with_pin(class_id, None)
                     self._act(self._engine.unpin(class_id, now))
                     self._note("pin-dropped", f"the pin of {class_id} has ended: {fault}", "reload")
-            for name, order in orders.hosts.items():  # a host that is another machine now is new to the engine
+            for name, order in orders.hosts.items():  # the engine treats a host with a new address as new
                 self._act(self._engine.drain_hop(_host(name), f"by {order.by}", now))
             await self._keep_if_changed(orders)
 
@@ -147,7 +150,7 @@ class Overrides:
     async def _end_pin(self, class_id: str) -> None:
         async with self._one:
             self._act(self._engine.unpin(class_id, self._now()))
-            await self._keep_if_changed(self.orders.with_pin(class_id, None))  # in the file it is over as well
+            await self._keep_if_changed(self.orders.with_pin(class_id, None))  # the pin in the file has expired too
             self._note("pin-ended", f"the pin of {class_id} has ended", "time")
 
     # -- orders --------------------------------------------------------------------------------------------------------
@@ -155,8 +158,8 @@ class Overrides:
     async def drain_node(self, by: str, *, until_restart: bool = False) -> bool:
         """Drain this node, and return True unless it was draining already.
 
-        A drain `until_restart` does not shorten a lasting drain, but a lasting drain replaces one `until_restart`.
-        Raises OrdersError, and then nothing has changed.
+        With `until_restart` the drain is not saved, so a restart ends it; a saved drain that exists already stays
+        saved. Without it, the drain is saved in any case. Raises OrdersError, and then nothing has changed.
         """
         return await self._set_drain(self._order(by), by, until_restart=until_restart)
 
@@ -243,9 +246,9 @@ class Overrides:
         return OverrideOrder(self._clock(), by)
 
     async def _keep(self, orders: StoredOverrides, *, until_restart: bool | None = None) -> None:
-        """Save and adopt the overrides.
+        """Save the overrides to their file, and make them the current ones.
 
-        `until_restart` leaves the drain out of the file; None keeps the last choice.
+        If `until_restart` is True, the drain of this node is left out of the file. None repeats the previous choice.
         """
         brief = self._until_restart if until_restart is None else until_restart
         await asyncio.to_thread(save_orders, self._path, orders.with_drain(None) if brief else orders)

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class OrdersError(Exception):
-    """The file cannot be read or written; `str()` says why, and what to do."""
+    """The file of stored drains and pins cannot be read or written; `str()` says why, and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class OverrideOrder:
     """Who gave an order, and when."""
 
     at: datetime
-    """Aware UTC."""
+    """The time at which the operator gave the order, in UTC."""
     by: str
 
 
@@ -38,9 +38,9 @@ class PinOrder:
     """An order that all mail of a class goes through one next hop until `until_at`."""
 
     hop: str
-    """Hop id."""
+    """The id of the next hop through which all mail of the class is sent."""
     until_at: datetime
-    """Aware UTC."""
+    """The time at which the pin expires, in UTC."""
     order: OverrideOrder
 
 
@@ -53,7 +53,7 @@ class StoredOverrides:
     hosts: Mapping[str, OverrideOrder] = field(default_factory=dict)
     """Drained smart hosts, by name."""
     pins: Mapping[str, PinOrder] = field(default_factory=dict)
-    """By class id."""
+    """For each pinned class id, the order that sends all its mail through one next hop."""
 
     def with_drain(self, order: OverrideOrder | None) -> StoredOverrides:
         """Return a copy in which the drain of this node is set, or removed if `order` is None."""

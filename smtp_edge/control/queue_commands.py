@@ -33,11 +33,17 @@ PAGE = 500
 """Most deliveries that are changed in one call."""
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 0.05
-"""Pause before the next round, because a delivery that was just claimed takes a moment to appear in memory."""
+"""The pause before a command is tried again on the deliveries that it could not change.
+
+A delivery that was just claimed takes a moment to reach the dispatcher, from which it can be taken.
+"""
 DAMAGED_ACTIONS = {OrderAction.RETRY, OrderAction.RELEASE, OrderAction.REMOVE}
-"""Orders for deliveries that cannot be read; these must be named by their ids."""
+"""The commands that can be applied to unreadable deliveries, which must be selected by queue id."""
 STOPPING_ACTIONS = {OrderAction.HOLD, OrderAction.BOUNCE, OrderAction.REMOVE}
-"""Orders that promise that mail is not sent. They succeed only when the keeper of its second copies knows of them."""
+"""The commands that promise that mail is not sent.
+
+If another relay keeps second copies, they succeed only once that relay has confirmed the change.
+"""
 
 
 class QueueOrderError(Exception):
@@ -46,13 +52,13 @@ class QueueOrderError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class QueueOrderResult:
-    """The result for one page."""
+    """The result of applying an operator's queue command to one page of the selected deliveries."""
 
     changed: tuple[Key, ...] = ()
     under_way: int = 0
     """Deliveries in a transaction, which cannot be changed now."""
     unfit: int = 0
-    """Selected deliveries whose state does not fit the order."""
+    """The number of selected deliveries that were skipped because the command does not apply to their state."""
     damaged: int = 0
     """Damaged deliveries that were changed."""
     after: SearchPosition | None = None
@@ -77,7 +83,7 @@ class QueueOrder:
 
 
 class QueueCommands:
-    """Carries out orders on one event loop."""
+    """Carries out an operator's queue commands: hold, release, retry, bounce, remove and move. Use it on one loop."""
 
     def __init__(
         self,
@@ -192,7 +198,8 @@ class QueueCommands:
     def _fits(order: QueueOrder, claim: Claim) -> bool:
         """Return True if the order applies to this delivery.
 
-        A peer gets only mail that is not held, has not passed that peer before, and is not in doubt at another hop.
+        A move to a peer applies only to mail that is not held, has not passed that peer before, and cannot have been
+        received by another next hop whose reply was lost.
         """
         if not order.hop:
             return claim.delivery.state in APPLIES_TO[order.action]

@@ -22,7 +22,7 @@ from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDec
 
 RETURNED = "returned by the administrator of this relay"
 RETURNED_STATUS = "5.3.0"
-"""Other or undefined mail system status (RFC 3463)."""
+"""The status code for mail that an operator bounces: other or undefined mail system status (RFC 3463)."""
 NOTES = {
     "hold": "held",
     "release": "released",
@@ -34,7 +34,7 @@ NOTES = {
 
 
 class OrderAction(enum.StrEnum):
-    """What an operator can do with a delivery. The module's docstring has the effects."""
+    """What an operator can do with a delivery in the queue."""
 
     HOLD = "hold"
     RELEASE = "release"

@@ -58,7 +58,7 @@ class Fate(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class KeptMemo:
-    """A memo about this queue, and who kept it."""
+    """A summary of this node's waiting mail that a neighbour has returned at the start, and that neighbour's name."""
 
     keeper: str
     memo: QueueMemo
@@ -78,9 +78,10 @@ async def begin_run(
     run: int,
     clock: Callable[[], datetime] = utc_now,
 ) -> None:
-    """Sort restored mail, and record this start under the number `run`. Raises StoreError or OSError.
+    """Record this start of the node under the number `run`, after checking for a queue restored from a backup.
 
-    Call it before any mail is attempted or accepted.
+    Restored deliveries are ended, held or left waiting, according to the summaries of the queue that the neighbours
+    have kept. Call this before any mail is attempted or accepted. Raises StoreError or OSError.
     """
     order, runs = data_dir / FILE, store.runs
     ordered = order.exists()
@@ -152,9 +153,10 @@ def decide(
 
 
 def _find_left(claim: Claim, memos: Sequence[KeptMemo]) -> tuple[tuple[Recipient, ...] | None, str]:
-    """Return the recipients for whom a delivery still waited (None if unknown), and the neighbour that says so.
+    """Return the recipients of a restored delivery that were still undelivered according to the neighbours' memos.
 
-    A recipient that has ended never waits again, so the memo with the fewest recipients left is the newest.
+    The first value is None if no memo can tell, and the second names the neighbour whose memo was used. A recipient
+    that has ended never waits again, so the memo with the fewest recipients left is the newest.
     """
     delivery = claim.delivery
     left, keeper = None, ""

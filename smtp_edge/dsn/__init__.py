@@ -68,9 +68,9 @@ __all__ = [
 log = structlog.get_logger()
 
 BOUNDARY_CHARACTERS_MAX = 70
-"""RFC 2046 section 5.1.1."""
+"""The greatest length of a MIME boundary (RFC 2046 section 5.1.1)."""
 DOUBLE_BOUNCE = "double bounce of"
-"""Begins the `client` of a double bounce, which marks it so that its own failure causes no further bounce."""
+"""The prefix of `QueueEntry.client` that marks a double bounce, so that its own failure causes no further bounce."""
 
 _WISHES = {
     RecipientAction.FAILED: Notify.FAILURE,
@@ -100,7 +100,7 @@ class Reporter:
 
 def wants_report(recipient: Recipient, action: RecipientAction) -> bool:
     """Return True if the recipient's NOTIFY parameter asks for a notification of this action."""
-    if recipient.notify is NOTIFY_DEFAULT:  # what nearly every message has: no need to take flags apart
+    if recipient.notify is NOTIFY_DEFAULT:  # the usual case, which needs no slow flag test
         return action is RecipientAction.FAILED or action is RecipientAction.DELAYED
     return _WISHES[action] in recipient.notify
 
@@ -241,7 +241,7 @@ def _returned(entry: QueueEntry, content: bytes | None, boundary: str, *, utf8: 
         return opening + encode_lines(["Content-Type: message/rfc822", ""]) + message + b"\r\n"
     header = unstuff(_NO_TEXT.sub(b" ", entry.data.header))
     if not header.endswith(b"\r\n"):
-        header = header[: header.rfind(b"\r\n") + 2]  # cut off inside a line: only whole ones
+        header = header[: header.rfind(b"\r\n") + 2]  # cut off inside a line, so keep only whole lines
     if not header:
         return b""
     kind = "message/global-headers" if utf8 and entry.envelope.smtputf8 else "text/rfc822-headers"

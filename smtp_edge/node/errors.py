@@ -29,7 +29,7 @@ START_ERRORS = (
     OrdersError,
     OSError,
 )
-"""What the parts raise when a file, an address or a setting does not work."""
+"""The exceptions that the parts of a node raise at the start when a file, an address or a setting does not work."""
 
 
 class NodeError(Exception):

@@ -74,10 +74,11 @@ class Reactions:
 
 
 class NodeParts:
-    """Builds and holds the parts of a node or of one worker process: its queue, listeners, dispatcher and others.
+    """Creates the components of a node (queue, listeners, dispatcher, gossip and others) and connects them.
 
-    For a worker, `settings` are the worker's own. A reload replaces the settings and updates the parts while they run
-    (`reconfigure.Reconfiguration`).
+    They are available as attributes. This class does not start them; `running.Node` does. If the node has several
+    worker processes, each has its own instance with its own `settings`. A configuration reload changes the settings and
+    components in place.
     """
 
     def __init__(self, settings: Settings, worker: Worker, reactions: Reactions) -> None:
@@ -297,7 +298,7 @@ class NodeParts:
             self.gossip.publish_load(self.engine.load(time.monotonic()))
 
     def publish_order(self, text: str) -> None:
-        """Show an operator's order in `smtpmesh monitor`."""
+        """Publish a line about an operator's command, such as a drain, as an event for `smtpmesh monitor`."""
         self.events.publish(GossipEvent(EventKind.ORDER, self.identity.node_id, text))
 
 

@@ -40,7 +40,7 @@ With Python's default of 700, collecting costs a sixteenth of the processor time
 STOP_MAX_S = 72.0
 """Time limit for stopping. After it, the process prints the stack of each thread and ends as if killed."""
 EMPTY_CHECK_S = 1.0
-"""Time between two checks whether a retiring worker still holds mail."""
+"""Time between two checks whether a worker that was removed from the configuration still has mail in its queue."""
 
 EXIT_DONE = 0
 EXIT_TRY_AGAIN = 75
@@ -50,11 +50,11 @@ EXIT_BAD_CONFIGURATION = 78
 def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER) -> int:
     """Run a node or one of its workers until SIGTERM or SIGINT, and return the exit code.
 
-    A retiring worker ends when it holds no more mail.
+    A worker that was removed from the configuration runs only until its queue is empty.
     """
     _tune_garbage_collector()
     raise_limit()
-    install_core_log()  # first: what gRPC logs earlier would not reach the node's log
+    install_core_log()  # first, or gRPC's early messages would miss the node's log
     configure_logs(settings.log.format, settings.log.level, settings.node.name)
     if worker.number == 1 and has_slow_python():
         log.warning("python.slow_build", reason=NOT_OPTIMISED)
@@ -110,7 +110,10 @@ def describe(view: NodeView) -> str:
 
 
 def _tune_garbage_collector() -> None:
-    """Exempt the existing objects, which live as long as the node, and collect rarely: messages form few cycles."""
+    """Exclude all existing objects from garbage collection, and make collections rare.
+
+    Those objects live as long as the node, and handling messages creates few reference cycles.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

@@ -19,12 +19,12 @@ from smtp_edge.sinks.engine.chain import SinkChain
 
 
 class Reconfiguration:
-    """Satisfies `smtp_edge.lifecycle.reload.Reconfigurable`."""
+    """Applies a reloaded configuration to a running node. Implements `smtp_edge.lifecycle.reload.Reconfigurable`."""
 
     def __init__(self, parts: NodeParts) -> None:
         self._parts = parts
         self._retiring: set[asyncio.Task[None]] = set()
-        """The tasks that stop the sinks of earlier configurations after their last answer."""
+        """The tasks that stop the sinks (plugins) of earlier configurations once their running calls have finished."""
 
     @property
     def settings(self) -> Settings:
@@ -83,7 +83,7 @@ class Reconfiguration:
         return sinks
 
     def _exchange_sinks(self, sinks: SinkChain) -> None:
-        """Route waiting mail by the new sinks. The old sinks still answer the questions that they have been asked."""
+        """Replace the node's sinks (plugins), and route waiting mail again. The old ones finish their running calls."""
         parts = self._parts
         if sinks is parts.sinks:
             return
@@ -95,7 +95,7 @@ class Reconfiguration:
         task.add_done_callback(self._retiring.discard)
 
     def _switch(self, settings: Settings, hostname: str) -> bool:
-        """Change every part except the listeners, in one step. Return True if mail may take other routes now."""
+        """Apply new settings to all parts except the listeners, without yielding. Return True if routing may differ."""
         parts = self._parts
         before, parts.settings, queue = parts.settings, settings, settings.queue
         rerouted = hostname != parts.hostname or routing_of(before) != routing_of(settings)

@@ -50,7 +50,7 @@ VERDICT_GRACE_S = 50.0
 """Time that a next hop gets to answer a complete message. A service manager allows 75 s for the whole stop."""
 VERDICT_CHECK_S = 0.1
 SETTLE_S = 3.0
-"""Time for storing the results of the last attempts."""
+"""How long a stopping node waits for the results of its last delivery attempts to be stored."""
 PRUNE_S = 60.0
 """Time between two removals of old history."""
 
@@ -81,11 +81,14 @@ class Node:
         parts.queue_commands.on_release = self._crashing.forget
         self._background = BackgroundTasks()
         self._gossip_timer = BackgroundTasks()
-        """Stopped after the other tasks, because copies need gossip until their end."""
+        """Runs the timer of gossip.
+
+        It is stopped after the other tasks, because second copies need gossip until then.
+        """
         self._health_updates: set[asyncio.Task[None]] = set()
 
     def _build_metrics(self, listen: str) -> MetricsServer:
-        from smtp_edge.admin.metrics_server import MetricsServer  # with prometheus_client: only where it is configured
+        from smtp_edge.admin.metrics_server import MetricsServer  # imports prometheus_client, so only when configured
 
         return MetricsServer(self.view, listen)
 
@@ -128,7 +131,7 @@ class Node:
         await parts.dispatcher.start()
         try:
             await parts.inbound.start(settings, parts.table, hostname=parts.hostname, sinks=parts.sinks)
-        except (ListenerError, AuthError) as error:  # it names the section
+        except (ListenerError, AuthError) as error:  # the error names the section
             raise NodeError(str(error)) from error
         await blame_async("metrics.listen", self._start_metrics())
         addresses["admin"] = await blame_async("admin.listen", self._admin.start())
@@ -139,7 +142,7 @@ class Node:
         return True
 
     async def _show_waiting(self, reason: str) -> None:
-        """Answer probes early, so that a waiting node is seen as alive and not ready."""
+        """Answer health probes while the start waits for an address or the database, showing the node as not ready."""
         self._show_closed(reason)
         with contextlib.suppress(OSError):  # its own address may be missing too; `start` reports what remains
             await self._start_metrics()

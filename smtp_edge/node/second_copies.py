@@ -10,7 +10,7 @@ from smtp_edge.queue.sqlite.copied import CopiedStore
 
 
 def build_second_copies(parts: NodeParts, observer: CopiesObserver) -> SecondCopies:
-    """Connect second copies to the queue and the gossip of a node."""
+    """Build the component that copies this node's waiting mail to another relay and keeps copies for others."""
     name, count = parts.settings.node.name, parts.worker.count
     siblings = [f"{name.rpartition('-')[0]}-{number}" for number in range(1, count + 1)] if count > 1 else []
     return SecondCopies(

@@ -12,9 +12,9 @@ from smtp_edge.queue.entry import Claim
 from smtp_edge.queue.ownership import OwnershipObserver
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
-"""Events after which a relay may be dead."""
+"""The gossip events that suggest that another relay may have died."""
 FAILURE_SHOWN_S = 25.0
-"""More than twice the pause after which a failed takeover is tried again."""
+"""How long `health` shows a failed takeover. It is over twice the retry interval, so a lasting failure stays."""
 
 
 class Takeovers(OwnershipObserver):
@@ -42,7 +42,9 @@ class Takeovers(OwnershipObserver):
         parts.dispatcher.note_unclaimed()
 
     def shared(self, relay: str) -> None:
-        """Find out whether unanswered transfers to a dead relay have arrived, now that its mail has new owners."""
+        """Find out whether messages sent to the dead `relay` without an answer had arrived, now that others have its
+        mail.
+        """
         for node in self._parts.gossip.snapshot().nodes:
             if node.info.name == relay:
                 self.doubts.look(node.node_id, self._parts.store.find_received)
@@ -62,13 +64,16 @@ class Takeovers(OwnershipObserver):
         self._parts.dispatcher.ask_again(news=True)
 
     def resolve_doubts(self, relay: NodeId, find_received: FindReceived) -> None:
-        """Ask the heir of a dead relay which unanswered transfers had arrived."""
+        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
+
+        `find_received` asks the relay that has taken over its mail.
+        """
         self.doubts.look(relay, find_received)
 
     def on_gossip_event(self, event: GossipEvent) -> None:
-        """Tell the store of a relay that gossip has lost.
+        """Tell the store when gossip loses contact with a relay, so that its mail can be taken over sooner.
 
-        The queue of a machine's first worker has the machine's name.
+        The name is also passed without the suffix `-1`, because the queue of a first worker is named after its machine.
         """
         if event.kind in LOST:
             name = self._parts.gossip.name_of(event.node_id)

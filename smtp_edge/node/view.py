@@ -21,7 +21,10 @@ from smtp_edge.sinks.engine.rules import MessageFacts
 
 
 class RunningNodeView:
-    """Satisfies `smtp_edge.admin.node_view.NodeView`, which describes each member."""
+    """The access of the admin service and metrics to a running node.
+
+    Its attributes and methods are documented in the protocol `smtp_edge.admin.node_view.NodeView`.
+    """
 
     def __init__(self, parts: NodeParts, reloader: Reloader, copies: SecondCopies) -> None:
         self._parts, self._reloader, self._copies = parts, reloader, copies

@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.1, 2.0
 TRIES_PER_LINE = 30
-"""While the reason stays the same, it is logged about once a minute."""
+"""While the start waits for an unchanged reason, one in this many tries is logged: about one a minute."""
 
 
 async def wait_for_start(

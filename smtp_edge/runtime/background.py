@@ -23,9 +23,9 @@ PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 10.0
 """The pause before a restart doubles with each failure in a row, up to this bound."""
 RECOVERED_S = 60.0
-"""A task that has run for this long starts a new count of failures."""
+"""If a background task ran for this long before it failed, its count of consecutive failures starts again."""
 FAILURES_CRITICAL = 3
-"""With this many failures in a row, restarting evidently does not help."""
+"""After this many failures in a row, `health` reports a background task as critical: restarts do not help."""
 SHOWN_S = 900.0
 """How long `health` shows a failure: long enough for a monitor that checks every few minutes."""
 

@@ -32,7 +32,10 @@ P = ParamSpec("P")
 
 MARKS_FILE, TRACEBACK_FILE = "working-on", "crash-traceback"
 SLOT_BYTES, SLOTS_COUNT = 64, 64
-"""Each slot holds `THREAD QUEUE_ID`, padded with blanks."""
+"""The size and number of the slots in the file that says which message each thread is working on.
+
+A slot holds a thread id and a queue id, padded with blanks.
+"""
 LOOP_SLOT, CONTENT_SLOT, FIRST_OTHER_SLOT = 0, 1, 2
 _EMPTY = b" " * SLOT_BYTES
 _CRASHED_THREAD = re.compile(r"^Current thread 0x0*([0-9a-f]+)", re.MULTILINE)
@@ -40,18 +43,24 @@ _CRASHED_THREAD = re.compile(r"^Current thread 0x0*([0-9a-f]+)", re.MULTILINE)
 
 @dataclass(slots=True)
 class _Job:
-    """One call of `working_on`. Tasks and threads that it starts inherit the job through their context."""
+    """The work on one message during a call of `working_on`. Tasks and threads that it starts inherit this object."""
 
     breadcrumbs: Breadcrumbs
     queue_id: str
-    """Emptied when the call returns, because what outlives it, such as a pooled connection, serves other messages."""
+    """The queue id of the message, or an empty string once `working_on` has returned.
+
+    Tasks that outlive the call, such as a pooled connection, go on to serve other messages.
+    """
 
 
 _job: ContextVar[_Job | None] = ContextVar("job", default=None)
 
 
 def find_culprit(folder: Path) -> tuple[str, str]:
-    """Return the queue id that ended the previous process, and the traceback of a crash. Either may be empty."""
+    """Return the queue id of the message that the previous process was working on when it died, and its traceback.
+
+    Either may be empty.
+    """
     try:
         content = (folder / MARKS_FILE).read_text("ascii", "replace")
         traceback = (folder / TRACEBACK_FILE).read_text("ascii", "replace")
@@ -64,7 +73,10 @@ def find_culprit(folder: Path) -> tuple[str, str]:
 
 
 class Breadcrumbs:
-    """The files of one process. Creating them erases those of the previous process. Raises OSError."""
+    """Records in a file which message each thread is working on, so that the next start can tell what caused a crash.
+
+    Creating an instance erases the records of the previous process. Raises OSError.
+    """
 
     def __init__(self, folder: Path) -> None:
         with (folder / MARKS_FILE).open("w+b", buffering=0) as file:
@@ -75,14 +87,17 @@ class Breadcrumbs:
         self._thread = threading.local()
 
     def install(self) -> None:
-        """Leave breadcrumbs for the running event loop from now on."""
+        """Start recording which message the tasks and executor jobs of the running event loop are working on."""
         faulthandler.enable(self._traceback)
         loop = asyncio.get_running_loop()
         loop.set_task_factory(self)
         loop.set_default_executor(MarkingExecutor(thread_name_prefix="asyncio"))
 
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-        """Create a task that works on the message of its creator, if there is one."""
+        """Create a task, as the loop's task factory.
+
+        It counts as work on the same message as the task that creates it.
+        """
         job = _job.get()
         if job is None or not job.queue_id:
             return asyncio.Task(work, loop=loop, **options)
@@ -95,7 +110,10 @@ class Breadcrumbs:
         return task
 
     def call(self, slot: int | None, queue_id: str, work: Callable[[], T]) -> T:
-        """Call `work` with the queue id in a slot. None means the slot of the calling thread."""
+        """Call `work`, and record `queue_id` in the given slot of the file while it runs.
+
+        If `slot` is None, the slot of the calling thread is used.
+        """
         if slot is None:
             slot = self._thread.slot = getattr(self._thread, "slot", None) or next(self._slots)
         place = slice(slot * SLOT_BYTES, (slot + 1) * SLOT_BYTES)
@@ -108,7 +126,7 @@ class Breadcrumbs:
 
 
 async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
-    """Await `work`, and blame this message if the process ends while `work` runs."""
+    """Await `work`, and record the message `queue_id` as the suspected cause if the process dies while `work` runs."""
     breadcrumbs = asyncio.get_running_loop().get_task_factory()
     if not isinstance(breadcrumbs, Breadcrumbs):
         return await work
@@ -122,13 +140,13 @@ async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
 
 
 def call_for(queue_id: str, work: Callable[[], T]) -> T:
-    """Call `work` on the event loop, and blame this message if the process ends meanwhile."""
+    """Call `work` on the event loop, and record the message `queue_id` as the suspected cause if the process dies."""
     breadcrumbs = asyncio.get_running_loop().get_task_factory()
     return breadcrumbs.call(LOOP_SLOT, queue_id, work) if isinstance(breadcrumbs, Breadcrumbs) else work()
 
 
 class MarkingExecutor(ThreadPoolExecutor):
-    """A thread pool whose jobs count as work on the message of the task that submits them."""
+    """A thread pool that records which message each job works on, so that a crash can be traced to that message."""
 
     slot: int | None = None
 

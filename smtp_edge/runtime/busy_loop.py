@@ -12,13 +12,16 @@ import os
 import signal
 
 BUSY_MAX_S = 60.0
-"""Processor time that the process may use between two turns of the event loop."""
+"""The process is ended as hung if it uses this much processor time without returning to the event loop."""
 RESET_S = 1.0
 EXIT_HUNG = 70
 
 
 async def end_if_busy() -> None:
-    """Keep resetting the timer that ends the process. Run this in the main thread, until it is cancelled."""
+    """End the process if the event loop gets stuck in a computation for `BUSY_MAX_S` of processor time.
+
+    Run this in the main thread. It keeps resetting a timer until it is cancelled.
+    """
     signal.signal(signal.SIGVTALRM, _end)
     try:
         while True:

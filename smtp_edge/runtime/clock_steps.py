@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 CHECK_S = 5.0
 STEP_MIN_S = 30.0
-"""Smaller steps are ignored, because nobody would notice their effect on waiting times."""
+"""Jumps of the wall clock that are smaller than this are ignored, because they hardly affect retry times."""
 
 
 class ClockSteps:

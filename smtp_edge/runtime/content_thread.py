@@ -18,7 +18,7 @@ Arguments = TypeVarTuple("Arguments")
 
 
 async def run_in_content_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Call `work` in the thread, after the calls that wait already, and return its result."""
+    """Call `work` in the one thread that processes message content, and return its result. Calls run in order."""
     return await asyncio.get_running_loop().run_in_executor(_executor(), work, *arguments)
 
 

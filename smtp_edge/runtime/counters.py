@@ -32,7 +32,7 @@ class Counters:
     ownership_lost: int = 0
     """How often other relays declared this one dead while it was alive or about to return."""
     attempts: Counter[tuple[str, str, str]] = field(default_factory=Counter)
-    """By class, hop id and outcome."""
+    """The number of finished delivery attempts for each class id, next hop id and outcome."""
 
     def record_attempt(self, class_id: str, hop: str, outcome: str, count: int) -> None:
         """Count attempts that have ended."""

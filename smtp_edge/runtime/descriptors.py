@@ -11,7 +11,7 @@ import resource
 from pathlib import Path
 
 LIMIT_MAX = 1_048_576
-"""More is never needed, and some libraries do work for each possible descriptor."""
+"""The limit on open files is not raised beyond this, because some libraries loop over all possible descriptors."""
 RESERVED_SHARE = 0.25
 RESERVED_MAX = 4096
 """Most descriptors that are reserved for next hops, peers and the queue's files."""

@@ -18,7 +18,10 @@ T = TypeVar("T")
 
 
 class EndOfTurn:
-    """Like `call_soon`, except that calls scheduled by a running call also run before the loop reads again."""
+    """Runs callbacks at the end of the current iteration of the event loop, before the loop polls for I/O again.
+
+    Unlike with `call_soon`, that includes callbacks which are scheduled by such a callback.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -41,7 +44,7 @@ class EndOfTurn:
     def _run(self) -> None:
         calls = self._calls
         try:
-            while calls:  # it grows meanwhile
+            while calls:  # the calls may add more
                 work = calls.popleft()
                 try:
                     work()
@@ -53,12 +56,12 @@ class EndOfTurn:
 
 @lru_cache(maxsize=8)
 def end_of_turn(loop: asyncio.AbstractEventLoop) -> EndOfTurn:
-    """Return the instance that all users of this event loop share."""
+    """Return the shared `EndOfTurn` of an event loop, which runs callbacks at the end of the current iteration."""
     return EndOfTurn(loop)
 
 
 class Batch(Generic[T]):
-    """Collects the items of a turn, and passes them to `handle` at its end."""
+    """Collects items during one iteration of the event loop, and passes them to `handle` together at its end."""
 
     def __init__(self, handle: Callable[[Sequence[T]], None]) -> None:
         self._handle = handle

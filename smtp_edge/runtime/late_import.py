@@ -19,7 +19,7 @@ def import_named(name: str, group: str) -> object:
     module, separator, attribute = name.partition(":")
     if separator:
         return getattr(importlib.import_module(module), attribute)
-    from importlib import metadata  # large, and only for what other packages bring
+    from importlib import metadata  # slow to import, and needed only for plugins
 
     (entry,) = metadata.entry_points(group=group, name=name)
     return entry.load()

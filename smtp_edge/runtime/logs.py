@@ -30,11 +30,14 @@ from smtp_edge.runtime.log_formats import ColouredFormat, JsonFormat, LineFormat
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 GATHER_S = 0.02
 BUSY_LINES, BUSY_GATHER_S = 10, 0.08
-"""If `BUSY_LINES` lines have arrived after `GATHER_S`, collecting continues for `BUSY_GATHER_S`."""
+"""Under load, log lines are collected for longer before they are written together.
+
+If `BUSY_LINES` lines have arrived after the usual wait, the wait is extended by `BUSY_GATHER_S`.
+"""
 GATHER_LINES_MAX = 500
 
 Deferred = tuple[Record, float]
-"""An event whose line is composed later, and its time."""
+"""A log event that is formatted only when it is written, and the time at which it happened."""
 
 
 class Lossy:
@@ -65,7 +68,7 @@ class Lossy:
 
 
 class Outlet:
-    """Writes finished lines: the logger that structlog wraps, with a method for each level."""
+    """The logger that structlog wraps. It has a method for each level, and writes formatted lines in batches."""
 
     def __init__(self, stream: Lossy) -> None:
         self.stream = stream
@@ -126,7 +129,7 @@ class _Reemit(logging.Handler):
 
 
 class Leveled(structlog.BoundLoggerBase):
-    """A logger whose methods follow the current level, also for loggers that exist already."""
+    """A logger that checks the log level at each call, so that a change of the level also affects existing loggers."""
 
     writes_info: ClassVar[bool] = False
 

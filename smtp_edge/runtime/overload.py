@@ -17,16 +17,19 @@ from dataclasses import dataclass
 
 FULL_PERMILLE = 1000
 CLEAR_PERMILLE = 200
-"""Headroom that ends an overload."""
+"""An overloaded node accepts mail again only when its spare capacity (headroom) has risen to this many permille."""
 STEP_PERMILLE = 100
-"""Headroom is advertised in steps of this size, because each change costs a gossip record on every node."""
+"""The node's spare capacity is advertised in steps of this size, because each change is gossiped to every node."""
 CLEAR_FIRST_S, CLEAR_MAX_S = 5.0, 80.0
 RELAPSE_S = 120.0
 """An overload that returns within this time doubles the wait before mail is accepted again."""
 SHRINKS_FROM = 0.75
-"""When the queue or the memory is fuller than this share of its limit, the node advertises less room for mail."""
+"""The share of the limit on queue length or memory at which the node begins to slow down its peers.
+
+The spare capacity that it advertises to them falls linearly from 100 % at this share to 0 at the limit.
+"""
 DISK_EASE = 4
-"""Multiple of queue.free_bytes_min above which the disk does not limit headroom."""
+"""The node begins to slow down its peers when free disk space falls below this multiple of queue.free_bytes_min."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +46,7 @@ class Readings:
     """One measurement of disk, queue and memory."""
 
     free_bytes: int
-    """On the file system of node.data_dir."""
+    """The free space on the file system of node.data_dir."""
     entries: int
     """Undelivered messages."""
     memory_bytes: int
@@ -59,7 +62,7 @@ class Overload:
     """How much more mail this node can accept."""
 
     headroom_permille: int = FULL_PERMILLE
-    """As advertised to peers."""
+    """The spare capacity that is advertised to peers, from 1000 (nothing is scarce) down to 0."""
     overloaded: bool = False
     reason: str = ""
     """The scarcest resource; empty while nothing is scarce."""
@@ -91,7 +94,7 @@ class OverloadGauge:
         headroom, reason = find_tightest(self._limits, readings)
         overloaded = self._judge(headroom, now)
         if overloaded and headroom and self._overload.overloaded:
-            reason = self._overload.reason  # keep why it began while waiting for its end
+            reason = self._overload.reason  # keep the original reason until the overload ends
         advertised = 0 if overloaded else self._step(headroom)
         self._overload = Overload(advertised, overloaded, reason if overloaded or headroom < FULL_PERMILLE else "")
         return self._overload
@@ -122,7 +125,7 @@ class OverloadGauge:
 
 
 def find_tightest(limits: OverloadLimits, readings: Readings) -> tuple[int, str]:
-    """Return the smallest headroom in permille, and a description of that resource."""
+    """Return the spare capacity, in permille, of the scarcest of disk, queue and memory, and a description of it."""
     if readings.trouble and readings.refusing:
         return 0, readings.trouble
     found = [(_of_disk(limits, readings), f"{_size(readings.free_bytes)} free on the disk of node.data_dir")]

@@ -26,7 +26,7 @@ _GROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/
 
 
 class OverloadMonitor:
-    """The monitor of one process. `workers` processes of this node share the machine's memory.
+    """Measures disk, queue and memory for one process, which shares the machine's memory with `workers` in all.
 
     `entries` returns the number of undelivered messages, `trouble` what is wrong with the store (empty: nothing), and
     `refusing` whether it accepts nothing because of that.

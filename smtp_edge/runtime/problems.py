@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 PROBLEMS_COUNT_MAX = 100
-"""When there are more, the problem that was reported longest ago is dropped."""
+"""The most problems that a node shows. Beyond this, the one that was reported longest ago is dropped."""
 TEXT_CHARACTERS_MAX = 400
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 SOCKET, WATCHDOG = "NOTIFY_SOCKET", "WATCHDOG_USEC"
 """Environment variables that the service manager sets."""
 REPORT_S = 10.0
-"""Longest time between two reports. With a watchdog, half of its limit is used if that is shorter."""
+"""Longest time between two status reports to the service manager. Half the watchdog's limit is used if shorter."""
 REPORT_BYTES_MAX = 4096
 _CREDENTIALS = struct.Struct("3i")
 """Process, user and group, as the kernel adds them."""

@@ -34,7 +34,7 @@ class _Watch:
 
 
 class within:
-    """A timeout; use each object once."""
+    """A cheaper `asyncio.timeout` that may expire up to a tenth of a second late. Use each object once."""
 
     __slots__ = ("_cancelling", "_expired", "_task", "_watch", "delay_s", "until")
     _current: _Watch | None = None
