@@ -62,7 +62,7 @@ def convert_candidate(candidate: Candidate) -> pb.NextHop:
 
 
 def convert_plan(planning: Planning, now: float) -> pb.Plan | None:
-    """Convert the joint plan that this node follows, if there is one."""
+    """Convert the router's plan for dividing the cluster's mail among next hops. Return None if there is no plan."""
     if planning.plan is None or not planning.plan.flows:
         return None
     return pb.Plan(
@@ -117,10 +117,10 @@ def convert_node(
     at: datetime,
     queue: Sequence[pb.ClassBacklog] | None = None,
 ) -> pb.Node:
-    """Convert what a node advertises about itself, and how this node sees it.
+    """Convert what a node advertises about itself, together with its state as the local node sees it.
 
-    `names` maps node ids to names. `queue` is given for this node only and lists all its waiting mail. Other nodes
-    advertise only the mail that could move, which is what routing needs.
+    `names` maps node ids to names. `queue` is given only when `node` is the local node, and counts all of its waiting
+    mail. For other nodes only the advertised figures are known, which leave out deferred mail.
     """
     info = node.info
     own = member.state is MemberState.SELF
@@ -165,7 +165,7 @@ def convert_node(
 
 
 def convert_lost(member: MemberStatus, at: datetime) -> pb.Node:
-    """Convert a node whose records have expired, and which is remembered for the mail that it had."""
+    """Convert a node whose gossip records have expired, but which is still listed because it had undelivered mail."""
     return pb.Node(
         node_id=member.node_id,
         name=member.name,
@@ -182,19 +182,29 @@ def convert_copies(copies: CopiesStatus) -> pb.SecondCopies:
 
 
 def find_by_queue(by_queue: Mapping[str, T], node: str) -> T | None:
-    """Look up a node's value in a mapping by queue name. The queue of worker 1 is named after the machine."""
+    """Return a node's value from a mapping whose keys are queue names, or None if it has none.
+
+    A queue is named after its node, except that the queue of a first worker such as `mx1-1` is named `mx1`.
+    """
     return by_queue.get(node, by_queue.get(node.removesuffix("-1")))
 
 
 def convert_taken_over(node: str, heirs: Mapping[str, Mapping[str, int]]) -> Iterator[pb.Takeover]:
-    """Yield how much mail a node has taken over, and from whom. `heirs` is the result of `MessageStore.heirs`."""
+    """Yield, for each dead relay, the number of its messages that the node named `node` has taken over.
+
+    `heirs` maps the name of each dead relay to the numbers of messages that other relays took, by their queue names.
+    """
     for name, taken in heirs.items():
         if count := find_by_queue(taken, node):
             yield pb.Takeover(node_name=name, messages=count)
 
 
 def show_heirs(node: pb.Node, heirs: Mapping[str, Mapping[str, int]]) -> None:
-    """Add to `node` which relays have taken over its mail."""
+    """If other relays have taken over the mail of `node`, list them in it and clear its outdated queue figures.
+
+    `heirs` maps the name of each dead relay to the numbers of messages that other relays took. The entry of the local
+    node is never changed.
+    """
     found = find_by_queue(heirs, node.name)
     if found and not node.self:
         node.ClearField("waiting")
@@ -212,7 +222,7 @@ def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]
 
 
 def convert_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[pb.EndingCertificate]:
-    """Convert the certificates that an operator has to renew soon."""
+    """Convert those certificates in `ends` that expire so soon after `at` that an operator has to renew them."""
     return [
         pb.EndingCertificate(not_after=convert_time(end.not_after), days_left=end.days_left(at), text=end.describe(at))
         for end in find_ending(ends, at)
@@ -374,7 +384,7 @@ def _convert_note(note: HistoryNote) -> pb.HistoryNote:
 
 
 def convert_order(order: OverrideOrder | None) -> pb.Order | None:
-    """Convert who gave an order, and when."""
+    """Convert the record of which operator ordered a drain or a pin, and when."""
     return pb.Order(at=convert_time(order.at), by=order.by) if order is not None else None
 
 
@@ -385,7 +395,7 @@ def convert_pin(class_id: str, pin: PinOrder) -> pb.PinnedClass:
 
 
 def convert_orders(orders: StoredOverrides) -> pb.Orders:
-    """Convert the drains and pins that are in effect."""
+    """Convert the operator's orders that are in effect: drains, and pins of a class to one next hop."""
     return pb.Orders(
         drain=convert_order(orders.drain),
         hosts=[pb.HostDrain(host=name, order=convert_order(order)) for name, order in sorted(orders.hosts.items())],

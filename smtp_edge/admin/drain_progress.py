@@ -12,7 +12,7 @@ from smtp_edge.queue.entry import Claim, ClassBacklog, DeliveryState
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 READ_MAX = 1000
-"""Most deliveries that are examined to count those in doubt."""
+"""Most deliveries that are read from the queue to count the transfers to peers whose final reply was lost."""
 SHOWN_MAX = 20
 HELD = "held by an operator"
 

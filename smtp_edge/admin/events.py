@@ -20,11 +20,11 @@ from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
 
 RECENT_MAX = 256
-"""Events kept for later subscribers."""
+"""The number of recent events that are kept, so that a new subscriber can ask for them."""
 BACKLOG_MAX = 1024
-"""Events waiting for one subscriber, some 200 KiB. Not less than RECENT_MAX."""
+"""Most events that wait for one subscriber, about 200 KiB. It must be at least `RECENT_MAX`."""
 SUBSCRIBERS_MAX = 16
-"""Further subscribers are refused: each costs a stream and a backlog."""
+"""Most subscribers at once. Further ones are refused, because each costs a gRPC stream and a buffer of events."""
 NAMES_MAX = 4096
 """Most node names that are remembered, so that events about a node that has left can still name it."""
 
@@ -45,7 +45,7 @@ class NamedEvent:
 
 @dataclass(frozen=True, slots=True)
 class SubscribedEvent:
-    """One event for one subscriber."""
+    """An event as one subscriber receives it, with the number of earlier events that the subscriber missed."""
 
     named: NamedEvent
     lost: int
@@ -112,7 +112,7 @@ class EventFeed:
 
     @property
     def subscriber_count(self) -> int:
-        """Subscribers at this moment."""
+        """The current number of subscribers."""
         return len(self._subscriptions)
 
     def publish(self, event: GossipEvent) -> None:

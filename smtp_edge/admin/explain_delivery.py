@@ -30,7 +30,7 @@ NEEDS = {
     CandidateVerdict.PINNED_ELSEWHERE: "the end of the pin (`smtpmesh unpin`)",
     CandidateVerdict.NOT_DUE: "the time of the next attempt",
 }
-"""What a candidate needs before it gets the message."""
+"""For each verdict of the router on a next hop, a text that says what must change before the hop gets the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,9 +39,9 @@ class DeliveryContext:
 
     at: datetime
     position: QueuePosition | None
-    """None if the delivery is not in memory."""
+    """Where the delivery waits in the dispatcher's memory, and why. None if it is only on disk."""
     decision: Decision | None
-    """The routing decision for this delivery as if it were due. None if it is not going to any hop."""
+    """What the router would decide if the delivery were attempted now. None if the delivery is not to be routed."""
     in_memory: int
     """Number of deliveries of the same class that are in memory."""
     expanders: tuple[str, ...] = ()
@@ -49,7 +49,7 @@ class DeliveryContext:
 
     @property
     def expander(self) -> str:
-        """The sink that expands the recipient, in words."""
+        """A phrase for the operator, such as `sink aliases`, that names the sinks that expand the list or alias."""
         return f"sink {' or '.join(self.expanders)}" if self.expanders else "a sink that is no longer bound"
 
 

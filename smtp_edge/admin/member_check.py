@@ -15,7 +15,7 @@ from gossip.pki.identity import Identity, IdentityError
 
 log = structlog.get_logger()
 
-if TYPE_CHECKING:  # generic in the stubs alone
+if TYPE_CHECKING:  # these gRPC classes are generic only in the type stubs
     Handler = grpc.RpcMethodHandler[Any, Any]
     ServerInterceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:

@@ -40,7 +40,7 @@ class HopSample:
     """
 
     next_hop: str
-    """Hop id."""
+    """The id of the next hop, such as `host:NAME` or `peer:NODE_ID`."""
     name: str
     """The display name."""
     up: float
@@ -55,7 +55,7 @@ class HopSample:
 
 @dataclass(frozen=True, slots=True)
 class MetricsSample:
-    """The node at one instant."""
+    """All values that the metrics of a node show, read for one scrape."""
 
     node_id: str
     name: str
@@ -77,9 +77,9 @@ class MetricsSample:
     pinned: int = 0
     """Number of classes that the operator has pinned to a hop."""
     plans: int = 0
-    """Joint plans made since the start."""
+    """How often since its start the router has computed a plan for dividing the cluster's mail among next hops."""
     shares_moved: int = 0
-    """How often one of this node's shares changed by a tenth or more from one plan to the next."""
+    """How often a new routing plan changed a peer's or the exits' fraction of this node's mail by 0.1 or more."""
     configuration: ActiveConfiguration = NO_CONFIGURATION
     ends: tuple[CertificateEnd, ...] = ()
     """The expiry dates of the cluster's certificates, earliest first."""

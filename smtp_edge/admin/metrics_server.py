@@ -48,7 +48,7 @@ class MetricsError(OSError):
 
 
 class _OneScrape(Collector):
-    """A sample, for the registry of one scrape."""
+    """A Prometheus collector that yields the metrics of one sample. Each scrape gets a new one."""
 
     def __init__(self, sample: MetricsSample) -> None:
         self._sample = sample
@@ -99,7 +99,8 @@ class MetricsServer:
             writer.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, crowded: bool) -> None:
-        with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):  # the scraper went, or sleeps
+        # The scraper disconnected or is too slow.
+        with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
             if crowded:
                 answer = _refuse(HTTPStatus.SERVICE_UNAVAILABLE)
             else:

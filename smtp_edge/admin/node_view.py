@@ -75,11 +75,11 @@ class NodeView(Protocol):
         ...
 
     def request_of(self, claim: Claim) -> RouteRequest:
-        """Return the request that route sinks would get for this delivery now."""
+        """Build the request with which `route` sinks would now be asked for the next hop of the delivery in `claim`."""
         ...
 
     def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
-        """Return the names of the sinks that may replace the recipients of such a message."""
+        """Return the names of the `expand` sinks (lists, aliases) whose rules match a message with these facts."""
         ...
 
     def count_in_memory(self, class_id: str) -> int:

@@ -40,7 +40,7 @@ class OrdersService(pb_grpc.AdminServicer):
         self._running: set[asyncio.Task[Any]] = set()
 
     async def GetOrders(self, request: pb.GetOrdersRequest, context: Context) -> pb.GetOrdersResponse:
-        """Return the drains and pins that are in effect."""
+        """Return the operator's orders that are in effect: drains, and pins of a class to one next hop."""
         view = self._view
         return pb.GetOrdersResponse(
             node_id=view.identity.node_id,
@@ -61,7 +61,7 @@ class OrdersService(pb_grpc.AdminServicer):
         return pb.DrainNodeResponse(node_name=self._name, changed=changed)
 
     async def UndrainNode(self, request: pb.UndrainNodeRequest, context: Context) -> pb.UndrainNodeResponse:
-        """Accept mail again."""
+        """End the drain of this node, so that it accepts mail again."""
         by = await self._demand_operator(context)
         changed = await self._carry_out(self._view.overrides.undrain_node(by), context)
         return pb.UndrainNodeResponse(node_name=self._name, changed=changed)
@@ -87,7 +87,7 @@ class OrdersService(pb_grpc.AdminServicer):
         return pb.DrainHostResponse(node_name=self._name, changed=changed)
 
     async def UndrainHost(self, request: pb.UndrainHostRequest, context: Context) -> pb.UndrainHostResponse:
-        """Use the smart host again."""
+        """End the drain of a smart host, so that this node sends mail to it again."""
         by = await self._demand_operator(context)
         changed = await self._carry_out(self._view.overrides.undrain_host(_bare(request.host), by), context)
         return pb.UndrainHostResponse(node_name=self._name, changed=changed)
@@ -101,7 +101,7 @@ class OrdersService(pb_grpc.AdminServicer):
         return pb.PinResponse(node_name=self._name, pin=convert.convert_pin(request.class_id, pin))
 
     async def Unpin(self, request: pb.UnpinRequest, context: Context) -> pb.UnpinResponse:
-        """End the pin of a class."""
+        """Cancel the order to send a class through one next hop, so that the router chooses again."""
         by = await self._demand_operator(context)
         changed = await self._carry_out(self._view.overrides.unpin(request.class_id, by), context)
         return pb.UnpinResponse(node_name=self._name, changed=changed)

@@ -100,7 +100,7 @@ class QueueService(OrdersService):
         )
 
     async def GetShape(self, request: pb.GetShapeRequest, context: Context) -> pb.GetShapeResponse:
-        """Count the waiting deliveries by name and age."""
+        """Count the queued deliveries by age, in one row for each recipient domain or other value of `request.by`."""
         try:
             (by,) = read_words([request.by or ShapeBy.RECIPIENT.value], ShapeBy, "grouping")
             states = read_words(request.states, DeliveryState, "state")
@@ -118,7 +118,7 @@ class QueueService(OrdersService):
         )
 
     async def ChangeQueue(self, request: pb.ChangeQueueRequest, context: Context) -> pb.ChangeQueueResponse:
-        """Change one page of the selected deliveries."""
+        """Apply an operator's action, such as a move, to the next batch of the deliveries that the request selects."""
         by = await self._demand_operator(context)
         try:
             (action,) = read_words([request.action], OrderAction, "order")
@@ -224,7 +224,10 @@ class QueueService(OrdersService):
     # -- moves ---------------------------------------------------------------------------------------------------------
 
     async def _find_target(self, order: QueueOrder, request: pb.ChangeQueueRequest, context: Context) -> QueueOrder:
-        """Add the new class, or the node that accepts the mail, to the order."""
+        """Return a copy of a move order with the request's target, which is either another class or a peer.
+
+        Ends the call with an error if the target is unknown, or is a peer that accepts no mail from this node.
+        """
         if bool(request.to_class) == bool(request.to_node):
             await fail(context, grpc.StatusCode.INVALID_ARGUMENT, "name either another class or a node as the target")
         if request.to_class:
@@ -242,7 +245,7 @@ class QueueService(OrdersService):
         return replace(order, hop=hop.id)
 
     async def _demand_open(self, hop: Hop, name: str, context: Context) -> None:
-        """End the call with an error if the node accepts no mail of any class from this one."""
+        """End the call with an error if the peer `hop` currently accepts no mail of any class from this node."""
         view, reason = self._view, ""
         for class_id in view.engine.class_ids:
             decision = view.engine.decide(RouteQuery(class_id), view.now())

@@ -13,7 +13,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 E = TypeVar("E", bound=enum.StrEnum)
 VALUES_MAX = 500
-"""Values of one kind in a selection; bounded because each is a parameter of an SQL statement."""
+"""Most values in one filter of a request, such as its domains. Each becomes a parameter of an SQL statement."""
 
 
 class SelectionError(ValueError):
@@ -21,7 +21,7 @@ class SelectionError(ValueError):
 
 
 def read_selection(asked: pb.Selection, at: datetime) -> Selection:
-    """Convert the selection of a request that arrived at `at`. Raises SelectionError."""
+    """Convert the filters by which a request selects deliveries. Ages count back from `at`. Raises SelectionError."""
     for kind, values in (
         ("ids", asked.queue_ids),
         ("domains", asked.domains),

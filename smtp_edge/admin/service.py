@@ -189,7 +189,7 @@ class AdminService(QueueService):
                 queue=convert.convert_backlogs(queue.classes, at) if node.node_id == view.identity.node_id else None,
             )
             for node in sorted(snapshot.nodes, key=lambda node: node.info.name)
-            if node.node_id in members  # else an operator had it forgotten
+            if node.node_id in members  # leaves out nodes that an operator removed with `node forget`
         ]
         known = {node.node_id for node in snapshot.nodes}
         nodes += [convert.convert_lost(member, at) for member in members.values() if member.node_id not in known]
