@@ -139,7 +139,10 @@ def _warn_routes(routes: tuple[RouteSettings, ...]) -> Iterator[str]:
 
 
 def _check_policies(settings: Settings) -> Iterator[Problem]:
-    """Check that each route's policy can be met by an exit of this node, unless the route allows transit."""
+    """Report routes whose policy no mail can meet.
+
+    Such a route requires and forbids the same tag, or rules out other relays although no exit of this node qualifies.
+    """
     terms = _terms_of_exits(settings)
     for number, route in enumerate(settings.route):
         key = f"route[{number}]"
@@ -169,7 +172,10 @@ def _terms_of_exits(settings: Settings) -> dict[str, Terms]:
 
 
 def _explain_refusals(hosts: Mapping[str, Terms], route: RouteSettings) -> str:
-    """Explain why a route's policy excludes all of its exits. Empty if it allows one, or if there are none."""
+    """Explain why a route's policy excludes each of its exits.
+
+    Return an empty string if the policy allows an exit, or if the route names none of `hosts`.
+    """
     policy = build_policy(route)
     found = {name: policy.refuse_exit(hosts[name]) for name in route.via if name in hosts}
     if not found or None in found.values():

@@ -34,7 +34,7 @@ RESTART = (
 """Settings that a running node cannot change."""
 NAMED = frozenset({"listener", "auth", "smart_host", "oauth", "route", "domain"})
 NO_FILES = frozenset({"node.data_dir"})
-"""The settings whose paths are not read as files."""
+"""The path settings that name no input file, so that a reload does not check their content for changes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,11 @@ def _compare_keys(name: str, old: Section, new: Section) -> Iterator[str]:
 
 
 def _find_meaning(section: Section, name: str) -> object:
-    """Return the value to compare for a key. For `connections_max`, add whether it is for the whole cluster."""
+    """Return the value of a setting in the form in which two configurations are compared.
+
+    A smart host's `connections_max` is paired with whether it limits the whole cluster, because writing the default
+    number into the file changes its meaning.
+    """
     if isinstance(section, SmartHostSettings) and name == "connections_max":
         return section.connections_max, section.shares_connections
     return getattr(section, name)

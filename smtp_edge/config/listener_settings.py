@@ -65,12 +65,15 @@ class LimitsSettings(Explicit):
     auth_failures_per_client: Annotated[int, Meta(ge=0, le=100_000)] = 30
     """Most wrong passwords from one client in an hour. Further ones are not checked. 0 = no limit."""
     auth_failures_per_user: Annotated[int, Meta(ge=0, le=100_000)] = 100
-    """Wrong passwords for one user within an hour, from clients that the user has not used recently. 0 = no limit."""
+    """Most wrong passwords for one user in an hour. 0 = no limit.
+
+    Addresses from which the user has recently logged in are exempt, so that an attacker cannot lock the user out.
+    """
     buffer_bytes_max: Annotated[int, Meta(ge=MIB, le=1024 * 1024 * MIB)] = 256 * MIB
     """The memory for incoming data of all sessions together. Near this limit, MAIL gets 452."""
 
     def overridden_by(self, own: LimitsSettings | None) -> LimitsSettings:
-        """Return these limits with the keys that a listener's own limits set replaced."""
+        """Return a copy of these limits in which each key that is explicitly set in `own` has the value from `own`."""
         if own is None:
             return self
         return replace(self, **{name: getattr(own, name) for name in own.given})
@@ -89,7 +92,7 @@ class ListenerSettings(Section):
     allow_networks: tuple[Network, ...] = ()
     """Clients that may relay anywhere without authentication. Empty = none."""
     relay_domains: tuple[Domain, ...] = ()
-    """Destinations accepted from anybody (`*.example.org` matches below it)."""
+    """Domains for which mail is accepted from any client. `*.example.org` matches the subdomains of example.org."""
     auth_users: Path | None = None
     """File of `user:hash` lines (`smtpmesh hash-password`); AUTH is offered under TLS only."""
     auth: str = ""
@@ -113,7 +116,7 @@ class ListenerSettings(Section):
     add_missing_headers: bool = False
     """Add Date and Message-ID, if they are missing, to the mail of clients that may relay."""
     hide_clients: bool = False
-    """Received fields do not name clients that may relay."""
+    """If true, the Received header does not name a client that is allowed to relay."""
     legacy_networks: tuple[Network, ...] = ()
     """Old devices that may log in without TLS, or with TLS 1.0."""
     limits: LimitsSettings | None = None
@@ -124,13 +127,13 @@ class AuthSettings(Section):
 
     name: Name
     use: str
-    """`file`, `dovecot`, an entry point of the group smtpmesh.auth, or module:Class."""
+    """The password backend: `file`, `dovecot`, an entry point of the group smtpmesh.auth, or module:Class."""
     path: Path | None = None
-    """The users file or Dovecot's socket. It is passed to the constructor as `path`."""
+    """The users file or Dovecot's socket. It is passed to the password backend's constructor as `path`."""
     timeout_s: Annotated[float, Meta(gt=0, le=300)] = 10
     """The time limit for checking one password. When it expires, the client gets 454."""
     with_: dict[str, Any] = field(default_factory=dict, name="with")
-    """The constructor's other arguments."""
+    """Further keyword arguments for the constructor of the password backend."""
 
 
 class AccessSettings(Section):
@@ -141,9 +144,9 @@ class AccessSettings(Section):
     client: tuple[Network, ...] = ()
     helo: tuple[Pattern, ...] = ()
     user: tuple[Pattern, ...] = ()
-    """Names of authenticated users; "*" = any of them."""
+    """The authenticated users that the rule matches. "*" matches every authenticated user."""
     sender: tuple[Pattern, ...] = ()
-    """Addresses, domains, patterns; "<>" = the null reverse-path."""
+    """The senders that the rule matches, as addresses, domains or patterns. "<>" is the null reverse-path."""
     recipient: tuple[Pattern, ...] = ()
     code: Annotated[int, Meta(ge=400, le=599)] | None = None
     """The reply code. The default is 550 for reject and 450 for defer."""

@@ -90,7 +90,10 @@ def _explain_toml(text: str, error: tomllib.TOMLDecodeError) -> str:
 
 
 def _is_consequence(found: Problem, problems: list[Problem]) -> bool:
-    """Return True if a section that the check read has errors of its own, which may have caused `found`."""
+    """Return True if the error `found` may only be a consequence of one of `problems`.
+
+    That is so if one of them is in the section of `found`, or in a section that `found.depends_on` names.
+    """
     read = (_section_of(found.key), *found.depends_on)
     wrong = [_section_of(problem.key) for problem in problems]
     return any(section == part or section.startswith(f"{part}[") for section in wrong for part in read)

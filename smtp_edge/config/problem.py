@@ -13,7 +13,10 @@ class Problem:
     key: str
     text: str
     depends_on: tuple[str, ...] = ()
-    """The other sections that the check read. This error is not reported while one of them has errors."""
+    """Other sections whose values were used to find this error.
+
+    The error is not reported while one of them has errors of its own, because it may only be a consequence.
+    """
 
     def __str__(self) -> str:
         return f"{self.key}: {self.text}" if self.key else self.text

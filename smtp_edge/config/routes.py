@@ -19,7 +19,10 @@ from smtp_edge.config.patterns import as_addresses
 from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings
 
 TRACE_ROOM_BYTES = 2048
-"""The room left for the trace fields that relays add. A client's message must be this far below a limit."""
+"""The bytes reserved for the Received fields that relays add.
+
+Listeners accept only messages that are this much smaller than the largest size that an exit takes.
+"""
 LEVELS = {"none": TlsLevel.NONE, "encrypted": TlsLevel.ENCRYPTED, "verified": TlsLevel.VERIFIED}
 PROMISED = {
     "none": TlsLevel.NONE,
@@ -89,7 +92,10 @@ def build_exits(settings: Settings) -> list[ExitHop]:
 
 
 def find_other_machines(before: Settings, after: Settings) -> tuple[Hop, ...]:
-    """Return the smart hosts that kept their name but changed their address, so that old measurements are void."""
+    """Return the smart hosts whose address differs between two configurations although their name is the same.
+
+    What the router has measured about such a host no longer applies.
+    """
     old = {host.name: _place(host) for host in before.smart_host}
     others = [host.name for host in after.smart_host if host.name in old and old[host.name] != _place(host)]
     return tuple(Hop(HopKind.SMART_HOST, name) for name in others)

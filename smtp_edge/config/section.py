@@ -39,7 +39,7 @@ REPLACED = {"xclient_networks": '[[sink]] with use = "xclient" and with = { netw
 _BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
 _ZEROS = re.compile(r"\.0+$")
 _WRONG: Any = object()
-"""Stands for a value whose mistake has been recorded."""
+"""The parser returns this marker in place of an invalid value, after it has recorded the error."""
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(msgspec.field,))  # subclasses are frozen, too
@@ -113,7 +113,7 @@ class _Parser:
         if origin is Annotated:
             converted = self._convert(arguments[0], value, place)
             return converted if converted is _WRONG else _apply_rules(arguments[1:], converted, value)
-        if origin in (Union, UnionType):  # an optional key, or several types of which a function makes one
+        if origin in (Union, UnionType):  # an optional key, or several types that a parser function converts
             return self._convert(arguments[0], value, place) if NoneType in arguments and value is not None else value
         if origin is tuple:
             return self._convert_list(arguments[0], value, place)

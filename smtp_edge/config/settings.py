@@ -39,7 +39,7 @@ WORKERS_MAX = 64
 
 
 class NodeSettings(Section):
-    """[node]"""
+    """[node]: the name, data directory and worker processes of this relay."""
 
     name: Name
     hostname: Hostname = ""
@@ -70,7 +70,7 @@ class ClusterSettings(Section):
 
 
 class GossipSection(Section):
-    """[gossip]"""
+    """[gossip]: how this node finds the other members of the cluster and exchanges state with them."""
 
     listen: str = "127.0.0.1:7946"
     advertise: str = ""
@@ -86,7 +86,10 @@ class MeshSection(Section):
 
 
 class SmartHostSettings(Explicit):
-    """[[smart_host]]: an exit. Nodes that use the same name mean the same host."""
+    """[[smart_host]]: a server or sink by which mail leaves the cluster.
+
+    Sections with the same name on different nodes are taken to describe the same host.
+    """
 
     name: Name
     host: Host = ""
@@ -97,7 +100,7 @@ class SmartHostSettings(Explicit):
     sink: str = ""
     """The name of a [[sink]] on `deliver` that receives the mail instead of a server."""
     elsewhere: bool = False
-    """The host is an exit of other relays only, but the routes of this node may name it."""
+    """If true, only other relays connect to this host. The section lets the routes of this node name it."""
     protocol: Literal["smtp", "lmtp"] = "smtp"
     tls: TlsWord = "opportunistic"
     """`encrypted` demands TLS with any certificate; `starttls` and `implicit` verify it by an authority, `dane` by
@@ -124,7 +127,10 @@ class SmartHostSettings(Explicit):
     reserve: Annotated[float, Meta(ge=0, le=0.9)] = 0.0
     """The fraction of the host's capacity that route planning leaves unused."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
-    """Most connections to this host. The default is for each node; a value in the file is for the cluster."""
+    """Most connections to this host.
+
+    The default applies to each node separately. A value that is set in the file applies to the whole cluster.
+    """
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 1000
 
     @property
@@ -151,7 +157,7 @@ class RouteSettings(Section):
     """[[route]]: which exits serve which destinations. The most specific domain wins, then the order of the file."""
 
     via: tuple[str, ...]
-    """Smart-host names, or the one word `mx`."""
+    """The names of the smart hosts that take this route's mail, or only `mx` for direct delivery to MX hosts."""
     name: Name = "default"
     domains: tuple[Domain, ...] = ("*",)
     senders: tuple[Pattern, ...] = ()
@@ -171,14 +177,17 @@ class RouteSettings(Section):
 
 
 class DnsSettings(Section):
-    """[dns]"""
+    """[dns]: the resolvers and the cache for DNS lookups."""
 
     servers: tuple[Server, ...] = ()
     """Addresses of resolvers, asked in order; empty = those of /etc/resolv.conf."""
     timeout_s: Annotated[float, Meta(gt=0, le=60)] = 5
     """The time limit for one DNS query, including its retries."""
     trust_ad: bool = False
-    """The resolvers validate DNSSEC, and their answers cannot be changed on the way. DANE requires both."""
+    """True if the resolvers validate DNSSEC and the path to them is secure, so that their AD flag can be trusted.
+
+    DANE is used only if this is set.
+    """
     cache_max: Annotated[int, Meta(ge=0, le=1_000_000)] = 10_000
     """Most DNS answers that are cached. Each is kept for its TTL."""
 
@@ -216,16 +225,19 @@ class MxSettings(Section):
     """Most connections to the MX hosts of one domain."""
     messages_per_connection_max: Annotated[int, Meta(ge=1)] = 100
     dane: bool = True
-    """Use TLSA records where `dns.trust_ad` allows it."""
+    """Verify MX hosts by their TLSA records (DANE). This takes effect only with `dns.trust_ad`."""
 
 
 class TlsSettings(Section):
     """[[tls]]: the lowest TLS level for sessions with the MX hosts of some domains. The first match wins."""
 
     domains: tuple[Domain, ...]
-    """Domains of recipients."""
+    """The recipient domains to which this section applies."""
     level: Literal["none", "opportunistic", "encrypted", "verified", "dane"]
-    """`verified`: by an authority, DANE or MTA-STS; `dane`: by TLSA records only."""
+    """The lowest TLS level that sessions must reach.
+
+    `verified` accepts a certificate that an authority, DANE or MTA-STS confirms; `dane` accepts only TLSA records.
+    """
     names: tuple[Host, ...] = ()
     """The certificate must have one of these names (`*.example.org` is allowed). Empty = the MX host's name."""
     ca: Path | None = None
@@ -237,7 +249,7 @@ class OutboundSettings(Section):
 
     tls_version_min: Literal["1.2", "1.3"] = "1.2"
     tls_ciphers: str = ""
-    """OpenSSL's list for TLS 1.2; empty = the library's own choice."""
+    """The ciphers for TLS 1.2, as an OpenSSL cipher list. Empty = the library's default."""
 
 
 class MtaStsSettings(Section):
@@ -263,7 +275,7 @@ class DsnSettings(Section):
 
 
 class QueueSettings(Section):
-    """[queue]"""
+    """[queue]: where and for how long mail is stored, with the limits and timeouts of delivery attempts."""
 
     store: DatabaseUrl = ""
     """Where mail waits: `postgresql://USER@HOST/DATABASE`; empty = in data_dir."""
@@ -273,11 +285,15 @@ class QueueSettings(Section):
     copies_missing: Literal["accept", "defer"] = "accept"
     """What happens to new mail while no other relay can keep a copy."""
     copies_takeover: Literal["majority", "alone"] = "majority"
-    """Whether the relay with the copies takes over only if a majority considers their owner dead."""
+    """When the relay that keeps second copies of another relay's mail begins to deliver them.
+
+    With "majority", most relays must consider the other relay dead. With "alone", which is meant for two relays, it
+    decides by itself, so both deliver the mail if only the link between them is broken.
+    """
     copies_zone: Literal["other", "same"] = "other"
     """The preferred zone of the relay that keeps the copies: "other" survives the loss of a site, "same" is faster."""
     inline_bytes_max: Annotated[int, Meta(ge=0, le=16 * 1024 * 1024)] = 100 * 1024
-    """Larger mail data goes to spool files."""
+    """The largest message that is stored in the queue's database. Larger ones go to spool files."""
     cut_through: bool = True
     """Mail that the next hop takes at once, while its client waits, is not written to disk (queue/cut_through.py)."""
     lifetime_s: Annotated[float, Meta(ge=60)] = 5 * 86400
@@ -287,18 +303,21 @@ class QueueSettings(Section):
     retry_factor: Annotated[float, Meta(ge=1, le=10)] = 2
     retry_max_s: Annotated[float, Meta(gt=0)] = 3600
     history_s: Seconds = 86400
-    """Finished messages and transfer tokens are remembered this long."""
+    """How long finished messages are remembered, and with them the tokens that reveal a peer's repeated transfer."""
     history_max: Annotated[int, Meta(ge=0)] = 1_000_000
     """Most finished messages that are remembered."""
     in_doubt_hold_s: Seconds = 30
-    """After a lost final reply only the same next hop is tried for this long, if it comes back."""
+    """How long a message is offered only to the same peer after that peer's final reply was lost.
+
+    The peer may already have the message. A longer time prevents duplicates, and a shorter one prevents delays.
+    """
     free_bytes_min: Annotated[int, Meta(ge=0)] = 64 * 1024 * 1024
     """New mail gets 452 while data_dir has less free space than this."""
     memory_bytes_max: Annotated[int, Meta(ge=0)] = 0
     """New mail gets 452 above this resident memory. 0 = nine tenths of the machine's or the cgroup's limit."""
     entries_max: Annotated[int, Meta(ge=1)] = 1_000_000
     active_max: Annotated[int, Meta(ge=1)] = 2000
-    """Most deliveries that are claimed at the same time. The rest wait on disk."""
+    """Most deliveries that are held in memory to be attempted. The rest wait on disk."""
     attempt_timeout_s: Annotated[float, Meta(gt=0)] = 300
     """How long a next hop may be silent. A transaction that makes progress may take any time."""
     final_timeout_s: Annotated[float, Meta(gt=0)] = 600
@@ -316,17 +335,23 @@ class RouterSection(Section):
     probe_interval_s: Annotated[float, Meta(gt=0)] = 60
     refused_first_s: Annotated[float, Meta(gt=0)] = 5
     refused_max_s: Annotated[float, Meta(gt=0)] = 45
-    """The first and the longest pause before a smart host that refuses sessions is tried again."""
+    """The longest pause before a smart host that refuses sessions is tried again.
+
+    Pauses grow from `refused_first_s`.
+    """
     refused_domain_first_s: Annotated[float, Meta(gt=0)] = 10
     refused_domain_max_s: Annotated[float, Meta(gt=0)] = 900
-    """The first and the longest pause before the MX hosts of a domain that refuse sessions are tried again."""
+    """The longest pause before a domain's MX hosts are tried again after they refused sessions.
+
+    Pauses grow from `refused_domain_first_s`.
+    """
     login_first_s: Annotated[float, Meta(gt=0)] = 60
     login_max_s: Annotated[float, Meta(gt=0)] = 3600
-    """The first and the longest pause after a failed login."""
+    """The longest pause before a smart host is tried again after a failed login. Pauses grow from `login_first_s`."""
 
 
 class AdminSettings(Section):
-    """[admin]"""
+    """[admin]: where the admin service listens, and who may make changes through it."""
 
     listen: str = "unix:admin.sock"
     """`unix:PATH`, or host:port; anything but loopback demands a cluster certificate from the caller."""
@@ -337,14 +362,14 @@ class AdminSettings(Section):
 
 
 class MetricsSettings(Section):
-    """[metrics]"""
+    """[metrics]: the HTTP server for Prometheus metrics and health probes."""
 
     listen: str = ""
     """host:port of an HTTP server for Prometheus; empty = none. No authentication: use loopback or a closed net."""
 
 
 class LogSettings(Section):
-    """[log]"""
+    """[log]: what the node logs, and in which form."""
 
     format: Literal["json", "console"] = "console"
     level: Literal["debug", "info", "warning", "error"] = "info"

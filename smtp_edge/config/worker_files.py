@@ -18,7 +18,10 @@ def worker_folder(data_dir: Path, number: int) -> Path:
 
 
 def find_folders(data_dir: Path) -> dict[int, Path]:
-    """Return the existing folders of current and former workers by number. The first worker has none."""
+    """Return the `worker-K` folders in `data_dir` by worker number, including those of removed workers.
+
+    The first worker is not listed, because it uses `data_dir` itself.
+    """
     found = {int(match[1]): path for path in data_dir.glob(f"{FOLDER}*") if (match := _FOLDER.fullmatch(path.name))}
     return dict(sorted(found.items()))
 

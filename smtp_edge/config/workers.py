@@ -48,14 +48,17 @@ SHARED: Mapping[str, tuple[str, ...]] = {
     "mx": ("connections_max",),
     "queue": ("entries_max", "history_max", "active_max", "memory_bytes_max"),
 }
-"""Limits for the whole machine, for one client or for one next hop: each worker gets an equal part. All other limits
-are for a session or a message, and apply to each worker unchanged."""
+"""The limits that are divided equally among a node's workers, as keys by section.
+
+They apply to the whole machine, to one client or to one next hop. All other limits are for a session or a message, and
+apply to each worker unchanged.
+"""
 Model = TypeVar("Model", bound=Section)
 
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """One of `count` processes; numbers begin at 1."""
+    """One of the `count` worker processes of a node. Workers are numbered from 1."""
 
     number: int = 1
     count: int = 1
@@ -132,11 +135,14 @@ def list_workers(count: int) -> list[Worker]:
 
 
 def share(settings: Settings, count: int) -> Settings:
-    """Return the settings with one worker's part of each limit in `SHARED`. Parts are rounded up, and 0 stays 0."""
+    """Return the settings of one of `count` workers, with each machine-wide limit (`SHARED`) divided by `count`.
+
+    The results are rounded up, and 0 (no limit) stays 0.
+    """
     updates: dict[str, Any] = {}
     for section, keys in SHARED.items():
         value = getattr(settings, section)
-        if section == "smart_host":  # workers divide limits of the cluster as other relays do
+        if section == "smart_host":  # a cluster-wide limit is not divided here: each worker counts as a relay
             updates[section] = tuple(
                 host if host.shares_connections else _share_section(host, keys, count) for host in value
             )
