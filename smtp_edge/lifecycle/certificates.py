@@ -224,7 +224,7 @@ def _read_certificate(path: Path) -> bytes:
 
 
 def _cluster_file(folder: Path, key: str, usual: str) -> Path:
-    """Return the path that a key of [cluster] has in node.toml, or the usual path if it has none."""
+    """Return the path that `key` in [cluster] of the folder's node.toml names, or `folder / usual` if it is unset."""
     try:
         cluster = tomllib.loads(read_text(folder / "node.toml")).get("cluster", {})
     except (OSError, ValueError):

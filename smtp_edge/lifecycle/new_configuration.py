@@ -11,7 +11,7 @@ from smtp_edge.lifecycle.node_plan import NodePlan, ProvisionError
 
 SMTP_PORT = 25
 CORES_SHOWN = 4
-"""The number of workers in the commented-out example."""
+"""The number in the commented-out line `# workers = N` of a new node.toml."""
 
 
 def build_configuration(

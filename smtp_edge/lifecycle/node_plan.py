@@ -33,7 +33,7 @@ class NodePlan:
     state: Path | None = None
     """Folder for the key, the certificate and the queue. None means beside node.toml."""
     exits: str = ""
-    """Sections of node.toml that say where mail leaves (`build_exits`); examples if empty."""
+    """TOML text with the smart hosts and routes for node.toml. If it is empty, examples are written instead."""
 
     @property
     def keys(self) -> Path:

@@ -82,10 +82,11 @@ def find_seed(parent: Path) -> str:
 
 
 def find_free_ports(plan: NodePlan) -> dict[str, int]:
-    """Return the usual ports, or the next ones that are free and not named by a node in a neighbouring folder.
+    """Choose the SMTP, mesh and gossip ports of a new node. Raises ProvisionError if none are free.
 
-    A node with a `state` folder is a system service, so it receives mail on port 25 if that is free. Each worker needs
-    its own gossip port and mesh port, so enough free ports must follow these two.
+    The default ports are preferred. Ports that are in use, or that a node.toml in a neighbouring folder names, are
+    skipped. A node with a `state` folder is a system service, so it receives mail on port 25 if that is free. Each
+    worker needs its own gossip port and mesh port, so enough free ports must follow these two.
     """
     taken = _ports_of_siblings(plan)
     usual = PORTS | {"gossip": max(PORTS["gossip"], PORTS["mesh"] + plan.workers)}
@@ -101,7 +102,7 @@ def find_free_ports(plan: NodePlan) -> dict[str, int]:
 
 
 def _ports_of_siblings(plan: NodePlan) -> set[int]:
-    """Return the ports that the first node and the nodes in neighbouring folders use on the plan's address."""
+    """Return the ports on `plan.address` that are configured for the node in `plan.parent` or a neighbouring folder."""
     files = set(plan.folder.absolute().parent.glob("*/node.toml"))
     if plan.parent is not None:
         files.add(plan.parent.absolute() / "node.toml")
@@ -122,9 +123,9 @@ def _ports_of_siblings(plan: NodePlan) -> set[int]:
 
 
 def _is_free(address: str, port: int) -> bool:
-    """Return False if the port is in use.
+    """Return False if the port is in use on `address`.
 
-    An address of another machine counts as free, since the folder will move there.
+    An address of another machine counts as free, because a node's files may be created here and then copied there.
     """
     try:
         try_address(address, port)

@@ -29,7 +29,7 @@ from smtp_edge.sinks.engine.bindings import SinkSources
 log = structlog.get_logger()
 
 CONTENT = "(content)"
-"""Follows the name of a setting whose file has changed."""
+"""Appended to a setting's name in a reload report if the content of the file that the setting names has changed."""
 
 
 class ReloadError(Exception):
@@ -41,7 +41,7 @@ class ReloadReport:
     """The result of a reload."""
 
     applied: tuple[str, ...] = ()
-    """Names of changed settings, and, with `CONTENT`, of settings whose files have changed."""
+    """The names of the changed settings. `(content)` follows a name if the file that the setting names has changed."""
     restart: tuple[str, ...] = ()
     """Names of settings that changed in the file and need a restart."""
     warnings: tuple[str, ...] = ()
@@ -113,7 +113,7 @@ class Reloader:
         self._over = False
 
     async def start(self) -> None:
-        """Remember the files as they are now, to notice later changes."""
+        """Record digests of the configured files and of the sinks' code, so that a reload notices changes."""
         self._contents = await asyncio.to_thread(_digest_all, find_files(self._node.settings))
         await asyncio.to_thread(self._sink_sources.find_changed, self._node.settings.sink)
         self._ready.set()
@@ -199,7 +199,7 @@ def _read(
 
 
 def _use_of_sinks(settings: Settings) -> tuple[object, ...]:
-    """Return the settings that concern sinks. While these are unchanged, the running sinks need no new check."""
+    """Return the settings that concern sinks. A reload checks the sinks again only if these have changed."""
     return settings.sink, [(host.name, host.sink) for host in settings.smart_host], settings.node.workers
 
 

@@ -60,7 +60,10 @@ def give_files(plan: NodePlan, owner: Owner) -> None:
 
 
 def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int, int]]:
-    """Yield path, user, group and mode. Folders come last, so that only root can enter them until all is set."""
+    """Yield the path, user id, group id and mode that each file and folder of a new node must get.
+
+    Folders come last, so that only root can enter them until their files have the right owners.
+    """
     me = os.geteuid()
     yield plan.folder / "node.toml", me, owner.group, 0o640
     for path in sorted(plan.keys.glob("node*.key")):
