@@ -16,10 +16,10 @@ LOCAL_CLIENTS = ["127.0.0.0/8", "::1/128"]
 
 
 def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> tuple[ClusterPart, Endpoint]:
-    """Return the settings for new nodes and the address that the authority listens on.
+    """Return the settings that new nodes are given, and the address on which the certificate authority listens.
 
-    That address is `listen`, or else the gossip host with `port`. `config` is needed for joining but not for renewals.
-    Raises ProvisionError.
+    `config` is the node.toml of an existing node. It may be None if the authority only renews certificates. The address
+    is `listen` if that is given, and otherwise the node's gossip host with `port`. Raises ProvisionError.
     """
     try:
         raw = tomllib.loads(read_text(config)) if config is not None else {}
@@ -51,7 +51,10 @@ def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> 
 
 
 def read_exits(config: Path) -> tuple[str, list[str]]:
-    """Return a node's shared sections as TOML text, and the files that they name. Both are empty on errors."""
+    """Return the sections of a node.toml that all relays share, as TOML text, and the files that those sections name.
+
+    Both are empty if `config` cannot be read or parsed.
+    """
     try:
         shared = select_shared(tomllib.loads(read_text(config)))
     except (OSError, ValueError):

@@ -92,7 +92,10 @@ class Invitation:
         return self.nodes_joined >= self.nodes_max
 
     def choose_name(self, wanted: str, hostname: str) -> str:
-        """Return `wanted` if it is set. Otherwise return the invited name, or `hostname` if that is a pattern."""
+        """Return the name for a joining node, which is `wanted` unless that is empty.
+
+        Otherwise it is the name in the invitation, or the machine's `hostname` if the invitation has a pattern.
+        """
         return wanted or (hostname if "*" in self.names else self.names)
 
     def find_refusal(self, name: str, at: datetime) -> str:

@@ -25,7 +25,10 @@ class JoinedNode:
     files: Sequence[str]
     """The secret and CA files that the shared sections name. They are not sent, so the operator must copy them."""
     local_hosts: Sequence[str]
-    """The smart hosts with a loopback address, which meant the inviting machine."""
+    """The copied smart hosts that have a loopback address.
+
+    On the inviting node that address meant its own machine, so it may be wrong on the new one.
+    """
 
 
 def join_cluster(token: Token, plan: NodePlan, *, wanted_name: str, address: str, at: datetime) -> JoinedNode:

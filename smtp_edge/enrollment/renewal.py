@@ -41,7 +41,10 @@ def is_due(certificate_pem: bytes, at: datetime) -> bool:
 
 
 class CertificateRenewal:
-    """Checks the certificate every hour. `on_renewed` is called when the identity and its file have a new one."""
+    """Checks a running node's certificate every hour, and renews it when that is due.
+
+    `on_renewed` is called after the new certificate has been written to its file and is in use.
+    """
 
     def __init__(
         self,
