@@ -81,7 +81,10 @@ class LivePage:
             await self._changed.wait()
 
     async def forecast(self, down: str) -> list[dict[str, Any]]:
-        """Predict, for each class with mail, the rates of its exits and its backlog growth if `down` failed."""
+        """Predict what would happen if the relay or smart host named `down` failed.
+
+        For each class that now carries mail, the result has the rate of each exit and the growth of the backlog.
+        """
         loads: dict[str, float] = {}
         for flow in self.page.get("flows", ()):
             if flow["to"] in {host["name"] for host in self.page["exits"]}:
