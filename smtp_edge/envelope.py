@@ -32,7 +32,7 @@ class BodyType(enum.StrEnum):
 
 SEVEN_BIT: Final = BodyType.SEVEN_BIT
 BINARY_MIME: Final = BodyType.BINARY_MIME
-"""These body types are also module constants, which are faster to look up than members of an enum."""
+"""An alias of the enum member, because a module constant is faster to look up."""
 
 
 class Notify(enum.Flag):
@@ -43,7 +43,7 @@ class Notify(enum.Flag):
     FAILURE = enum.auto()
     DELAY = enum.auto()
     STATED = enum.auto()
-    """The client gave the default explicitly, so it must be passed on (RFC 3461 section 5.2.1)."""
+    """Set if the client sent NOTIFY with the default value, which must then be relayed too (RFC 3461 section 5.2.1)."""
 
 
 NOTIFY_DEFAULT = Notify.FAILURE | Notify.DELAY
