@@ -37,7 +37,7 @@ class Reply:
             line = f"{start} {text}".replace("\n", " ") if text else start
             *firsts, last = [f"{status} {part}".strip() if status else part for part in text.split("\n")]
             wire = "".join([f"{code}-{part}\r\n" for part in firsts]) + f"{code} {last}"
-        derive = object.__setattr__  # a reply is asked for these far more often than it is made
+        derive = object.__setattr__  # computed once, because these fields are read many times
         derive(self, "positive", code < 300)
         derive(self, "line", line)
         derive(self, "wire", f"{wire}\r\n".encode("utf-8", "replace"))
