@@ -82,6 +82,6 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         return
     from smtp_edge.simulation.report import build_report, render
 
-    found.close()  # the test has not run to its end, so a failure that never happened is no second error
+    found.close()  # the test ended early, so a simulated failure that never happened is not an error
     if report.failed and found.now > 0:
         report.sections.append(("simulated mesh", render(build_report(found))))
