@@ -99,7 +99,7 @@ PRIORITY_MAX = 32767
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Ask no further sink about this event."""
+    """A sink's answer that lets the event pass, so that no further sink is asked about it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,7 @@ class Verb:
     """An SMTP command that a sink answers (`Sink.verbs`)."""
 
     name: str
-    """Upper-case letters and digits, at most 12."""
+    """The command word, of at most 12 upper-case letters and digits."""
     keyword: str = ""
     """The verb's line in the EHLO reply. If empty, the command is not advertised."""
     argument_max: int = 512
@@ -189,11 +189,15 @@ class Verb:
     in_transaction: bool = False
     """If False, the command gets 503 between MAIL and the end of the message."""
     peers_only: bool = False
-    """Only relays of this cluster may use it, after mutual TLS; for all other clients the command does not exist.
-    Relays of the cluster do not see the other verbs."""
+    """If True, only authenticated relays of this cluster may use the command, and other clients do not see it.
+
+    If False, the command is offered only to clients that are not relays of the cluster.
+    """
     origins: Networks | None = None
-    """Only clients whose connection comes from these networks may use it, whatever client XCLIENT has named since.
-    None = all clients."""
+    """The networks from which clients may use the command, or None for all clients.
+
+    The address of the connection decides, even if XCLIENT has since named another client.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +205,7 @@ class Command:
     """One use of a sink's verb. Commands that the client pipelined after it wait for the answer."""
 
     verb: str
-    """Upper case."""
+    """The command word in upper case."""
     argument: str
     client: Client
 
@@ -213,7 +217,7 @@ class Become:
     client: Client
     reply: Reply
     anew: bool = True
-    """The session starts again: the reply is a greeting, and the client has to send EHLO."""
+    """If True, the session starts again: the reply is a greeting, and the client has to send EHLO."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,25 +225,25 @@ class RankedHop:
     """A next hop as the mesh's router sees it for one delivery (`RouteRequest.ranking`)."""
 
     hop: str
-    """Hop id, as in `NextHop`."""
+    """The id of the next hop: `peer:NODE_ID`, `host:NAME` or `mx:DOMAIN`."""
     label: str = ""
     """The name of the smart host or relay, for display."""
     tags: tuple[str, ...] = ()
     """`tags` of the smart host or relay in the configuration."""
     weight: float = 0.0
-    """Share of this destination's mail that the router plans for it, 0 to 1."""
+    """The fraction of this destination's mail that the router plans to send through the hop, from 0 to 1."""
     free: bool = True
     """True if the router would use the hop now: it is up, has a free connection, and leads to the destination."""
     reason: str = ""
     """Why the router chose the hop or not, for display."""
     cost: int = 0
-    """`cost` of the smart host."""
+    """The `cost` that the operator has configured for the smart host."""
     reliability: float = 1.0
     """Share of attempts that ended in a final 2yz reply, 0 to 1."""
     latency_s: float | None = None
     """Time from MAIL to the final reply; None if not measured yet."""
     backlog: int = 0
-    """Messages for this destination that wait at that relay; 0 for a smart host."""
+    """For a peer, the number of messages for this destination that wait in its queue. 0 for a smart host."""
 
 
 def _unranked(_request: RouteRequest) -> tuple[RankedHop, ...]:
@@ -247,7 +251,10 @@ def _unranked(_request: RouteRequest) -> tuple[RankedHop, ...]:
 
 
 def _build_lone_relay(request: RouteRequest) -> MeshGraph:
-    """Build the graph of a relay without links, for a request that no router made."""
+    """Build a routing graph that has only this relay and no links.
+
+    `RouteRequest.graph` returns it if no router supplied the request, as in tests.
+    """
     from router.planning.graph_copy import build_read_only  # networkx is slow to import, and most sinks do not need it
 
     relay = {"name": "test", "kind": "relay", "zone": "default", "tags": (), "transit": True}
@@ -276,16 +283,18 @@ class RouteRequest:
     """Hop id of an in-doubt transfer (the connection was lost before the final reply), to be tried first; empty if
     none."""
     hand_over: bool = False
-    """This relay is draining and the delivery's next attempt is not due: only another relay (`peer:...`) may take it
-    now."""
+    """True if only another relay (`peer:...`) may take the delivery now.
+
+    That is the case when this relay is draining and passes on mail whose next attempt is not due yet.
+    """
     user: str = ""
     """Who authenticated to submit the message. Empty if nobody did, and at relays that got it from another relay."""
     refused_by: tuple[str, ...] = ()
     """Hop ids of exits that refused this delivery a moment ago, for a reason that another exit may not share."""
     rank: Callable[[RouteRequest], tuple[RankedHop, ...]] = field(default=_unranked, repr=False, compare=False)
-    """The function that `ranking` calls; tests may set it."""
+    """The function that computes the result of `ranking`, the list of next hops. Tests may replace it."""
     graph_of: Callable[[RouteRequest], MeshGraph] = field(default=_build_lone_relay, repr=False, compare=False)
-    """The function that `graph` calls; tests may set it."""
+    """The function that computes the result of `graph`, the routing graph. Tests may replace it."""
 
     def graph(self) -> MeshGraph:
         """Return a read-only `networkx.DiGraph` of the links that may carry mail of this class now.
@@ -319,10 +328,12 @@ class Route:
     """
 
     hops: tuple[NextHop, ...]
-    """Best first."""
+    """The next hops in order of preference, the best first."""
     weighted: bool = False
-    """The order is drawn for each delivery instead: a hop of weight 3 comes first three times as often as one of
-    weight 1."""
+    """If True, the hops are tried in a random order that is drawn for each delivery.
+
+    A hop of weight 3 comes first three times as often as one of weight 1.
+    """
 
     def __post_init__(self) -> None:
         if self.weighted and not all(0 <= hop.weight < float("inf") for hop in self.hops):
@@ -331,10 +342,13 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Avoid:
-    """Leave these hops out and ask the next sink. Raises ValueError for an invalid hop id."""
+    """A `route` sink's answer that excludes some next hops and leaves the choice to the next sink.
+
+    Raises ValueError for an invalid hop id.
+    """
 
     hops: tuple[str, ...]
-    """Hop ids."""
+    """The ids of the next hops to exclude, such as `host:NAME`."""
 
     def __post_init__(self) -> None:
         for hop in self.hops:
@@ -349,11 +363,14 @@ class Unreachable:
 
     reason: str
     for_good: bool = False
-    """Bounce the message now."""
+    """If True, the message is bounced now. Otherwise it waits for a next hop."""
     status: str = "5.4.4"
     """Enhanced status code of the bounce."""
     retry_in_s: float | None = None
-    """When to ask again; None = when a connection becomes free, or a link or a backlog changes."""
+    """Seconds until the sinks are asked again.
+
+    With None, until a connection becomes free or a link or backlog changes.
+    """
     whole_class: bool = False
     """If True, the answer also applies now to all mail with the same `class_id`, `trace`, `avoid`, `refused_by` and
     `prefer`, so that the sink is not asked about each message."""
@@ -367,20 +384,26 @@ class Mail:
     """Reverse-path; empty for the null reverse-path."""
     recipients: tuple[Recipient, ...]
     content: bytes
-    """Header, empty line, body. Lines end in CRLF; dots are not doubled."""
+    """The whole message: header, empty line and body, with CRLF line ends and without dot-stuffing."""
     verp: bool = False
-    """Each recipient gets a reverse-path of its own: `local+user=domain@sender-domain`. Where that would be no valid
-    local part (over 64 octets, or quoted) it is `sender` itself."""
+    """If True, each recipient gets its own reverse-path (VERP): `local+user=domain@sender-domain`.
+
+    If that local part would exceed 64 octets or need quoting, `sender` is used unchanged.
+    """
     verp_key: str = ""
-    """With `verp`: the reverse-path is `local+TAG@sender-domain`, where TAG is `verp_tag(verp_key, recipient)`. Only
-    somebody who has seen it can bounce to it, and it fits behind a local part of up to 47 octets."""
+    """A secret key that makes VERP reverse-paths impossible to guess, so that bounces cannot be forged.
+
+    With `verp`, the reverse-path is then `local+TAG@sender-domain`, where TAG is `verp_tag(verp_key, recipient)`. The
+    sender's local part may have up to 47 octets.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Expansion:
-    """What replaces a recipient (`expand`). The queue takes all of it in one transaction, or none.
+    """An `expand` sink's answer: the recipients and further messages that replace one recipient.
 
-    Without recipients and mail the message ends here: it was a command to a list, say.
+    All of them are queued in one transaction, or none. An empty expansion consumes the message, which suits a command
+    to a mailing list, for example.
     """
 
     recipients: tuple[Recipient, ...] = ()
@@ -393,19 +416,19 @@ class Expansion:
     verp_key: str = ""
     """Key for reverse-paths that cannot be guessed; see `Mail.verp_key`."""
     also: tuple[Mail, ...] = ()
-    """Other mail to send."""
+    """Further messages that are queued together with the expansion, such as a list's notices."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryOutcome:
-    """The end of an attempt (`outcome`)."""
+    """The result of a delivery attempt, which sinks receive in the `outcome` event."""
 
     queue_id: str
     key: str
     """Identifies the message on every relay and in every attempt, as `Delivery.key` does."""
     sender: str
     hop: str
-    """Hop id; empty if there was none."""
+    """The id of the next hop that was tried, such as `host:NAME`. Empty if there was none."""
     state: str
     """`relayed`, `deferred`, `failed`, `expired` or `held`."""
     reply: str = ""
@@ -418,10 +441,10 @@ class LinkOutcome:
     """A change of a next hop's state (`link`)."""
 
     hop: str
-    """Hop id."""
+    """The id of the next hop whose state changed, such as `host:NAME`."""
     before: str
     after: str
-    """`unknown`, `up`, `suspect`, `down`, `half-open` or `draining`."""
+    """The hop's new state: `unknown`, `up`, `suspect`, `down`, `half-open` or `draining`."""
     reason: str = ""
 
 
@@ -440,7 +463,7 @@ class NodeServices(Protocol):
 
     @property
     def data_dir(self) -> Path:
-        """A directory for this binding alone. It exists, and its files outlive restarts."""
+        """A directory that only this configured sink uses. It already exists, and its files survive restarts."""
         ...
 
     async def submit(self, mail: Mail) -> str:
@@ -465,11 +488,14 @@ class Sink:
     """Base class of all sinks. Override the events that you need."""
 
     node: NodeServices
-    """Available from `start` on, not in the constructor."""
+    """The services of the node that runs the sink. They are available from `start` on, not in the constructor."""
     verbs: Sequence[Verb] = ()
     """The SMTP commands that the sink answers in `command`."""
     events: Sequence[str] = ()
-    """The overridden events that the sink wants with its present settings. If empty, it gets all that it overrides."""
+    """The names of the events at which the sink wants to be called, which may depend on its settings.
+
+    If empty, the sink is called at every event whose method it overrides.
+    """
 
     signs: bool = False
     """True if the sink signs messages at `data`. Only other signers may be asked after it."""
@@ -521,10 +547,10 @@ class Sink:
         return None
 
     async def expand(self, message: Message) -> Expansion | None:
-        """Replace the one recipient of `message.envelope` (lists, aliases); None: not an address of this sink.
+        """Replace the single recipient in `message.envelope`, as lists and aliases do. Return None to leave it alone.
 
-        Asked after the 250, once, at the relay that took the mail from its client. After a crash it may be asked again
-        about the same `message.key`: nothing of the first answer has been queued then.
+        The sink is asked once, after the 250, at the relay that took the mail from its client. After a crash it may be
+        asked again about the same `message.key`. Nothing of its first answer has been queued in that case.
         """
         return None
 
@@ -541,10 +567,11 @@ class Sink:
         return None
 
     async def deliver(self, delivery: Delivery) -> Reply | Sequence[Reply | Quarantine] | None:
-        """Deliver a message. Return one reply for all recipients, one for each in order, or None if all have it.
+        """Deliver a message, and return the result.
 
-        2yz means delivered, 4yz is retried, 5yz bounces, and `Quarantine` holds the message for an operator. After a
-        crash the sink may be asked about a message that it has delivered, with the same `delivery.key`.
+        The result is one reply for all recipients, one reply for each recipient in order, or None if all were
+        delivered. 2yz means delivered, 4yz is retried, 5yz bounces, and `Quarantine` holds the message for an operator.
+        After a crash the sink may be asked about a message that it has delivered, with the same `delivery.key`.
         """
         return None
 

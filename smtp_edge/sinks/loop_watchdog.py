@@ -23,7 +23,10 @@ _threads = MarkingExecutor(THREADS_MAX, thread_name_prefix="sink")
 
 
 class steps(Awaitable[T]):
-    """Awaits `question`; `on_held` gets the seconds of each step that took longer than `HELD_S`."""
+    """Wraps the awaitable `question`, and times how long it blocks the event loop between two waits (a step).
+
+    `on_held` is called with the duration in seconds of each step that took longer than `HELD_S`.
+    """
 
     result: T
 
@@ -32,11 +35,14 @@ class steps(Awaitable[T]):
         self._waited_for: Any = None
 
     def begin(self) -> bool:
-        """Run the first step, in the task that will await the rest. Return True if `result` is already set."""
+        """Run the wrapped awaitable up to its first wait. Return True if it has finished, so that `result` is set.
+
+        Call this in the task that will await the rest.
+        """
         return self._step(None)
 
     def __await__(self) -> Generator[Any, Any, T]:
-        """Run and time the remaining steps."""
+        """Run the wrapped awaitable from where `begin` left it to its end, timing each stretch between two waits."""
         over = False
         while not over:
             thrown: BaseException | None = None

@@ -100,16 +100,16 @@ async def running(sink: Sink, data_dir: Path) -> AsyncIterator[FakeNode]:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of a message."""
+    """What a node would do with the message that a test passed to `ask`: its reply, and what it would store."""
 
     reply: str
     """The refusal, or a sink's answer to the final dot; empty = the node would store the message and reply 250."""
     content: bytes = b""
     """The message as it would be stored."""
     recipients: tuple[str, ...] = ()
-    """Those who get the message, now or after an operator has released it."""
+    """The addresses that get the message, at once or after an operator has released it from quarantine."""
     held: tuple[tuple[str, str], ...] = ()
-    """(recipient, reason) for those whose copy is in quarantine."""
+    """The recipients whose copy is quarantined, as pairs of address and reason."""
     sender: str = ""
     """Reverse-path, as it would be stored."""
     refused: tuple[tuple[str, str], ...] = ()
@@ -117,7 +117,7 @@ class Outcome:
     body_type: str = "7BIT"
     """The body type that would be declared to the next hop. The message arrives as 7BIT."""
     expanded: tuple[tuple[str, Expanded], ...] = ()
-    """(recipient, what replaces it) for those that an `expand` sink replaces, if that was asked for."""
+    """Pairs of a recipient and what an `expand` sink replaced it with. Empty unless `ask` got `with_expansion`."""
 
 
 async def ask(
@@ -203,7 +203,7 @@ async def _ask(hooks: SessionHooks, message: bytes, envelope: Envelope, client: 
 
 
 async def _expand_all(chain: SinkChain, outcome: Outcome) -> Outcome:
-    """Ask about each recipient whose copy is not held."""
+    """Ask the `expand` sinks about each recipient that is not quarantined, and add their answers to the outcome."""
     found, held = [], dict(outcome.held)
     headers = Headers(split_header(outcome.content).fields)
     for address in (address for address in outcome.recipients if address not in held):
@@ -221,11 +221,11 @@ async def _expand_all(chain: SinkChain, outcome: Outcome) -> Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Expanded:
-    """What replaces one recipient."""
+    """What an `expand` sink has replaced one recipient with, in a form that tests can compare."""
 
     recipients: tuple[str, ...]
     sender: str | None
-    """Reverse-path; None = unchanged."""
+    """The reverse-path of the new recipients' copies, or None if it is unchanged."""
     content: bytes
     """The message as the recipients get it, without trace fields."""
     also: tuple[Mail, ...]

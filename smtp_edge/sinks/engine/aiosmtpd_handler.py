@@ -32,13 +32,19 @@ EVENTS_BY_HOOK = {
     "handle_MAIL": ("mail", "rcpt", "data"),
     "handle_RCPT": ("rcpt", "data"),
 }
-"""The event of each hook, and the later events at which its changes to the session or the envelope take effect."""
+"""For each aiosmtpd hook, the sink events that a handler with that hook needs.
+
+These are the hook's own event, and the later ones at which its changes to the session or envelope take effect.
+"""
 REFUSED_HOOKS = {
     "handle_AUTH": "the listener checks passwords: use its `auth` or `auth_users`",
     "handle_PROXY": "the listener reads PROXY headers: use its `proxy_networks`",
     "handle_STARTTLS": "the listener does the TLS handshake: use its `tls` and `tls_required`",
 }
-"""Hooks that decide who is let in. Ignoring one could admit a client that the handler would refuse."""
+"""The aiosmtpd hooks that are not supported, each with advice for the operator.
+
+A handler that has one is refused, because ignoring the hook could admit a client that the handler would keep out.
+"""
 IGNORED_HOOKS = ("handle_NOOP", "handle_QUIT", "handle_RSET", "handle_VRFY")
 NULL_SENDER = "<>"
 """How aiosmtpd writes the null reverse-path."""
@@ -75,7 +81,10 @@ class HandlerSink(Sink):
         self.events = tuple(events)
 
     def _take_flag(self, name: str) -> bool:
-        """Return an option of this class. The handler gets it too if its constructor has a parameter of that name."""
+        """Return the boolean setting `name`, which is meant for this adapter. Raises ValueError for another type.
+
+        The setting is removed from the handler's arguments, unless its constructor has a parameter of that name.
+        """
         value = self._arguments.get(name, False)
         if not isinstance(value, bool):
             raise ValueError(f"{name} is true or false, not {value!r}")
@@ -114,19 +123,19 @@ class HandlerSink(Sink):
     # `Binding.handles` looks for overridden methods. A session's events go to its `HandlerSession` instead.
 
     async def helo(self, client: Client) -> Verdict | None:
-        """Call `handle_HELO` or `handle_EHLO` outside of a session."""
+        """Call the handler's `handle_HELO` or `handle_EHLO` with a new, temporary aiosmtpd session."""
         return await self.begin_session().helo(client)
 
     async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
-        """Call `handle_MAIL` outside of a session."""
+        """Call the handler's `handle_MAIL` with a new, temporary aiosmtpd session."""
         return await self.begin_session().mail(client, envelope)
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
-        """Call `handle_RCPT` outside of a session."""
+        """Call the handler's `handle_RCPT` with a new, temporary aiosmtpd session."""
         return await self.begin_session().rcpt(client, envelope, recipient)
 
     async def data(self, message: Message) -> Verdict | None:
-        """Call `handle_DATA` outside of a session."""
+        """Call the handler's `handle_DATA` with a new, temporary aiosmtpd session."""
         return await self.begin_session().data(message)
 
 
@@ -148,7 +157,7 @@ class HandlerSession(Sink):
         """For each recipient that `handle_RCPT` accepted, the addresses that it appended to `rcpt_tos`."""
 
     async def helo(self, client: Client) -> Verdict | None:
-        """Have aiosmtpd answer HELO or EHLO, and use the code of its reply."""
+        """Run aiosmtpd's HELO or EHLO command, which calls the handler's hook, and turn its reply into a verdict."""
         server = self._server
         self._update_session(client, set_name=False)
         self._hello_seen, server.last_pushed = False, None
@@ -158,7 +167,7 @@ class HandlerSession(Sink):
             return server.last_pushed
 
         reply = await self._get_reply(answer())
-        self._hello_seen = True  # not after a failure, which `on_failure` may let pass
+        self._hello_seen = True  # stays False if the hook fails, as the session may go on nevertheless
         return _to_verdict(reply)
 
     async def mail(self, client: Client, envelope: Envelope) -> Verdict | None:
@@ -168,7 +177,7 @@ class HandlerSession(Sink):
             return Reject("EHLO or HELO first", 503, "5.5.1")
         self._envelope.smtp_utf8, address = envelope.smtputf8, envelope.sender or NULL_SENDER
         reply = await self._call("MAIL", address, _build_mail_options(envelope))
-        self._given_sender = address  # not after a failure, which `on_failure` may let pass
+        self._given_sender = address  # stays None if the hook fails, since `on_failure` may let the session go on
         if reply is None:
             self._set_sender(envelope)
         return _to_verdict(reply)
@@ -237,7 +246,7 @@ class HandlerSession(Sink):
             self._set_sender(envelope)
 
     def _set_sender(self, envelope: Envelope) -> None:
-        """Do what aiosmtpd does at MAIL if there is no hook."""
+        """Copy the sender and the MAIL parameters to aiosmtpd's envelope, as aiosmtpd does without `handle_MAIL`."""
         self._envelope.mail_from, self._envelope.smtp_utf8 = envelope.sender or NULL_SENDER, envelope.smtputf8
         self._envelope.mail_options.extend(_build_mail_options(envelope))
 

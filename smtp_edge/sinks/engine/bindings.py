@@ -51,7 +51,10 @@ _UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
 
 
 def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
-    """Build all bindings. Raises SinkError with the name of the binding and what is wrong with it."""
+    """Create the sink of each [[sink]] section, and return it with its rule and options as a `Binding`.
+
+    Raises SinkError with the name of the sink and what is wrong with it.
+    """
     names = sink_names(sections)
     bindings = [
         _load(number, section, name) for number, (section, name) in enumerate(zip(sections, names, strict=True))

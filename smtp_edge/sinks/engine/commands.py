@@ -25,7 +25,10 @@ _MAIL = {"HELO", "EHLO", "LHLO", "MAIL", "RCPT", "DATA", "BDAT", "RSET"}
 _OTHER = {"NOOP", "VRFY", "HELP", "QUIT", "STARTTLS", "AUTH"}
 _HTTP = {"GET", "POST", "PUT", "HEAD", "CONNECT", "OPTIONS", "DELETE"}
 BUILT_IN_VERBS = frozenset(_MAIL | _OTHER | _HTTP)
-"""Verbs that no sink may take: the server's own, and those of HTTP. Verbs that the server only refuses are free."""
+"""The command words that no sink may define: those that the server implements, and the methods of HTTP.
+
+A sink may define a command that the server knows only in order to refuse it.
+"""
 _EXTENSIONS = {"PIPELINING", "SIZE", "8BITMIME", "SMTPUTF8", "CHUNKING", "BINARYMIME", "DSN", "ENHANCEDSTATUSCODES"}
 BUILT_IN_KEYWORDS = frozenset(_EXTENSIONS | {"LIMITS", "REQUIRETLS", "STARTTLS", "AUTH", "XSMTPMESH"})
 _NAME = re.compile(r"[A-Z0-9]{1,12}")

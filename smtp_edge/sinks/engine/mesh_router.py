@@ -18,7 +18,7 @@ if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start fa
     from router.planning.graph_copy import MeshGraph
 
 TOO_LARGE, TOO_LARGE_STATUS = "no exit takes a message of this size", "5.3.4"
-"""Enhanced status code: message too big for system (RFC 3463)."""
+"""The reason and the status code (RFC 3463) in the bounce of a message that is too large for every exit."""
 
 
 def build_query(delivery: RouteRequest, *, with_mail: bool = False) -> RouteQuery:
@@ -52,10 +52,10 @@ class MeshRouter(Sink):
         return self.choose(delivery)[0]
 
     def choose(self, delivery: RouteRequest, count: int = 1) -> tuple[Route | Unreachable, int]:
-        """Answer as `route` does, but without a coroutine.
+        """Choose a next hop synchronously, and return the answer with the number of deliveries that may use it.
 
-        `count` deliveries with the same class and trace are waiting. The number that is returned with the answer says
-        how many of them may follow it together.
+        `count` is the number of waiting deliveries, including `delivery`, that have its class and have passed the same
+        relays. The returned number is between 1 and `count`.
         """
         engine, now = self._engine, self._now()
         by_sender = bool(engine.refusals)

@@ -75,4 +75,4 @@ async def _ask(chain: SinkChain, event: str, facts: MessageFacts, question: Call
             try:
                 await binding.ask(event, question(binding.sink), ())
             except SinkFailure:
-                continue  # it is in the log
+                continue  # the failure has already been logged

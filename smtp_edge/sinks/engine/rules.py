@@ -60,7 +60,7 @@ class RuleError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class MessageFacts:
-    """The facts that rules can use at an event."""
+    """What is known about the client and the message at an event. The rules of sinks are matched against it."""
 
     client: Client | None = None
     sender: str = ""
@@ -91,7 +91,7 @@ Test = Callable[[str], bool]
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """`key=glob,glob` or `key!=glob,glob`."""
+    """One condition of a sink's rule, written as `key=glob,glob` or `key!=glob,glob`."""
 
     key: str
     test: Test
@@ -111,11 +111,11 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class BindingRule:
-    """All terms must hold; no terms means always."""
+    """The parsed rule that says when a sink is asked. All its terms must hold, so a rule without terms always does."""
 
     terms: tuple[Term, ...] = ()
     recipients: tuple[Term, ...] = ()
-    """The `rcpt to` terms."""
+    """The rule's `rcpt to` conditions, which select the recipients that the sink sees."""
 
     def may_take(self, recipient: Recipient) -> bool:
         """Return True if the rule has `rcpt to` terms and they select this recipient."""
@@ -132,7 +132,7 @@ class BindingRule:
 
 
 ALWAYS = BindingRule()
-"""The rule without terms."""
+"""The rule without conditions, which matches every event and every recipient."""
 
 
 def parse_rule(text: str, *, events: Sequence[str]) -> BindingRule:

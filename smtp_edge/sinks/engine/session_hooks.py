@@ -43,7 +43,7 @@ TAKEN = Reply(250, "Ok", "2.0.0")
 
 @dataclass(slots=True)
 class Fate:
-    """The Discard and Quarantine verdicts that were given before the mail data."""
+    """Records that a sink answered Discard or Quarantine before DATA, so that this is applied to the message later."""
 
     discard: bool = False
     quarantine: str = ""
@@ -57,7 +57,7 @@ class Fate:
 
 @dataclass(slots=True)
 class Screening:
-    """A message and what became of its recipients so far."""
+    """The state of one message while the `data` sinks are asked: their edits, and each recipient's verdict so far."""
 
     message: ReceivedMessage
     content: Content
@@ -72,7 +72,7 @@ class Screening:
     refused: dict[Recipient, tuple[Binding, Reply]] = field(default_factory=dict)
     held: dict[Recipient, str] = field(default_factory=dict)
     answer: Reply | None = None
-    """The reply to the whole message, whatever other sinks answered."""
+    """The reply of a sink that answered TempFail, which applies to the whole message. None if no sink did."""
 
     def facts(self) -> MessageFacts:
         """Describe the message for the rules, with its remaining recipients."""
@@ -100,7 +100,10 @@ class SessionHooks:
         }
         """The state of each aiosmtpd handler in this session, by the name of its binding."""
         self.asked = self._always_asked = chain.asked | {b"MAIL"} if self._handler_sessions else chain.asked
-        """The commands for which the session must call these hooks. MAIL is included if it has to reset state."""
+        """The SMTP verbs at which the session must call this object.
+
+        MAIL is included even if no sink handles it, whenever state of the previous transaction has to be reset.
+        """
         chain.hold()
 
     def asks(self, event: str) -> bool:
@@ -121,7 +124,7 @@ class SessionHooks:
                 try:
                     await binding.ask("disconnect", binding.sink.disconnect(client), ())
                 except SinkFailure:
-                    continue  # it is in the log
+                    continue  # the failure has already been logged
         finally:
             self._chain.release()
 
@@ -200,9 +203,10 @@ class SessionHooks:
     # -- the message ---------------------------------------------------------------------------------------------------
 
     async def data(self, message: ReceivedMessage, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
-        """Ask the sinks about a complete message that `concerns` them. Return the message to store, or the reply.
+        """Ask the sinks about a complete message. Return the message to store, or else the reply for the client.
 
-        A spool file that is no longer needed is removed. Raises Goodbye if a sink ends the session.
+        Call this only if `concerns` returned True for the message. A spool file that is no longer needed is removed.
+        Raises Goodbye if a sink ends the session.
         """
         try:
             result = await self._screen(message, begin_file)
@@ -238,7 +242,7 @@ class SessionHooks:
         if not self._chain.of("data"):
             return False
         data, envelope, header = message.data, message.envelope, message.data.header
-        if not header.endswith(b"\r\n\r\n"):  # longer than the kept part, or missing: only the file shows it
+        if not header.endswith(b"\r\n\r\n"):  # the header is not completely in memory, so rules cannot be checked
             return True
         if self._chain.may_concern("data", envelope.recipients):
             facts = MessageFacts(

@@ -16,7 +16,7 @@ _OID, _OCTETS, _SEQUENCE, _EXPLICIT, _CONSTRUCTED = 0x06, 0x04, 0x30, 0xA0, 0x20
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """One value of BER."""
+    """One ASN.1 value that was parsed from BER data."""
 
     tag: int
     """The whole first octet, with the class and the bit for constructed values."""

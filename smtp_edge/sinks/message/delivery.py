@@ -28,7 +28,7 @@ class Delivery:
     """Address, HELO name and user of the submitting client, separated by blanks."""
     _content: Content
     _received: bytes
-    """This relay's own trace field, dots doubled."""
+    """The Received header that this relay adds, in dot-stuffed form."""
 
     @property
     def size_bytes(self) -> int:

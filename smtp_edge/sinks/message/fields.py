@@ -14,7 +14,7 @@ _NAME = re.compile(rb"([!-9;-~]+)[ \t]*:")
 _TOKEN = re.compile(r"[!-9;-~]+")
 _VALUE = re.compile(r"[^\r\n\0]*(?:\r\n[ \t][^\r\n\0]*)*")
 LINE_BYTES_MAX = 998
-"""RFC 5322 section 2.1.1, without the CRLF."""
+"""The longest line of a header, without its CRLF (RFC 5322 section 2.1.1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Header:
 
     fields: tuple[Field, ...]
     length: int
-    """Offset of the body in the text that was split."""
+    """The size of the header in bytes, including its empty line. The body begins at this offset."""
 
 
 def split_header(text: bytes) -> Header:

@@ -139,15 +139,15 @@ def _read_header(data: MailData) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Editing:
-    """What is needed to replace a body, and the replacements by earlier sinks."""
+    """The state that sinks share for replacing a message's body: temporary storage, the latest body, its protection."""
 
     scratch: Scratch
     body: NewBody | None = None
     """The new body; None if it has not been replaced."""
     guarded: Protection = NONE
-    """How the message was protected when it arrived, without the protection that a sink chose to remove."""
+    """The signatures and encryption that the message arrived with, less those that a sink chose to remove."""
     signer_follows: bool = False
-    """A sink that signs will be asked after this one."""
+    """True if a sink that signs mail will be asked after the current sink, and so can sign a changed body."""
 
 
 class Message:
@@ -170,8 +170,11 @@ class Message:
         self.editing = editing
         self._editing = editing
         self.key = key
-        """At `expand`, identifies the accepted message. It stays the same if the sink is asked again after a crash, and
-        differs if a client sends the same mail twice. Empty at `data`."""
+        """In the `expand` event, a key that identifies the accepted message. Empty in the `data` event.
+
+        The key stays the same if the sink is asked again after a crash, and differs if a client sends the same mail
+        twice.
+        """
 
     @property
     def size_bytes(self) -> int:

@@ -16,7 +16,10 @@ DEPTH_MAX = 20
 """Most levels of nested multiparts; deeper ones are not parsed."""
 PART_HEADER_BYTES_MAX = 64 * 1024
 DELIMITER_BYTES_MAX = 200
-"""A boundary has 70 characters at most (RFC 2046 section 5.1.1); blanks may follow."""
+"""The longest line that is recognised as a multipart delimiter.
+
+A boundary has at most 70 characters (RFC 2046 section 5.1.1), but whitespace may follow it.
+"""
 _COMMENT = re.compile(r"\([^()]*\)")
 _PARAMETER = re.compile(r";\s*([^\s=;\"]+)\s*=\s*(?:\"((?:[^\"\\]|\\.)*)\"|([^;\s]*))", re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
@@ -29,7 +32,7 @@ class MediaType:
     kind: str
     """`type/subtype` in lower case; empty if there is none."""
     parameters: dict[str, str]
-    """Names in lower case."""
+    """The values of the parameters, such as `charset`, by their lower-case names."""
 
     def get(self, name: str) -> str:
         """Return the value of a parameter, or an empty string."""
@@ -89,14 +92,14 @@ class PieceKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class MultipartPiece:
-    """A piece of a multipart."""
+    """A run of bytes from a multipart body, with its kind: a part's header, some of its body, or text between parts."""
 
     kind: PieceKind
     raw: bytes = b""
     fields: tuple[Field, ...] = ()
     """The header fields, if the piece is a HEAD."""
     inside: tuple[tuple[str, int], ...] = ()
-    """The multiparts around a HEAD, outermost first, as (type, number)."""
+    """For a part's header, the enclosing multiparts, outermost first, each as its media type and a serial number."""
 
 
 @dataclass(slots=True)
@@ -126,7 +129,7 @@ class Walker:
         self._text = b""
         self._in_header = self._in_part = False
         self._at_line = True
-        """True if `_text` starts at the beginning of a line, although no CRLF precedes it."""
+        """True if the buffered text starts at the beginning of a line, although the buffer has no CRLF before it."""
         self._open(media_type)
 
     def feed(self, chunk: bytes) -> list[MultipartPiece]:
@@ -148,7 +151,7 @@ class Walker:
         return tokens
 
     def is_cut_by(self, text: bytes) -> bool:
-        """Return True if a line of `text` is a delimiter seen so far, so that it cannot be the body of a part."""
+        """Return True if a line of `text` is a MIME delimiter of this message, and so would end a part that held it."""
         lines = (line[2:].rstrip(b" \t") for line in text.split(b"\r\n") if line.startswith(b"--"))
         return any(line in self._boundaries or line.removesuffix(b"--") in self._boundaries for line in lines)
 
@@ -202,7 +205,11 @@ class Walker:
     # -- bodies --------------------------------------------------------------------------------------------------------
 
     def _step_body(self, last: bool) -> list[MultipartPiece] | None:
-        """Take text up to and including the next delimiter, or as far as it cannot be part of one."""
+        """Consume buffered text up to and including the next MIME delimiter, and return it as pieces.
+
+        If there is no delimiter, keep the bytes that may be the start of one. Return None if nothing can be consumed.
+        `last` is True if no more data will arrive.
+        """
         at = 0
         while (found := self._find_dashes(at)) is not None:
             begin, dashes = found
@@ -239,7 +246,10 @@ class Walker:
         return MultipartPiece(PieceKind.BODY if self._in_part else PieceKind.RAW, raw)
 
     def _match(self, line: bytes) -> tuple[int, bool] | None:
-        """Return the level that a line delimits and whether it closes that level, or None for any other line."""
+        """Check whether `line` is the delimiter of an open multipart, and return None if it is not.
+
+        Otherwise return that multipart's nesting depth, and whether the line is its closing delimiter.
+        """
         if not line.startswith(b"--") or len(line) > DELIMITER_BYTES_MAX:
             return None
         name = line[2:].rstrip(b" \t")

@@ -82,9 +82,9 @@ class NewBody:
             yield chunk
 
     def declare(self, before: BodyType, header: bytes) -> BodyType:
-        """Return the body type of a message with this body.
+        """Return the BODY type to declare for a message that had the type `before` and now gets this body.
 
-        Binary mail stays binary if its header has bare CR or LF.
+        A BINARYMIME message becomes 8BITMIME, unless `header` has a bare CR or LF.
         """
         if before is BodyType.BINARY_MIME:
             return before if _STRAY.search(header) else BodyType.EIGHT_BIT_MIME

@@ -24,7 +24,7 @@ _ARMOR = b"-----BEGIN PGP "
 
 
 class Mark(enum.StrEnum):
-    """A way to sign or to encrypt."""
+    """A standard by which a message is signed or encrypted, such as S/MIME or DKIM."""
 
     SMIME = "S/MIME"
     PGP = "PGP"
@@ -38,9 +38,9 @@ class Signed(enum.Enum):
     """What becomes of signatures when the body is replaced."""
 
     STRIP = "strip"
-    """Remove them: the signed content of S/MIME and PGP/MIME remains; DKIM-Signature and ARC fields are removed."""
+    """Remove the signatures. Of S/MIME and PGP/MIME the signed content remains; DKIM and ARC fields are removed."""
     ANNOTATE = "annotate"
-    """Keep them, and add a header field that explains why they fail."""
+    """Keep the signatures, and add a header field that explains why they no longer verify."""
     RESIGN = "resign"
     """Sign S/MIME again with the sink's key; for DKIM, a later sink has to sign."""
 
@@ -87,7 +87,7 @@ def detect(fields: Sequence[Field]) -> Protection:
     for names, mark in ((DKIM_FIELDS, Mark.DKIM), (ARC_FIELDS, Mark.ARC)):
         if any(field.name.lower() in names for field in fields):
             found |= Protection(frozenset({mark}))
-    for field in fields:  # a second Content-Type is some readers' first
+    for field in fields:  # every Content-Type counts, because mail clients differ in which one they use
         if field.is_named("content-type"):
             found |= detect_type(parse_media_type(field.value))
     return found
@@ -150,7 +150,10 @@ class BodyScan:
             self.found |= Protection(encryption=frozenset({Mark.PGP}))
 
     def _take_header(self, line: bytes) -> None:
-        """Scan a header line of a part for a signed Content-Type. An encrypted part is only an attachment."""
+        """Scan one header line of a MIME part, and record a Content-Type that shows a signature.
+
+        Encrypted parts are ignored, because they count as attachments and not as protection of the message.
+        """
         if self._field and line[:1] in (b" ", b"\t"):
             self._field = (self._field + line)[:PART_FIELD_BYTES_MAX]
             return
