@@ -109,7 +109,7 @@ class ArchiveFile:
         self._number = -1
 
     def create(self) -> None:
-        """Create and sync the folders for the day, and open an empty temporary file in them."""
+        """Create and sync the archive's folders for this file's date, and open an empty temporary file there."""
         above = self._folder
         for part in self._day.split("/"):
             (above / part).mkdir(mode=0o700, exist_ok=True)

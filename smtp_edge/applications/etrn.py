@@ -84,7 +84,8 @@ class ETRN(Sink):
     async def _flush(self, node: str, wanted: Sequence[str]) -> int:
         """Retry the waiting mail for the domains `wanted`, and return the number of deliveries.
 
-        If the store fails, return -1 and let the client repeat the request without a pause.
+        `node` is the argument of the ETRN command. If the queue fails, return -1 and forget the request, so that the
+        client may repeat it at once.
         """
         try:
             return await self.node.flush(wanted)

@@ -248,7 +248,7 @@ def _judge(action: object, response: dict[str, Any]) -> Verdict | None:
         return Disconnect(text)
     match action:
         case "accept":
-            return None  # and the next sink is asked
+            return None  # not `Accept`, so that the remaining sinks are still asked
         case "discard":
             return Discard()
         case "quarantine":
@@ -311,7 +311,10 @@ def _insert(fields: tuple[Field, ...], index: int, field: Field) -> tuple[Field,
 
 
 def _replace(fields: tuple[Field, ...], name: str, index: int, field: Field | None) -> tuple[Field, ...]:
-    """Replace the `index`-th field called `name` (from 1), or delete it if `field` is None. It need not exist."""
+    """Return the fields with the `index`-th one called `name` (from 1) replaced, or deleted if `field` is None.
+
+    If there is no such field, they are returned unchanged.
+    """
     places = [place for place, found in enumerate(fields) if found.is_named(name)]
     if not 1 <= index <= len(places):
         return fields

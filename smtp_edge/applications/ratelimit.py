@@ -49,7 +49,10 @@ class RateBuckets:
         return min(self.size, tokens + max(0.0, now - since) * self.size / self.per_s)
 
     def _make_room(self, now: float) -> None:
-        """Forget the fullest tenth of the buckets. Forgetting a full bucket changes nothing."""
+        """Bound the memory by forgetting the tenth of the buckets that have the most tokens.
+
+        This loses the least, because a key without a bucket counts as having a full one.
+        """
         for key in heapq.nlargest(KEYS_MAX // 10, self.levels, key=lambda key: self._at(key, now)):
             del self.levels[key]
 
@@ -64,7 +67,10 @@ class RateLimit(Sink):
         recipients: int = 0,
         per_s: float = 3600,
     ) -> None:
-        """Allow `messages` and `recipients` per `per_s` seconds for each `by`. A limit of 0 means unlimited."""
+        """Allow each user, sender or client, as `by` chooses, `messages` and `recipients` in `per_s` seconds.
+
+        A limit of 0 means unlimited.
+        """
         if by not in KEYS:
             raise ValueError(f"by = {by!r} must be one of: {', '.join(KEYS)}")
         if messages < 0 or recipients < 0 or not messages + recipients:

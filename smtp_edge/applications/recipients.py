@@ -27,7 +27,10 @@ log = structlog.get_logger()
 
 UNKNOWN = Reject("no such user", status="5.1.1")
 VALID_S, UNKNOWN_S = 3600.0, 300.0
-"""How long positive and negative answers are cached. A new mailbox is found after the shorter time."""
+"""How long the mail store's answer is cached for a valid address, and for an unknown one.
+
+The second time is short so that a new mailbox soon gets mail.
+"""
 ANSWERS_MAX = 20_000
 TIMEOUT_S = 10.0
 QUESTIONS_MAX = 10

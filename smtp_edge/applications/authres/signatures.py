@@ -44,9 +44,9 @@ SIGNATURE_BYTES_MAX = 8192
 BLANKS_MAX = 100
 """A signature with this much consecutive whitespace is invalid, because dkimpy would take quadratic time on it."""
 KEY_RECORD_BYTES_MAX = 2048
-RSA_BITS_MAX = 4096
+RSA_BITS_MAX = 4096  # larger keys are too slow; RFC 8301 section 3.2 requires support up to this size
 RSA_EXPONENT_BITS_MAX = 64
-"""Larger RSA keys or exponents are refused as too slow. RFC 8301 section 3.2 requires keys of up to 4096 bits."""
+"""The longest public exponent of an RSA key that is accepted. Longer ones make verification too slow."""
 _BLANKS = re.compile(rb"\s{%d}" % BLANKS_MAX)
 _ALGORITHMS = (b"rsa-sha256", b"ed25519-sha256")
 Hashes = Mapping[BodyHashParameters, BodyDigest]

@@ -35,7 +35,7 @@ _WORST_FIRST = (FAIL, PERMERROR, TEMPERROR, NONE, PASS)
 
 @dataclass(frozen=True, slots=True)
 class Signatures:
-    """The results of DKIM and ARC."""
+    """The results of verifying the DKIM signatures and the ARC chain of one message."""
 
     dkim: list[MethodResult]
     arc: MethodResult

@@ -33,7 +33,10 @@ _UNSCANNED = {
 CONNECT_S = 5.0
 """The timeout for connecting to each address of clamd's host."""
 NESTED_ZIPS = 30
-"""The depth of the test archive. It exceeds clamd's MaxRecursion, which is 17 by default."""
+"""The nesting depth of the zip file that tests whether clamd reports content beyond its limits.
+
+It must exceed clamd's MaxRecursion, which is 17 by default.
+"""
 
 
 class ClamdError(Exception):

@@ -22,7 +22,7 @@ log = structlog.get_logger()
 STREAM_BYTES_MAX = 100 * 1024 * 1024
 """The default size limit for scanning, which is clamd's StreamMaxLength in Debian."""
 CHECK_S = 3.0
-"""Time limit for the check of clamd's settings."""
+"""The timeout of the test scan that shows whether clamd reports content that it could not scan completely."""
 INFECTED = {"reject", "quarantine", "discard"}
 UNSCANNED = {"accept", "tempfail", "reject", "quarantine"}
 _OPAQUE = ("multipart/encrypted", "application/pgp-encrypted")

@@ -220,7 +220,7 @@ class FooterAppender:
         if b"".join(item.raw for item in head.fields) + b"\r\n" != head.raw:
             return False  # the header lacks its empty line, or has a line that is not a field
         if head.inside[-1][0] == "multipart/digest" and not find_value(head.fields, "content-type"):
-            return False  # RFC 2046 section 5.1.5: it is a message
+            return False  # in a digest, a part without a type is a message (RFC 2046 section 5.1.5)
         alternatives = {place for place in head.inside if place[0] == "multipart/alternative"}
         return all(alternatives & set(inside) for inside in self._seen.values())
 

@@ -48,7 +48,10 @@ def _is_hard(fields: email.message.Message) -> bool:
 
 
 def take_bounce(state: State, of: MailingList, member: str) -> list[Effect]:
-    """Count a hard bounce for a member, and suspend the member at the list's limit. Return the effects."""
+    """Record a hard bounce for a member of the list `of`, and suspend the member if that reaches `bounces_max`.
+
+    Return the notices to send: one to the owners if the member was suspended, and otherwise none.
+    """
     if not state.gets_mail(member) or state.count_bounce(member) < of.bounces_max:
         return []
     state.disable(member)

@@ -90,7 +90,7 @@ def _decode(part: email.message.Message) -> str:
 
 
 def obey(state: State, of: MailingList, author: str, commands: Sequence[ListCommand]) -> list[Effect]:
-    """Execute the commands that `author` sent in one message, and return their effects."""
+    """Execute the commands that `author` mailed to the list `of` in one message, and return the notices to send."""
     owner = of.is_owner(author)
     confirms = all(command.word == "confirm" for command in commands)
     if not (owner or confirms) and (state.waiting_count() >= WAITING_MAX or not state.may_answer(author, ANSWERS_MAX)):
@@ -148,7 +148,10 @@ def _is_address(text: str) -> bool:
 
 
 def confirm(state: State, author: str, token: str) -> list[Effect]:
-    """Carry out the action that `token` confirms, and return its effects."""
+    """Carry out the pending action, such as a subscription, that `token` confirms.
+
+    Return what the list must do next: send notices, or release a held post.
+    """
     found = state.take_token(token)
     if found is None:
         return [("note", author, "no-token")] if state.may_answer(author, ANSWERS_MAX) else []

@@ -77,7 +77,10 @@ class ListNotices:
         }
 
     def write(self, effect: Effect, excerpt: bytes = b"") -> Mail:
-        """Compose the notice for an effect. `excerpt` is the beginning of the post, if the effect is a held post."""
+        """Compose the notice that `effect`, a keyword with its arguments, describes.
+
+        For a notice about a held post, `excerpt` is the beginning of that post.
+        """
         match effect:
             case ("confirm", action, to, what, token):
                 return self._confirm([to], token, _ASKS[action].format(what=what))

@@ -165,7 +165,10 @@ class Lists(Sink):
         return Expansion(copies, of.address_of(Role.BOUNCES), verp=True, verp_key=key)
 
     async def _is_repeat(self, message: Message, of: MailingList) -> bool:
-        """Return True if the list has already received this post in a different message. A retry does not count."""
+        """Return True if the list `of` has already received a post with the same Message-ID and body.
+
+        It is not a repeat if the node only asks about the same queued message again, as after a crash.
+        """
         message_id = read_message_id(message.headers)
         if not message_id:
             return False

@@ -25,7 +25,10 @@ DAY_S = 86_400
 TOKEN_LIFE_S = 7 * DAY_S
 HELD_LIFE_S = 30 * DAY_S
 JOURNAL_LIFE_S = 45 * DAY_S
-"""How long the effects of a message are remembered. This is longer than a queue keeps a message."""
+"""How long a list remembers what it did with a message, so that it does not handle the message twice.
+
+This is longer than a queue keeps a message.
+"""
 BOUNCE_DAYS = 14
 VERSION = 2
 BUSY_S = 20.0
@@ -188,9 +191,9 @@ class Store:
     def change(
         self, list_id: str, identity: str, now: float, decide: Callable[[State], Sequence[Effect]]
     ) -> list[Effect]:
-        """Call `decide` in a transaction and return its effects.
+        """Call `decide` with the list's state in a transaction, and store and return the actions that it returns.
 
-        If the message `identity` was handled before, return the stored effects instead.
+        If the message `identity` was handled before, return the actions that were stored then, and change nothing.
         """
         with self._lock:
             self._connection.execute("BEGIN IMMEDIATE")

@@ -36,19 +36,22 @@ def digest_of(key: str) -> str:
 
 def find(folder: Path, digest: str) -> Path | None:
     """Return the file that an earlier delivery of the message left in a Maildir folder, or None."""
-    for part in (folder / "new", folder / "cur"):  # in the order in which mail moves
+    for part in (folder / "new", folder / "cur"):  # readers move mail from new to cur, so this order misses none
         for _ in range(_LOOKS_MAX):
             before = _changed(part)
             for name in _names(part):
                 if name.split(".", 2)[1:2] == [digest]:
                     return part / name
             if _changed(part) == before:
-                break  # a change may have hidden a renamed file from the listing
+                break  # otherwise list again, because a file that is being renamed can be missed
     return None
 
 
 def remove_leftovers(folder: Path, digest: str) -> None:
-    """Delete the files that earlier attempts at a message left in tmp. An attempt that is still running fails."""
+    """Delete the files in tmp that earlier attempts to deliver the message with this `digest` left behind.
+
+    If such an attempt is still running, it will fail.
+    """
     for name in _names(folder / "tmp"):
         if name.split(".", 2)[1:2] == [digest]:
             with contextlib.suppress(FileNotFoundError):

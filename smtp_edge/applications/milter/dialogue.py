@@ -84,7 +84,7 @@ NEEDS: Mapping[type, MilterAction] = {
     ReplaceBody: MilterAction.CHANGE_BODY,
     QuarantineMessage: MilterAction.QUARANTINE,
 }
-"""For each kind of change, the actions that permit it. Any one of those actions is enough."""
+"""For each kind of change that a milter can request, the negotiated action flags of which it needs at least one."""
 STAGES: Mapping[MilterCommand, MilterStage] = {
     MilterCommand.CONNECT: MilterStage.CONNECT,
     MilterCommand.HELO: MilterStage.HELO,

@@ -54,5 +54,5 @@ def split_field(raw: bytes, *, leading_space: bool) -> tuple[bytes, bytes]:
     """Split a raw header field into name and value for a milter, which expects LF between continuation lines."""
     name, _, value = raw.partition(b":")
     value = value.replace(b"\r\n", b"\n").removesuffix(b"\n")
-    # the code that writes the field adds one blank; signatures depend on the others
+    # Remove only the one space that is added back when a field is written. Signatures cover any further ones.
     return name.rstrip(b" \t"), value if leading_space else value.removeprefix(b" ")

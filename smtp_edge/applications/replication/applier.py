@@ -36,7 +36,10 @@ APPLIED = Reply(250, "applied", "2.0.0")
 REPEATED = Reply(250, "applied before", "2.0.0")
 LATER = Reply(451, "the database cannot be written now", "4.3.0")
 NOT_YET = Reply(451, "it needs a change that has not arrived yet", "4.2.0")
-"""The reply that defers only this message. The database works, so other mail can still be delivered."""
+"""The reply to a message that refers to a row that has not arrived yet.
+
+It defers only that message, because the database works and other mail can still be applied.
+"""
 
 
 class Applier(Sink):

@@ -95,7 +95,7 @@ def select_newest(changes: Sequence[RowChange]) -> list[RowChange]:
     for change in changes:
         row = change.table, change.key
         if row not in newest or newest[row].version < change.version:
-            newest.pop(row, None)  # it takes the place of the newest change
+            newest.pop(row, None)  # so that the row moves to the position of its newest change
             newest[row] = change
     return list(newest.values())
 

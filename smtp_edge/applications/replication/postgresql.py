@@ -35,11 +35,15 @@ except ImportError:  # reported by the constructor
     asyncpg = None
 
 MARGIN = 1.5
-"""The client waits longer than the server by this factor, so that the server can report what was too slow."""
+"""The client's timeout as a multiple of the server's. The server times out first, so it can say what was slow."""
 IDLE_MAX = 20
 """Most idle connections that are kept for reuse."""
 _DATA, _CONSTRAINT, _FOREIGN_KEY, _UNIQUE = "22", "23", "23503", "23505"
-"""SQLSTATE classes 22 and 23 are the message's fault, but 23503 and 23505 may only mean that a change is late."""
+"""The SQLSTATE classes for invalid data and violated constraints, and the codes for foreign and unique keys.
+
+The classes mean that a message can never be applied, except for the two codes: with those, a change that the message
+depends on may only be late.
+"""
 
 _IN_THE_WAY = ("40P01", "40001")
 """The SQLSTATE codes for a deadlock and a serialization failure."""
@@ -65,7 +69,10 @@ MADE = """
 SELECT count(*) = 3 FROM pg_class WHERE pg_table_is_visible(oid)
 AND relname IN ('smtpmesh_applied', 'smtpmesh_versions', 'smtpmesh_outbox')
 """
-"""Checks that the three tables exist. It reads pg_class, because to_regclass can be stale within a transaction."""
+"""A query for whether smtpmesh's three bookkeeping tables exist.
+
+It reads pg_class, because the result of to_regclass can be stale within a transaction.
+"""
 CLAIM = """
 INSERT INTO smtpmesh_applied (key) VALUES ($1)
 ON CONFLICT (key) DO UPDATE SET repeats = smtpmesh_applied.repeats + 1 RETURNING repeats
@@ -161,7 +168,10 @@ class PostgreSQL:
             return Applied(changes=done, stale=count - done)
 
     async def _take_step(self, connection: Any, changes: Sequence[RowChange]) -> int:
-        """Apply changes that concern different rows. Return how many were newer than the stored versions."""
+        """Apply those changes that are newer than their row's stored version, and return their number.
+
+        No two of the changes may concern the same row.
+        """
         ordered = sorted(changes, key=lambda change: (change.table, key_text(change)))
         rows = await connection.fetch(
             VERSIONS,

@@ -72,7 +72,10 @@ INSERT INTO smtpmesh_outbox (table_name, key, op)
 SELECT '{name}', json_quote(key), 'delete' FROM smtpmesh_replaced WHERE key NOT IN (SELECT {key} FROM {table});
 """
 REAL = "CASE WHEN typeof(NEW.{0}) <> 'real' THEN NEW.{0} ELSE json(printf('%!.17g', NEW.{0})) END"
-"""Writes a real number with the 17 digits that a double needs. SQLite's own JSON keeps only 15."""
+"""An SQL expression by which a trigger writes column `{0}` to JSON without losing precision.
+
+A double needs 17 digits, and SQLite's own JSON functions keep only 15.
+"""
 _CONSTRAINTS: Mapping[int, type[Exception]] = {
     sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY: NotYet,
     sqlite3.SQLITE_CONSTRAINT_UNIQUE: Conflict,
@@ -145,7 +148,7 @@ class SQLite:
         return [self._outbox_row(*row) for row in rows]
 
     def _outbox_row(self, number: int, name: str, key: str, op: str, row: str | None) -> OutboxRow:
-        """Restore booleans and JSON, which SQLite stores as numbers and text."""
+        """Build an `OutboxRow` from stored columns, restoring booleans and JSON from SQLite's numbers and text."""
         found = parse_outbox_row(number, name, key, op, row)
         if found.row is None:
             return found
