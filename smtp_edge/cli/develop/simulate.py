@@ -140,7 +140,10 @@ def simulate(
 def _play(
     experiment: Experiment, seed: int, only: str | None, command: str, show: Callable[[Mesh], None] | None
 ) -> None:
-    """Play the random faults of one seed. If an invariant is broken, print a reduced list of faults and exit."""
+    """Run the simulation with the random faults of one seed, or only those whose numbers `only` lists.
+
+    If a guarantee is broken, print a reduced list of faults that still breaks it, and exit.
+    """
     from smtp_edge.simulation.search import describe_failure
 
     trial = experiment.run(None if only is None else [int(number) for number in only.split(",")], show)

@@ -88,7 +88,7 @@ def find(
 
 
 def _ask(client: Any, selection: dict[str, Any], limit: int) -> tuple[Any, list[dict[str, Any]]]:
-    """Return the cluster's nodes as one node lists them, and up to `limit` of that node's matching deliveries."""
+    """Ask one node for the members of its cluster and for up to `limit` matching deliveries, and return both."""
     nodes = client.call("ListNodes", {}).nodes
     own = next((item.name for item in nodes if item.self), "")
     request, found = {"selection": selection, "limit": limit}, []

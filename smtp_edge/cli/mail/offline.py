@@ -63,7 +63,7 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
     async def run() -> T:
         try:
             await store.open()
-            (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)  # before the work, which may fail
+            (settings.node.data_dir / ROUTES_FILE).unlink(missing_ok=True)  # first, because `work` may fail halfway
             return await work(store)
         finally:
             await store.close()
@@ -79,7 +79,8 @@ def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]
 def repair_queue(config: Path, worker: int, *, only_check: bool, force: bool) -> None:
     """Check or rebuild a worker's queue database.
 
-    Exit with 1 if the check finds a problem, or if the repair leaves mail lost or in doubt.
+    Exit with 1 if the check finds a problem, or if after the repair some mail is lost or may already have been
+    delivered.
     """
     given = load_for_reading(config)
     settings = Worker(worker, given.node.workers).derive(given)

@@ -118,7 +118,10 @@ def find_holder(config: Path, admin: str | None, method: str, request: dict[str,
 
 
 def drop_absent(answers: list[WorkerAnswer]) -> list[WorkerAnswer]:
-    """Remove the "not found" answers. If no other answer remains, keep the first, without the worker's name."""
+    """Return the answers without those of workers that do not have the requested item.
+
+    If no worker has it, return only the first answer, without the worker's name, so that one error is printed.
+    """
     others = [answer for answer in answers if not answer.absent]
     first = answers[0]
     return others or [replace(first, trouble=first.trouble.removeprefix(f"{first.name}: "))]

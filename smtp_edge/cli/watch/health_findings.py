@@ -29,9 +29,9 @@ OPEN_STATES = ("up", "unknown", "suspect")
 REFUSING = "refusing"
 """The state of a next hop that answers, but refuses all sessions or all mail of a class."""
 CLOSED_VERDICTS = ("edge-down", "policy", "no-path", "no-transit", "draining", "pinned-elsewhere")
-"""Verdicts which mean that a next hop gets no mail of a class until something changes."""
+"""The router's verdicts on a next hop that mean it gets no mail of a class until something changes."""
 ELSEWHERE_VERDICTS = ("policy", "pinned-elsewhere")
-"""Verdicts which mean that a class does not use a next hop, whatever the hop's state is."""
+"""The router's verdicts on a next hop that mean a policy or pin keeps a class from it, even if it is up."""
 UNROUTABLE = "unroutable:"
 """The prefix of the class id for waiting mail that no [[route]] accepts any more."""
 
@@ -55,12 +55,12 @@ class Bounds:
 
 
 def judge_worker(answer: WorkerAnswer, bounds: Bounds) -> Iterator[Finding]:
-    """Yield the findings about one worker, with its name.
+    """Yield the problems in one worker's answer, each prefixed with the worker's name if it has one.
 
-    A worker that does not answer is a fault of the whole node.
+    If the worker is unreachable or its queue is unreadable, the only finding is a critical one.
     """
     if answer.value is None:
-        critical = answer.code in (EXIT_UNREACHABLE, EXIT_TRY_AGAIN)  # try again: the queue is unreadable
+        critical = answer.code in (EXIT_UNREACHABLE, EXIT_TRY_AGAIN)  # the latter: the queue is unreadable
         yield Finding(CRITICAL if critical else UNKNOWN, answer.trouble)
         return
     for finding in find_all(answer.value, bounds):
@@ -89,7 +89,7 @@ def _judge_members(nodes: Iterable[Any]) -> Iterator[Finding]:
 
 
 def _describe_away(node: Any) -> str:
-    """Name an unreachable node and count its waiting mail, which perhaps no other node has."""
+    """Format the name of an unreachable node with the number of deliveries that last waited in its queue."""
     count = sum(item.count for item in node.waiting)
     return f"{node.name} ({count_of(count, 'delivery', 'deliveries')} waited there)" if count else str(node.name)
 
@@ -137,9 +137,9 @@ def _compare(value: float, warning: float | None, critical: float | None, text: 
 
 
 def _judge_routes(answer: Any, waiting: Mapping[str, int]) -> Iterator[Finding]:
-    """Yield findings about stuck classes and closed hops.
+    """Yield findings for classes whose waiting mail no next hop can take, and for hops that are down or refuse mail.
 
-    `waiting` counts deliveries by class, including deferred ones.
+    `waiting` has the number of deliveries of each class, including deferred ones.
     """
     routes = {route.class_id: route for route in answer.routes}
     for class_id, count in waiting.items():
@@ -157,15 +157,19 @@ def _judge_routes(answer: Any, waiting: Mapping[str, int]) -> Iterator[Finding]:
 
 
 def has_way_out(route: Any) -> bool:
-    """Return True if a next hop may accept mail of the route's class, now or when it has a free slot.
+    """Return True if a next hop may accept mail of the route's class, now or when it has a free connection.
 
-    The route's current decision cannot show this, because it changes from "hold" whenever a dead host is retried.
+    The hops are examined instead of the router's current choice, because that briefly names a dead host whenever the
+    host is retried.
     """
     return any(hop.state in OPEN_STATES and hop.verdict not in CLOSED_VERDICTS for hop in route.next_hops)
 
 
 def measure_all(workers: list[dict[str, Any]]) -> dict[str, float]:
-    """Combine the performance data of all workers. Counts are added, and `WORST` combines the other values."""
+    """Combine the performance data of all workers.
+
+    Counts are added up. `oldest` and `members` are the largest value of any worker, and `headroom` the smallest.
+    """
     measured = [measure(answers) for answers in workers]
     joined = dict(measured[0]) if measured else {}
     for more in measured[1:]:

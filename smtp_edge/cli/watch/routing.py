@@ -200,7 +200,11 @@ def show_links(answer: Any) -> str:
 
 
 def _share(hop: Any) -> float:
-    """Return a hop's share of the class. The plan sets the shares of relays, and the exits divide the rest."""
+    """Return the fraction of a class's mail that goes through a next hop.
+
+    The routing plan has a fraction for each peer but only one for all exits together, so for an exit that is multiplied
+    by the exit's own share.
+    """
     if not hop.HasField("plan_share"):
         return float(hop.share)
     return float(hop.plan_share if hop.hop.startswith("peer:") else hop.plan_share * hop.share)
