@@ -36,7 +36,10 @@ REDUCED_MPS = 40.0
 
 MEMBERS_TIMEOUT_S = 10.0
 WARM_UP_S = 5.0
-"""The time after which the smart hosts' shares of the mail are counted, until the first kill."""
+"""Seconds from the first message until the demo begins to measure each smart host's share of the mail.
+
+The measurement ends when the first process is killed.
+"""
 KILL_HOST_S, SLOW_DOWN_S, HOST_BACK_S, SPEED_UP_S = 12.0, 14.0, 20.0, 22.0
 KILL_RELAY_S, RELAY_BACK_S = 25.0, 29.0
 STOP_S, DRAIN_MAX_S = 35.0, 15.0

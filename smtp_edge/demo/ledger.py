@@ -25,7 +25,7 @@ REASON_WINDOW_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """One message as the client that submitted it saw it."""
+    """The client's record of one message that it submitted: when, to which relay, and with what result."""
 
     message_id: str
     body_sha256: str
@@ -95,9 +95,13 @@ class Double:
     message_id: str
     hosts: tuple[str, ...]
     reason: str
-    """A sentence that explains the duplicate. If it is empty, the ledger does not balance."""
+    """A sentence that explains the duplicate. It is empty if there is no explanation, which fails the demo."""
     kind: str
-    """The cause: `exit` or `submission` if a reply was lost there, or `mesh` if unexplained and thus our fault."""
+    """Where the duplicate arose.
+
+    `exit` means that a smart host's reply was lost, and `submission` that a relay's reply to the client was lost.
+    `mesh` means that nothing explains it, so the relays are at fault.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +130,10 @@ class Ledger:
     reroutes: tuple[Reroute, ...] = ()
     kills: tuple[Kill, ...] = ()
     waiting: int | None = 0
-    """The number of messages that the relays report as queued, or None if one does not answer. They count as lost."""
+    """The number of messages that are still in the relays' queues, or None if a relay does not answer.
+
+    These messages have not arrived, so they are also listed in `lost`.
+    """
 
     @property
     def balanced(self) -> bool:

@@ -42,7 +42,7 @@ KEYS = 1000
 TRANSACTION = 20
 """The number of changes that are made to the source table in one transaction."""
 KILL_A_AT, CUT_AT, KILL_B_AT = 0.25, 0.5, 0.75
-"""The share of all changes after which each failure happens."""
+"""The fractions of all changes after which relay A is killed, the links are cut, and relay B is killed."""
 DOWN_S, CUT_S = 1.0, 4.0
 AGAIN = 500
 """The number of changes that are marked as unsent, so that they are sent twice."""
@@ -202,7 +202,7 @@ def mesh(folder: Path) -> Iterator[tuple[Cluster, CuttableLinks]]:
 
 
 def _configure(relay: Relay, role: str) -> None:
-    """Give the relay its only route, and its sinks."""
+    """Route mail for b.replication to the exit `apply`, and append the TOML text `role` to the relay's node.toml."""
     text = relay.config.read_text(encoding="utf-8")
     text = text.replace('domains = ["*"]\nvia = []', 'domains = ["b.replication"]\nvia = ["apply"]')
     relay.config.write_text(text + role, encoding="utf-8")

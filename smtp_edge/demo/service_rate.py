@@ -10,14 +10,17 @@ from __future__ import annotations
 import heapq
 
 LATE_S = 0.25
-"""If a worker is released late by at most this time, its next turn is shortened by the delay.
+"""The longest delay in releasing a simulated worker that is made up for by shortening its next message's time.
 
 This keeps the rate when timers overshoot. A longer delay, as from a slow client, is not made up for.
 """
 
 
 class ServiceRate:
-    """Schedules turns for `workers` workers, so that together they complete `rate_mps` turns per second."""
+    """Limits a smart host to `rate_mps` messages per second by simulating a pool of `workers` workers.
+
+    Each message occupies one worker for `workers / rate_mps` seconds.
+    """
 
     def __init__(self, rate_mps: float, workers: int) -> None:
         if rate_mps <= 0 or workers < 1:
@@ -26,14 +29,14 @@ class ServiceRate:
         self._free_at = [0.0] * workers
 
     def take(self, asked_at: float) -> float | None:
-        """Take a worker for a client that has waited since `asked_at`.
+        """Occupy a simulated worker with a message that has waited since `asked_at`.
 
-        Return when its turn ends, or None if all are busy.
+        Return the time at which the message will be finished, or None if all workers are busy.
         """
         if not self._free_at:
             return None
         return max(heapq.heappop(self._free_at), asked_at) + self._turn_s
 
     def give_back(self, ends_at: float, now: float) -> None:
-        """Release the worker whose turn was scheduled to end at `ends_at`."""
+        """Release the simulated worker whose message was scheduled to be finished at `ends_at`."""
         heapq.heappush(self._free_at, now if now < ends_at or now - ends_at > LATE_S else ends_at)

@@ -121,7 +121,10 @@ class SmartHost:
     # -- the pace ------------------------------------------------------------------------------------------------------
 
     async def begin_turn(self) -> float:
-        """Wait for a free worker, in order of arrival, and return the monotonic time at which its turn ends."""
+        """Wait until the throttle admits another message, and return the monotonic time at which to reply to it.
+
+        Clients are admitted in order of arrival. Pass the result to `end_turn` afterwards.
+        """
         if self._pace is None:
             return 0.0
         now = time.monotonic()
@@ -137,7 +140,7 @@ class SmartHost:
             raise
 
     def end_turn(self, ends_at: float) -> None:
-        """Give the worker to the client that has waited longest."""
+        """Free the place in the throttle for which `begin_turn` returned `ends_at`, and admit the next client."""
         if self._pace is None:
             return
         self._pace.give_back(ends_at, time.monotonic())
