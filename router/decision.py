@@ -94,16 +94,19 @@ HALF_OPEN: Final = HopState.HALF_OPEN
 ACCEPTED: Final = OutcomeKind.ACCEPTED
 TLS_FAILED: Final = OutcomeKind.TLS_FAILED
 CANCELLED: Final = OutcomeKind.CANCELLED
-"""Aliases of enum members that every message needs. Python 3.11 looks up a constant faster than a member."""
+"""Module-level aliases of enum members that are used for every message.
+
+Python 3.11 looks up a constant faster than an enum member.
+"""
 
 
 class Standing(enum.StrEnum):
-    """How a hop that refused a message has treated other mail since."""
+    """Whether a hop that refused a message has accepted other mail since, which shows if the message is to blame."""
 
     TAKES_OTHERS = "takes others"
     REFUSES_OTHERS = "refuses others"
     UNKNOWN = "unknown"
-    """No other mail was tried there."""
+    """No other mail has been tried at the hop since it refused the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,9 +114,9 @@ class MailFacts:
     """The properties of a message that may be the reason for a refusal."""
 
     message: str
-    """Identifies the message."""
+    """An id that tells this message from others."""
     sender: str
-    """Reverse-path."""
+    """The envelope sender (reverse-path)."""
     domains: tuple[str, ...]
     """The domains of the recipients."""
     repeated: bool = False
@@ -131,17 +134,20 @@ class AttemptOutcome:
     hop: Hop
     kind: OutcomeKind
     began: float
-    """Monotonic seconds."""
+    """When the attempt began, in monotonic seconds."""
     latency_s: float = 0.0
     """Seconds from MAIL to the final reply; 0 if no reply came."""
     size_bytes: int = 0
     probe: bool = False
     message: str = ""
-    """Identifies the message, so that its repeated failures count as one failure of the hop. If empty, each counts."""
+    """An id of the message, so that its repeated failures count as one failure of the hop.
+
+    If it is empty, every failure counts.
+    """
     reason: str = ""
     """Reply text or error, for people."""
     mail: MailFacts | None = None
-    """Set if the result may show which mail a hop refuses."""
+    """The sender and recipients of the message. They are given only if the result may show which mail a hop refuses."""
     unclear: bool = False
     """The reply does not say whether the message, its sender or this node is the reason for the refusal."""
     for_now: bool = False
@@ -157,7 +163,7 @@ class CandidateVerdict(enum.StrEnum):
 
     CHOSEN = "chosen"
     OUTRANKED = "outranked"
-    """Allowed, but another candidate came first in the order."""
+    """The hop could have taken the message, but the forwarding rule preferred another."""
     NO_GAIN = "no-gain"
     """The peer's backlog is as large as this node's, or the peer is no nearer to an exit."""
     NO_SLOT = "no-slot"
@@ -166,7 +172,7 @@ class CandidateVerdict(enum.StrEnum):
     IN_TRACE = "in-trace"
     """The message has already visited this relay."""
     BACKING_OFF = "backing-off"
-    """This message failed there a moment ago."""
+    """The message failed at this hop a moment ago."""
     REFUSING = "refusing"
     """The hop refuses the mail of this class or of this sender."""
     POLICY = "policy"
@@ -182,7 +188,10 @@ class CandidateVerdict(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One link of this node with every term that the rule used. `None` = not known."""
+    """One possible next hop of a message, with all values by which the forwarding rule judged it.
+
+    A value of None is not known.
+    """
 
     hop: Hop
     label: str
@@ -193,7 +202,7 @@ class Candidate:
     backlog_there: int
     backlog_age_s: float | None
     backlog_source: str
-    """`acknowledgement`, `gossip`, `exit` or `unknown`."""
+    """Where the figure for the hop's backlog came from: `acknowledgement`, `gossip`, `exit` or `unknown`."""
     rank_here: float | None
     rank_there: float | None
     availability: float
@@ -205,7 +214,7 @@ class Candidate:
     inflight: int
     state: HopState
     share: float
-    """Planned share of the class among the free links, 0..1; 0 = outside the plan."""
+    """The part of the class's mail that this hop is meant to get among the links with a free slot, from 0 to 1."""
     cost: int
     reason: str
     """One clause for people: why it won or lost."""
@@ -217,15 +226,28 @@ class Candidate:
     """Nothing has succeeded since the link was down, so a probe is sent before any message."""
     free_slots: int = 0
     free_slots_in_panic: int = 0
-    """The free slots if most exits of the class are in trouble, so that suspicion and penalties are ignored."""
+    """How many more transactions could begin if the throttling of suspect and flapping links were lifted.
+
+    It is lifted when most exits of the class are suspect or down.
+    """
     stride: float = 0.0
-    """Recently sent messages divided by the link's weight, plus its cost. The free exit with the smallest wins."""
+    """The load-balancing score of an exit: recently sent messages divided by its weight, plus its configured cost.
+
+    Among the exits with a free slot, the one with the lowest score gets the message.
+    """
     sideways: float = 0.0
     """By how many messages the peer's backlog must be smaller than this node's, if it is no nearer to an exit."""
     plan_share: float | None = None
-    """What the joint plan sends to this relay, or to the exits together, 0..1; None = nothing is planned here."""
+    """The part of the class's mail, from 0 to 1, that the cluster's traffic plan assigns to this hop.
+
+    For an exit, it is the part of all exits together. None if the plan has no mail of the class at this node.
+    """
     plan_stride: float = math.inf
-    """Recently sent messages divided by `plan_share`. The smallest is furthest behind. All exits have one value."""
+    """The messages recently sent to this hop, divided by its share in the cluster's traffic plan.
+
+    The hop with the lowest value lags furthest behind its share. All exits are counted together, and have the same
+    value.
+    """
     tags: tuple[str, ...] = ()
     """The operator's tags of the smart host or peer."""
 
@@ -241,18 +263,21 @@ class Pin:
 
 @value
 class RouteQuery:
-    """What a decision depends on besides the engine's own state."""
+    """The facts about one message that the routing engine needs to choose its next hop."""
 
     class_id: str
     trace: tuple[str, ...] = ()
     """Node ids that the message visited, oldest first, without this node."""
     avoid: tuple[Hop, ...] = ()
-    """Hops that are backing off for this message."""
+    """Hops that must not be chosen for now, because this message recently failed there."""
     prefer: Hop | None = None
-    """The hop of an in-doubt transfer: it is tried first."""
+    """A hop that may already have the message, because a transfer to it ended without a reply. It is tried first."""
     size_bytes: int = 0
     peers_only: bool = False
-    """The message's retry is not due. While this relay drains, another relay may take the message, but no exit."""
+    """The message may go to another relay, but not to an exit.
+
+    This is set when a draining relay hands over mail whose next retry is not yet due.
+    """
     mail: MailFacts | None = None
     """The properties of the message. They are needed only while some hop refuses mail."""
     refused_by: tuple[Hop, ...] = ()
@@ -272,19 +297,19 @@ class Decision:
     """The rule that decided, e.g. `planned share`, `largest gain`, `step back`, `hold: no slot`, `hold: no path`."""
     candidates: tuple[Candidate, ...]
     view: str
-    """Root of the link-state database that was used."""
+    """The root hash of the link-state database on which the decision was based."""
     now: float
     query: RouteQuery = NO_QUERY
     node_id: str = ""
     hops_max: int = 0
     beta: float = 0.0
-    """Messages of backlog that one unit of rank was worth."""
+    """How many messages of extra backlog a peer could have for each unit of distance that it was nearer to an exit."""
     blocked: str = ""
-    """The rule that excludes an existing path of the class (`policy: require_tags eu`); empty = none."""
+    """The policy rule that forbids an otherwise usable path, such as `policy: require_tags eu`; empty if none does."""
     draining: bool = False
     """This relay hands its mail to any other that reaches an exit, regardless of the backlog there."""
     pin: Pin | None = None
-    """The pin that is in force at `now`, if any."""
+    """The operator's order to send all mail of the class to one hop, if one was in force for this decision."""
 
 
 # -- changes that the engine reports to its caller ---------------------------------------------------------------------
@@ -292,14 +317,14 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """A link of this node changed its breaker state: one log line, one advertisement."""
+    """A change in the state of one of this node's links, such as from up to down. It is logged and advertised."""
 
     hop: Hop
     before: HopState
     after: HopState
     reason: str
     quiet: bool = False
-    """The change is not worth reporting: a trial of a closed link began, or failed like the previous one."""
+    """The change is not worth reporting: a link that is down is merely being retried, or has failed again as before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,7 +334,7 @@ class RefusalChange:
     hop: Hop
     class_id: str
     reply: str
-    """The last refusal."""
+    """The SMTP reply with which the hop last refused mail of the class."""
     refusing: bool
     lasted_s: float = 0.0
     """For how long the hop refused the class, if it accepts it again."""
@@ -325,16 +350,16 @@ class RoutingChanges:
     woken: tuple[str, ...] = ()
     """Classes whose deferred deliveries are due now, because the reason for deferring them has gone."""
     routes_changed: bool = False
-    """Ranks or candidates have changed, so waiting deliveries must be routed again."""
+    """The usable next hops or their distances have changed, so waiting deliveries must be routed again."""
     links_changed: bool = False
-    """`RoutingEngine.links` differs enough to be advertised."""
+    """The states or measurements of this node's links have changed enough to be advertised to other relays again."""
     refusals: tuple[RefusalChange, ...] = ()
     limits_changed: bool = False
     """A host has revealed a limit, or takes more than was known."""
 
     @property
     def is_news(self) -> bool:
-        """Whether anything has changed other than quiet trials of closed links."""
+        """Whether anything has changed, apart from routine retries of links that are down."""
         loud = any(not change.quiet for change in self.transitions)
         return bool(loud or self.refusals or self.opened or self.woken or self.routes_changed or self.links_changed)
 
@@ -346,7 +371,7 @@ class RoutingChanges:
 
 NO_CHANGES = RoutingChanges()
 BACKUP_COST = 100
-"""From this cost on an exit is a backup: it carries mail only while nothing cheaper is open."""
+"""An exit whose configured cost is at least this is a backup. It carries mail only while no regular exit is usable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,7 +388,7 @@ class ExitHop:
     messages_per_minute: int = 0
     """Most messages a minute that the exit accepts from the whole cluster; 0 for no limit."""
     shared_window: bool = False
-    """`window_max` is for the whole cluster."""
+    """Whether the limit on simultaneous transactions (`window_max`) is for all relays together instead of for each."""
 
 
 @dataclass(frozen=True, slots=True)

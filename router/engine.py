@@ -76,10 +76,16 @@ class RoutingEngine:
         self.limits = ClusterLimits(self._node_id, self._adjacency.get)
         self._backlogs = Backlogs(settings.backlog_fresh_s)
         self.headroom_permille = HEADROOM_FULL
-        """How much more this node can take, for its advertisement."""
+        """How much room this node has for more mail, in thousandths.
+
+        It is advertised, and peers send less as it falls.
+        """
         self._forwarding = ForwardingRule(node_id, settings, self._backlogs)
         self.refusals = Refusals()
-        """The known refusals. While there are any, queries must set `RouteQuery.mail`."""
+        """The record of which hops refuse which mail.
+
+        While it is not empty, callers must set `mail` in each `RouteQuery`.
+        """
         self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals)
         self._replies = HostReplies(self._views, self._adjacency, self.refusals, self.limits)
         self._graphs = UserGraphs(node_id, node_name, self._views, self._adjacency)
@@ -103,10 +109,11 @@ class RoutingEngine:
         tags: Sequence[str] = (),
         anew: Collection[Hop] = (),
     ) -> RoutingChanges:
-        """Replace the routes, exits and tags. `anew` are exits whose names now stand for a different server.
+        """Replace the routes, the exits and this node's tags after a reload of the configuration.
 
-        Stored mail of a removed class has no exit here, so the store must give it another class. The caller must also
-        remove the pins and drains of removed classes and hops. Classes that have a new exit are woken.
+        `anew` are the exits whose names now stand for a different server. The result asks for the deferred mail of each
+        class with a new exit to be retried. The caller must move stored mail of removed classes to other classes, and
+        must remove the pins and drains of removed classes and hops.
         """
         table = RouteTable(rules)
         added = self._adjacency.reconfigure(table, exits, now, tags=tags, anew=anew)
@@ -120,9 +127,9 @@ class RoutingEngine:
 
     @property
     def draining(self) -> bool:
-        """Whether this node is leaving.
+        """Whether this node is being emptied.
 
-        Its mail then goes to peers as readily as to exits, and it advertises no headroom.
+        Its mail then goes to peers as readily as to exits, and it advertises that it has no room for more.
         """
         return self._forwarding.draining
 
@@ -133,7 +140,7 @@ class RoutingEngine:
 
     @property
     def pins(self) -> Mapping[str, Pin]:
-        """The pins by class id. A pin may have expired without being removed yet."""
+        """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
         return self._views.pins
 
     # -- news ----------------------------------------------------------------------------------------------------------
@@ -173,17 +180,20 @@ class RoutingEngine:
         self._backlogs.set_own(class_id, count, oldest_s)
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
-        """Record how many messages of each class clients have submitted since the last call, as demand for the plan."""
+        """Record how many messages of each class clients have submitted since the last call.
+
+        The cluster's traffic plan is computed from these rates.
+        """
         self._backlogs.note_arrivals(
             {name: count for name, count in counts.items() if not name.startswith(DIRECT_PREFIX)}, now
         )
 
     def hear_backlog(self, node_id: str, backlogs: Mapping[str, int], now: float) -> None:
-        """Record the backlog that a peer named in an acknowledgement."""
+        """Record the backlogs that a peer reported when it acknowledged a transfer."""
         self._backlogs.hear_acknowledgement(node_id, backlogs, now)
 
     def ensure_class(self, class_id: str) -> None:
-        """Add a class by its id if a route has it. A direct class gets its link at its first decision."""
+        """Register the destination class with this id, unless it is known already or belongs to no route."""
         self._views.ensure_class(class_id)
 
     def is_too_large(self, class_id: str) -> bool:
@@ -197,7 +207,7 @@ class RoutingEngine:
         return self._after(self._adjacency.drain(hop, reason, now), now)
 
     def undrain_hop(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """End the drain of a hop. It is used again after a trial."""
+        """End the operator's drain of a hop. The hop is tested before it gets its full load again."""
         return self._after(self._adjacency.undrain(hop, reason, now), now)
 
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
@@ -221,7 +231,7 @@ class RoutingEngine:
         return RoutingChanges(routes_changed=True, woken=(class_id,))
 
     def unpin(self, class_id: str, now: float) -> RoutingChanges:
-        """Let the forwarding rule decide again."""
+        """Cancel the operator's order to send all mail of a class to one hop."""
         if self._views.pins.pop(class_id, None) is None:
             return RoutingChanges()
         self._views.forget_class(class_id)
@@ -258,7 +268,10 @@ class RoutingEngine:
         return any(self._forwarding.find_other_exits(view, tried, trace))
 
     def standing(self, hop: Hop, class_id: str, mail: MailFacts, since: float, now: float) -> Standing:
-        """Report how a hop has treated other mail since it refused this message at the time `since`."""
+        """Return whether a hop has accepted or refused other mail since it refused `mail` at the time `since`.
+
+        This shows whether the message or the hop is to blame for the refusal.
+        """
         return self._replies.standing(hop, class_id, mail, since, now)
 
     def _choose(self, query: RouteQuery, view: ClassView, now: float) -> tuple[MeasuredLink | None, str]:
@@ -266,7 +279,10 @@ class RoutingEngine:
         return self._forwarding.choose(query, view, preferred, now, self.planning.of_class(query.class_id))
 
     def view(self, class_id: str, now: float) -> ClassView:
-        """Return the links and ranks of a class. Simulations use this to compare other routing rules."""
+        """Return the next hops that can take the mail of a class, with their distances from an exit.
+
+        Simulations use this to compare other routing rules.
+        """
         return self._views.of(class_id, now)
 
     @property
@@ -281,7 +297,10 @@ class RoutingEngine:
         return self._explanations.describe(query, chosen, rule, now)
 
     def burst(self, hop: Hop, rule: str, now: float) -> int:
-        """Return for how many simultaneous messages with the same query one answer of `pick` is valid."""
+        """Return how many messages with equal queries may be sent to `hop` at once without calling `pick` for each.
+
+        `hop` and `rule` are what `pick` returned for the first of them.
+        """
         edge = self._adjacency.get(hop)
         return edge.burst(now) if edge is not None and rule in (PLANNED, PLANNED_PEER) else 1
 
@@ -327,7 +346,10 @@ class RoutingEngine:
         return min((at for at in (self._adjacency.next_timer(), *ends) if at is not None), default=None)
 
     def on_timer(self, now: float) -> RoutingChanges:
-        """Try links that were down long enough, and update weights and advertisements that drifted."""
+        """Retry the links that have been down long enough, and check the measurements for significant changes.
+
+        The result says whether mail must be routed again, and whether a new advertisement is due.
+        """
         transitions, drifted = self._adjacency.on_timer(now)
         reweighted = self._views.on_timer(now)
         reweighted |= bool(transitions) and self._views.reweigh(now, [change.hop for change in transitions])
@@ -346,11 +368,14 @@ class RoutingEngine:
     # -- the plan ------------------------------------------------------------------------------------------------------
 
     def begin_plan(self, now: float) -> bool:
-        """Return True if a new plan is due or in progress. The caller then calls `plan_step` until it returns False."""
+        """Start computing the cluster's traffic plan if one is due. Return True if a computation is in progress.
+
+        The caller then calls `plan_step` until it returns False.
+        """
         return self.planning.begin(self._views.topology, self._views.classes, now)
 
     def plan_step(self, now: float) -> bool:
-        """Work on the plan for about a millisecond. Return True if there is more to do."""
+        """Continue computing the cluster's traffic plan for about a millisecond. Return True if there is more to do."""
         return self.planning.step(now)
 
     # -- showing -------------------------------------------------------------------------------------------------------
@@ -382,7 +407,7 @@ class RoutingEngine:
         return f"{hop.kind}:{edge.label}" if edge is not None and not edge.exit else hop.id
 
     def load(self, now: float) -> Load:
-        """Return this node's backlogs and headroom for an advertisement."""
+        """Return this node's backlogs and its room for more mail, in the form in which they are advertised."""
         headroom = 0 if self.draining else self.headroom_permille
         return Load(headroom_permille=headroom, classes=self._backlogs.load())
 
@@ -436,7 +461,7 @@ class RoutingEngine:
     # -- private -------------------------------------------------------------------------------------------------------
 
     def _after(self, changes: RoutingChanges, now: float) -> RoutingChanges:
-        """Update the ranks for the links that `changes` has opened or closed, and return `changes`."""
+        """Discard the cached routes over links that `changes` reports as opened or closed, and return `changes`."""
         if changes.transitions or changes.opened:
             self._views.reweigh(now, {*(change.hop for change in changes.transitions), *changes.opened})
         return changes

@@ -33,7 +33,7 @@ from gossip.linkstate import TlsLevel
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """The properties of an exit."""
+    """The properties of an exit that a route's policy can test: its tags, encryption and size limit."""
 
     tags: tuple[str, ...] = ()
     """The operator's labels, sorted."""
@@ -65,7 +65,10 @@ class RoutePolicy:
     transit: bool = True
     """If False, the mail must leave by an exit of this node, and never passes through other relays."""
     above_bytes: int = 0
-    """Messages of the class are larger than this; 0 = of any size that all exits take."""
+    """The messages of the class are larger than this size, so exits with no higher size limit are excluded.
+
+    It is 0 for the class of messages that fit every exit.
+    """
 
     def refuse_exit(self, terms: Terms) -> PolicyRefusal | None:
         """Return why the policy excludes an exit with these properties, or None if it is allowed."""
@@ -100,7 +103,10 @@ class RoutePolicy:
 
 
 KEEPS_ANY_FLOOR = TlsLevel.VERIFIED
-"""The TLS level of deliveries to MX hosts by a relay with the same routes. It satisfies every `tls_min`."""
+"""The TLS level that is assumed for deliveries to MX hosts by a relay that has the same routes as this node.
+
+It is the highest level, because such a relay enforces the route's `tls_min` itself.
+"""
 ANY_WAY = RoutePolicy()
 """The policy without any requirements."""
 NO_TERMS = Terms()
@@ -165,10 +171,13 @@ class RouteRule:
 
 @dataclass(frozen=True, slots=True)
 class DestinationClass:
-    """A destination class and the exits that serve it."""
+    """A destination class: all mail that may leave the cluster through the same exits.
+
+    It is queued and routed as a unit.
+    """
 
     class_id: str
-    """`NAME`, `NAME>LIMIT` or `mx:DOMAIN`, as in the docstring of this module."""
+    """The name of the route, `NAME>LIMIT` for its mail above LIMIT bytes, or `mx:DOMAIN` for direct delivery."""
     exits: tuple[str, ...]
     """The sorted hop ids of all exits that the route names, including those that its policy excludes."""
     policy: RoutePolicy = ANY_WAY
@@ -193,7 +202,7 @@ class DestinationClass:
 
 
 class RouteTable:
-    """Compiled rules: domain -> class, in constant time for exact domains."""
+    """Finds the route and the destination class of a message from its recipient domain, sender, user and size."""
 
     def __init__(self, rules: Sequence[RouteRule]) -> None:
         self.rules = tuple(rules)
@@ -201,7 +210,10 @@ class RouteTable:
         self._suffix: dict[str, list[RouteRule]] = {}
         self._default: list[RouteRule] = []
         self._cache: dict[str, tuple[tuple[RouteRule, DestinationClass], ...]] = {}
-        """Domain -> the rules that may apply, up to the first that is for everybody."""
+        """The rules that may apply to each domain, in order.
+
+        A list ends with the first rule that has no condition on sender or user.
+        """
         self._named = {rule.name: _build_class(rule) for rule in reversed(self.rules) if not rule.direct}
         for rule in self.rules:
             for domain in rule.domains:

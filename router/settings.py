@@ -14,9 +14,15 @@ class RouterSettings:
     """The constants of routing. All times are in seconds."""
 
     beta_messages: float = 12
-    """Bias toward the destination: messages of backlog that one unit of rank is worth (6-25 safe in simulation)."""
+    """How strongly routing prefers short paths over short queues.
+
+    Being one unit of distance nearer to an exit outweighs this many messages of extra backlog at a peer. Values from 6
+    to 25 worked well in simulation.
+    """
     sideways_share: float = 0.25
-    """A peer that is no nearer must also have a backlog that is smaller by this share, since large backlogs fluctuate.
+    """Mail goes to a peer that is no nearer to an exit only if its backlog is smaller than this node's by this share.
+
+    The margin is needed because large backlogs fluctuate.
     """
     hops_max: int = 25
     """Most transfers between relays for one message. In a small cluster the limit is about twice its size."""
@@ -58,9 +64,12 @@ class RouterSettings:
     retry_jitter: float = 0.2
     """The share by which a pause varies at random, so that relays do not retry in step."""
     trial_successes: int = 3
-    """Successes in HALF_OPEN before the link is UP."""
+    """How many probes or deliveries must succeed before a link that was down counts as up again."""
     ramp_first: float = 0.1
-    """Share of the capacity that a recovered link is trusted with; doubles each second with a delivery."""
+    """The share of its capacity that a link may use just after it has recovered.
+
+    The share doubles in each second in which a delivery succeeds.
+    """
     probe_interval_s: float = 60
     """An exit without traffic is probed this often."""
     stall_min_s: float = 1
@@ -72,15 +81,21 @@ class RouterSettings:
     trial_interval_s: float = 0.3
     """The time between probes of a HALF_OPEN or SUSPECT link."""
     flap_penalty: float = 1000
-    """The penalty that is added each time a link goes down."""
+    """The points that a link gets each time it goes down.
+
+    They decay with time, and a link with too many is throttled.
+    """
     flap_half_life_s: float = 60
     flap_suppress: float = 2000
-    """Penalty above which a link gets one transaction at a time, until it is below `flap_reuse`."""
+    """A link with more penalty points than this, from going down repeatedly, gets only one transaction at a time.
+
+    That lasts until the points have decayed below `flap_reuse`.
+    """
     flap_reuse: float = 750
     backlog_fresh_s: float = 1
     """For this long, a neighbour's backlog from an acknowledgement takes precedence over the one from gossip."""
     advertise_level: float = 0.1
-    """Change of availability or reliability that is worth an advertisement."""
+    """A link is advertised again when its availability or reliability (each from 0 to 1) changes by about this much."""
     report_fresh_s: float = 5
     """Age up to which other nodes' reports about an exit count."""
     report_majority: float = 0.5

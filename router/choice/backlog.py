@@ -17,20 +17,33 @@ from router.value import value
 
 ACKNOWLEDGEMENT, GOSSIP, UNKNOWN = "acknowledgement", "gossip", "unknown"
 FAST_TAU_S, SLOW_TAU_S = 5.0, 20.0
-"""Time constants of two averages of the arrival rate. The slow one is advertised, unless the fast one differs greatly.
+"""The time constants, in seconds, of a fast and a slow moving average of the rate at which clients submit mail.
+
+The slow average is advertised to other relays. The fast one serves to notice a sudden change of the load.
 """
 JUMP_RATIO, JUMP_MESSAGES = 1.5, 10.0
-"""The fast average of the arrival rate is used if it differs from the slow one by this factor and this many messages.
+"""The thresholds for a sudden change in the rate at which clients submit mail.
 
-A smaller difference may be chance (3 sigma at 4 messages a second).
+If the fast and the slow average of the rate differ by more than the factor `JUMP_RATIO`, and by more than
+`JUMP_MESSAGES` messages in `FAST_TAU_S` seconds, the slow average jumps to the fast one. A smaller difference may be
+chance (3 sigma at 4 messages a second).
 """
 TOLD_RATIO = 1.2
-"""The advertised rate is updated when the measured one differs by this factor, so that a steady load keeps its plan."""
+"""The advertised rate of submitted mail is updated only when the measured rate differs from it by this factor.
+
+A steady load then does not make the relays recompute their traffic plan.
+"""
 INGRESS_MIN_MPS = 0.4
-"""Lower rates are advertised as 0: no plan needs them, and each message would cause an advertisement."""
+"""If clients submit fewer messages a second than this, the node advertises a rate of 0.
+
+So little mail needs no traffic plan, and every single message would cause a new advertisement.
+"""
 INGRESS_KEPT_MPS = 0.05
 UNDER_WAY_S = 0.3
-"""In a healthy cluster, a load arrives at most this long after it was measured."""
+"""The longest time that a neighbour's backlog figure takes to arrive by gossip in a healthy cluster.
+
+It is used to decide whether a gossiped figure is newer than one from the acknowledgement of a transfer.
+"""
 HEARD_CLASSES_MAX = 10_000
 """Most classes that are remembered of one neighbour. The oldest are forgotten first."""
 
@@ -41,7 +54,7 @@ class Heard:
 
     count: int
     at: float | None
-    """Monotonic seconds; None = never heard."""
+    """When the neighbour reported this backlog, in monotonic seconds; None if it never has."""
     source: str
 
 
@@ -64,7 +77,7 @@ class Arrivals:
     """The rate at which clients submit messages of one class, per second."""
 
     told: float = 0.0
-    """The advertised rate: 0 below `INGRESS_MIN_MPS`."""
+    """The arrival rate that is advertised to other relays, in messages a second; 0 if the rate is negligible."""
     slow: float = 0.0
     fast: float = 0.0
 

@@ -21,15 +21,21 @@ from router.planning.topology import Arc, Topology, by_ends, compute_own_rank, m
 from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable
 
 CLOSED_WEIGHT = math.inf
-"""The weight recorded for a closed link. Its measurements keep changing as they age, but must not change any rank."""
+"""The routing weight that is recorded for a link that is out of use.
+
+It is constant because the link's measurements keep changing as they age, which must not cause routes to be recomputed.
+"""
 CLASSES_MAX = 10_000
-"""Most classes that are remembered. Beyond this, direct classes without mail are forgotten."""
+"""Most destination classes that are remembered.
+
+When there are more, the classes for direct delivery to single domains are forgotten if they have no mail.
+"""
 WEIGHTS_SPARE = 100
-"""How many weights of removed links may pile up before they are deleted."""
+"""Removed links are purged from the cache of link weights when it exceeds twice the number of links by this many."""
 
 
 class ClassViews:
-    """The classes of one node, its topology, and the `ClassView` of each class."""
+    """Keeps a node's destination classes and graph of the cluster, and caches the usable next hops of each class."""
 
     def __init__(
         self,
@@ -42,15 +48,15 @@ class ClassViews:
         self._node_id, self._adjacency, self._backlogs = node_id, adjacency, backlogs
         self.refusals, self.topology = refusals, Topology()
         self.pins: dict[str, Pin] = {}
-        """The pins by class id. A pin may have expired without being removed yet."""
+        """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
         self._weights: dict[Hop, float] = {}
         """The last known weight of each of this node's links; `CLOSED_WEIGHT` for a closed link."""
         self._reweigh_at = -math.inf
         self._peers: tuple[list[MeasuredLink], list[Arc]] | None = None
-        """This node's links to other relays, and the open ones as arcs; None if they must be read again."""
+        """A cache of this node's links to other relays, and of the usable ones as `Arc` values; None if outdated."""
         self._views: dict[str, ClassView] = {}
         self._leaving_by: dict[Hop, set[str]] = {}
-        """For each exit, the classes whose views depend on it."""
+        """For each exit, the ids of the classes whose cached `ClassView` must be discarded when that exit changes."""
         self._stranded: set[str] = set()
         """The classes whose mail was deferred because no path existed."""
         self.take_routes(table)
@@ -70,28 +76,31 @@ class ClassViews:
 
     @property
     def snapshot(self) -> Snapshot:
-        """The link-state database that the graph shows."""
+        """The link-state database from which the graph of the cluster was last updated."""
         return self.topology.snapshot
 
     def update_topology(self, snapshot: Snapshot) -> bool:
-        """Apply a new database to the graph. Return True if ranks may have changed; the caller must then `forget`."""
+        """Update the graph of the cluster from a new link-state database.
+
+        Return True if any relay's distance from an exit may have changed. The caller must then call `forget`.
+        """
         self._peers = None
         return bool(self.topology.update(snapshot) - {self._node_id})
 
     def forget(self) -> None:
-        """Discard all views, because any rank may have changed."""
+        """Discard the cached `ClassView` of every class, because any distance from an exit may have changed."""
         self._peers = None
         self._views.clear()
         self._leaving_by.clear()
 
     def forget_class(self, class_id: str) -> None:
-        """Discard the view of one class, because its links may have changed."""
+        """Discard the cached `ClassView` of one class, because its links may have changed."""
         self._views.pop(class_id, None)
 
     # -- classes -------------------------------------------------------------------------------------------------------
 
     def ensure_class(self, class_id: str) -> None:
-        """Add a class by its id if a route has it. A direct class gets its link at its first decision."""
+        """Register the destination class with this id, unless it is known already or belongs to no route."""
         if class_id in self.classes or (found := self._table.find_class(class_id)) is None:
             return
         if len(self.classes) >= CLASSES_MAX:
@@ -120,7 +129,10 @@ class ClassViews:
             self._stranded.add(class_id)
 
     def take_reached(self, now: float) -> tuple[str, ...]:
-        """Return the stranded classes that another relay can take now, and stop treating them as stranded."""
+        """Return the classes that had no path to an exit and now have one through another relay.
+
+        They are no longer remembered as lacking a path, so each is returned only once.
+        """
         if not self._stranded or not self._read_peers(now)[1]:
             return ()
         reached = [name for name in self._stranded if self._is_reached(name, now)]
@@ -135,17 +147,17 @@ class ClassViews:
     # -- weights -------------------------------------------------------------------------------------------------------
 
     def reweigh(self, now: float, hops: Collection[Hop] | None = None) -> bool:
-        """Discard the views whose links have opened, closed or changed weight. Return True if any link has.
+        """Discard each cached `ClassView` that depends on a link that has opened, closed or changed its routing weight.
 
-        Only the links to `hops` are checked, or all links if it is None. A dead hop that fails its trial changes its
-        state twice, but does not change any rank.
+        Return True if any link has changed in that way. Only the links to `hops` are checked, or all links if `hops` is
+        None. A dead hop that is retried and fails again does not count as changed.
         """
         changed, weights = False, self._weights
         for edge in self._adjacency.all() if hops is None else filter(None, map(self._adjacency.get, hops)):
             weight = edge.weight(now) if edge.open else CLOSED_WEIGHT
             before, weights[edge.hop] = weights.get(edge.hop), weight
             if weight == before or (before is None and hops is None):
-                continue  # the first look at all links only notes what they weigh
+                continue  # a link that a full scan sees for the first time has not changed
             changed = True
             if edge.exit:
                 for class_id in self._leaving_by.pop(edge.hop, ()):
@@ -157,9 +169,9 @@ class ClassViews:
         return changed
 
     def on_timer(self, now: float) -> bool:
-        """Check all links for weights that have drifted, less often the more links there are.
+        """Check whether the routing weight of any link has changed with time, and return True if so.
 
-        Return True if any has.
+        The more links there are, the less often the check is made.
         """
         if now < self._reweigh_at:
             return False
@@ -193,7 +205,11 @@ class ClassViews:
         return sorted([*others, *self.own_arcs(wanted, now)], key=by_ends)
 
     def own_arcs(self, wanted: DestinationClass, now: float) -> list[Arc]:
-        """Return this node's open links for a class, without those that a pin excludes or that refuse the class."""
+        """Return this node's usable links for the mail of a class.
+
+        Exits that refuse the class are left out. If the operator has pinned the class to one hop, so are all other
+        hops.
+        """
         exits, _ = self._exits(wanted, now)
         own = [*measured_arcs(self._node_id, exits, now), *self._read_peers(now)[1]]
         refused = {hop for hop, class_id, _ in self.refusals.all() if class_id == wanted.class_id}
@@ -209,7 +225,7 @@ class ClassViews:
     # -- views ---------------------------------------------------------------------------------------------------------
 
     def of(self, class_id: str, now: float) -> ClassView:
-        """Return the view of a class, building it if necessary."""
+        """Return the `ClassView` (usable next hops and their distances) of a class, building it if it is not cached."""
         return self._views.get(class_id) or self._build(class_id, now)
 
     def _build(self, class_id: str, now: float) -> ClassView:
@@ -250,7 +266,7 @@ class ClassViews:
     def _refusing(self, exits: Sequence[MeasuredLink], peers: Sequence[MeasuredLink], class_id: str) -> dict[Hop, str]:
         """Return the exits that refuse a class, with their replies.
 
-        Return none if there is no alternative, so that each message still tries them.
+        The result is empty if the class has no other next hop, so that its messages are still tried at those exits.
         """
         if not self.refusals:
             return {}
@@ -259,9 +275,10 @@ class ClassViews:
         return found if others else {}
 
     def _blocked(self, refused: Mapping[Hop, PolicyRefusal], lifted: Mapping[str, float]) -> str:
-        """Name the policy rules that exclude hops which could otherwise take mail.
+        """Return a text that names the policy rules which exclude otherwise usable hops, or an empty string.
 
-        `lifted` are the ranks without the policy.
+        `refused` are the excluded hops. `lifted` has each relay's distance from an exit as it would be without the
+        policy.
         """
         rules = set[str]()
         for hop, refusal in refused.items():

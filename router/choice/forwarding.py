@@ -49,42 +49,55 @@ PINNED, PIN_NO_SLOT, PIN_BACKING_OFF = "pinned", "hold: pinned, no slot", "hold:
 PIN_DOWN, PIN_NOT_DUE = "hold: pinned, its hop takes nothing", "hold: pinned to an exit, not due"
 TRUSTED = frozenset({HopState.UP, HopState.UNKNOWN})
 PANIC_SHARE = 0.5
-"""If more than this share of a class's exits is suspect, suspicion and penalties are ignored (Envoy's panic mode)."""
+"""If more than this share of a class's exits is suspect or down, suspect and flapping exits are not throttled.
+
+Throttling most exits would hold up the mail (compare Envoy's panic mode).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ClassView:
-    """The links and ranks of one class. It is built when ranks change, and read for every message."""
+    """The next hops that can take the mail of one destination class, and their ranks (distances from an exit).
+
+    It is built when the ranks change, and read for every message.
+    """
 
     wanted: DestinationClass
     exits: tuple[MeasuredLink, ...]
     """This node's exits of the class, by hop id."""
     peers: tuple[tuple[MeasuredLink, float], ...]
-    """The neighbours that accept mail and reach an exit without this node, each with its rank; sorted by hop id."""
+    """The links to neighbours that accept mail and reach an exit without this node, sorted by hop id.
+
+    Each is paired with the neighbour's rank, which is its distance from an exit.
+    """
     here: float | None
-    """This node's rank; None = no exit can be reached."""
+    """This node's rank, which is its distance from the nearest exit; None if no exit can be reached."""
     there: dict[str, float]
-    """Ranks of all neighbours in `peers`, by node id."""
+    """The rank (distance from an exit) of each neighbour that can take the class's mail, by node id."""
     refused: Mapping[Hop, PolicyRefusal] = field(default_factory=dict)
     """This node's exits and neighbours that the policy of the class excludes."""
     blocked: str = ""
     """Why mail is held, if the policy excludes all paths."""
     pin: Pin | None = None
-    """The operator's pin of the class, which may have expired by the time of a decision."""
+    """The operator's order to send all mail of the class to one hop, if any. It may have expired meanwhile."""
     beyond: Mapping[str, frozenset[Hop]] = field(default_factory=dict)
-    """The open exits that other relays have of their own, by node id."""
+    """The usable exits to which each other relay has a direct link, by the relay's node id."""
     refusing: Mapping[Hop, str] = field(default_factory=dict)
     """This node's exits that are excluded because they refuse the class, with their reply."""
 
     def carrying(self, avoid: Sequence[Hop] = ()) -> tuple[MeasuredLink, ...]:
-        """Return the exits that the class uses. Backups are included only while no relay has another open exit."""
+        """Return the exits of this node that may carry the class's mail now.
+
+        Backup exits are included only if no relay has a usable regular exit, or if the message must `avoid` the regular
+        exits of this node.
+        """
         if _needs_backup(avoid, self):
             return self.exits
         return tuple(edge for edge in self.exits if edge.cost < BACKUP_COST)
 
     @property
     def pinned(self) -> MeasuredLink | None:
-        """The link of the pin, if it serves the class."""
+        """The link to the hop that the operator pinned the class to; None if there is none that serves the class."""
         if self.pin is None:
             return None
         edges = (*self.exits, *(edge for edge, _ in self.peers))
@@ -100,7 +113,10 @@ class ForwardingRule:
         self.draining = False
 
     def count_nodes(self, node_count: int) -> None:
-        """Limit a message's transfers by the cluster's size: visiting N nodes and stepping back takes 2 (N - 1)."""
+        """Set the limit on a message's transfers between relays from the number of nodes in the cluster.
+
+        Visiting all N nodes and returning from each takes 2 (N - 1) transfers.
+        """
         self.hops_max = min(self._settings.hops_max, 2 * max(2, node_count))
 
     def choose(
@@ -141,30 +157,44 @@ class ForwardingRule:
         return None, self._explain_hold(query, view, now)
 
     def gain(self, edge: MeasuredLink, there: float, class_id: str, view: ClassView, now: float) -> float:
-        """Compute the gain of sending a message to a peer whose rank is `there`. Only a positive gain is worth it."""
+        """Compute how worthwhile it is to send a message to a peer. Normally only a positive result is enough.
+
+        The result is larger the smaller the peer's backlog is compared with this node's, and the nearer the peer is to
+        an exit. `there` is the peer's distance from an exit.
+        """
         here = view.here if view.here is not None else there + 1
         sideways = self._sideways(self._backlogs.here(class_id), there >= here)
         return edge.reliability.value * (self._pull(edge, there, class_id, view, now) - sideways)
 
     def _pull(self, edge: MeasuredLink, there: float, class_id: str, view: ClassView, now: float) -> float:
-        """Compute the difference of the backlogs plus the bias towards the exit, in messages."""
+        """Compute this node's backlog minus a peer's, in messages, plus a bonus if the peer is nearer to an exit.
+
+        `there` is the peer's distance from an exit. A peer that is further away than this node gets a penalty instead.
+        """
         here = view.here if view.here is not None else there + 1
         gradient = self._backlogs.here(class_id) - self._backlogs.there(edge.hop.name, class_id, now).count
         return gradient + self._settings.beta_messages * (here - there)
 
     def sideways(self, class_id: str, there: float, view: ClassView) -> float:
-        """Return by how many messages the backlog of a peer with rank `there` must be smaller than this node's."""
+        """Return the penalty, in messages of backlog, for using a peer that is no nearer to an exit than this node.
+
+        `there` is the peer's distance from an exit. The penalty keeps relays from exchanging mail for a small
+        difference in backlog.
+        """
         return self._sideways(self._backlogs.here(class_id), view.here is not None and there >= view.here)
 
     def exit_gain(self, edge: MeasuredLink, class_id: str, view: ClassView) -> float:
-        """Compute the gain of an exit, whose backlog and rank are 0."""
+        """Compute the score of an exit on the scale that `gain` uses for peers.
+
+        An exit counts as a hop without backlog at distance 0.
+        """
         return edge.reliability.value * (
             self._backlogs.here(class_id) + self._settings.beta_messages * (view.here or 0.0)
         )
 
     @property
     def beta(self) -> float:
-        """Messages of backlog that one unit of rank is worth."""
+        """How many messages of extra backlog a peer may have for each unit of distance that it is nearer to an exit."""
         return self._settings.beta_messages
 
     def in_panic(self, view: ClassView) -> bool:
@@ -221,7 +251,10 @@ class ForwardingRule:
     def _choose_planned(
         self, query: RouteQuery, view: ClassView, plan: ClassPlan, now: float, exit_free: bool
     ) -> MeasuredLink | None:
-        """Choose the peer that is furthest behind its planned share, unless the exits are further behind theirs."""
+        """Choose the peer that has received the least mail compared with its share in the cluster's traffic plan.
+
+        No peer is chosen if an exit is free and this node's exits lag even further behind their share.
+        """
         if len(query.trace) >= self.hops_max:
             return None
         best: MeasuredLink | None = None
@@ -262,7 +295,10 @@ class ForwardingRule:
     def find_other_exits(
         self, view: ClassView, refused_by: Collection[Hop], trace: Sequence[str]
     ) -> Iterator[tuple[MeasuredLink, float]]:
-        """Yield the links and ranks of unvisited relays that have an exit which has not refused the message."""
+        """Yield the neighbours that the message has not visited and that have an exit which has not refused it.
+
+        Each item is the link to the neighbour and the neighbour's distance from an exit.
+        """
         if len(trace) + 1 >= min(OPINIONS_MAX, self.hops_max):
             return
         for edge, there in view.peers:
@@ -286,7 +322,10 @@ class ForwardingRule:
     # -- detours, steps back and holds ---------------------------------------------------------------------------------
 
     def _needs_detour(self, query: RouteQuery, view: ClassView) -> bool:
-        """Return True if a transferred message has no usable exit here, and no unvisited relay is nearer to one."""
+        """Return True if a message from another relay can go on only through a relay that is no nearer to an exit.
+
+        That is the case if this node has no usable exit, and the message has visited all nearer relays.
+        """
         if not query.trace or (not query.peers_only and any(edge.usable for edge in view.exits)):
             return False
         nearer = (edge for edge, there in view.peers if view.here is None or there < view.here)
@@ -305,9 +344,10 @@ class ForwardingRule:
         return best
 
     def _step_back(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
-        """Choose the relay that first sent the message here, if no exit or unvisited peer can take it now or later.
+        """Return the link back to the relay that first sent the message to this node, if the message is at a dead end.
 
-        That relay must have another path to an exit.
+        At a dead end, no exit and no unvisited peer is usable. Return None otherwise, or if that relay has no free slot
+        or no other path to an exit.
         """
         if not query.trace or len(query.trace) >= self.hops_max:
             return None
@@ -349,7 +389,10 @@ class ForwardingRule:
 
 
 def _needs_backup(avoid: Sequence[Hop], view: ClassView) -> bool:
-    """Return True if no regular exit is open at any relay, or if the message must avoid the open ones here."""
+    """Return True if a message needs a backup exit.
+
+    It does if no relay has a usable regular exit, or if the usable ones of this node are all in `avoid`.
+    """
     regular = [edge for edge in view.exits if edge.cost < BACKUP_COST and edge.open]
     if regular:
         return all(edge.hop in avoid for edge in regular)
@@ -369,10 +412,11 @@ def build_view(
     refusing: Mapping[Hop, str] | None = None,
     beyond: Mapping[str, frozenset[Hop]] | None = None,
 ) -> ClassView:
-    """Build the `ClassView` of the class `wanted`, with its links sorted by hop id.
+    """Build a `ClassView`: the next hops that can take the mail of the destination class `wanted`, sorted by hop id.
 
-    `here` is this node's rank (its distance from an exit). `there` has the ranks of the neighbours by node id, and must
-    list only relays that accept mail; other `peers` are left out. `ClassView` describes the remaining arguments.
+    `exits` and `peers` are this node's links to mail hosts and to other relays. `here` is this node's distance from the
+    nearest exit. `there` has that distance for each neighbour that accepts mail, by node id; peers that are missing
+    from it are left out. The other arguments become the `ClassView` attributes of the same names.
     """
     reaching = [(edge, there[edge.hop.name]) for edge in sorted(peers, key=_by_id) if edge.hop.name in there]
     return ClassView(

@@ -33,7 +33,7 @@ WAKE_AFTER_S = 30.0
 
 
 class HostReplies:
-    """Connects one node's knowledge of refusals and limits with its routing."""
+    """Learns from SMTP replies which mail a host refuses and what limits it has, and makes routing respect both."""
 
     def __init__(self, views: ClassViews, adjacency: Adjacency, refusals: Refusals, limits: ClusterLimits) -> None:
         self._views, self._adjacency, self._refusals, self._limits = views, adjacency, refusals, limits
@@ -41,11 +41,15 @@ class HostReplies:
     # -- learning ------------------------------------------------------------------------------------------------------
 
     def learn(self, outcome: AttemptOutcome, class_id: str, changes: RoutingChanges, now: float) -> RoutingChanges:
-        """Learn from the result of an attempt which mail its hop, and the hops tried before, refuse."""
+        """Learn from one delivery attempt what limits the host has, and which mail it refuses.
+
+        If the host accepted the message, that counts against the hosts that refused it earlier. Return `changes` with
+        the effects on routing added.
+        """
         assert outcome.mail is not None
         found: Sequence[RefusalChange] = ()
         if outcome.hop.kind is HopKind.PEER:
-            return changes  # it has taken the message, its exits have not
+            return changes  # a peer's reply says nothing about what the exits accept
         edge = self._adjacency.get(outcome.hop)
         if edge is not None and self._limits.learn(edge, outcome, now):
             changes = self._with_limits(changes)
@@ -58,7 +62,10 @@ class HostReplies:
         return self._with_refusals(changes, found)
 
     def on_timer(self, changes: RoutingChanges, now: float) -> RoutingChanges:
-        """Retry the hosts that refuse mail or have a learned limit, and add the results to `changes`."""
+        """Start the due tests of hosts that refuse mail or have a learned limit.
+
+        Return `changes` with the effects on routing added.
+        """
         if self._limits.on_timer(now):
             changes = self._with_limits(changes)
         return self._with_refusals(changes, self._refusals.on_timer(now)) if self._refusals else changes
@@ -69,12 +76,15 @@ class HostReplies:
         self._refusals.doubtful = self._limits.doubtful
 
     def _with_limits(self, changes: RoutingChanges) -> RoutingChanges:
-        """Divide the limits again, and mark in `changes` that a limit has changed."""
+        """Divide the hosts' limits among the relays again, and return a copy of `changes` that reports this."""
         self.share_limits()
         return replace(changes, limits_changed=True, links_changed=True, routes_changed=True)
 
     def _with_refusals(self, changes: RoutingChanges, found: Sequence[RefusalChange]) -> RoutingChanges:
-        """Discard the views of classes whose refusals began or ended, and add these refusals to `changes`."""
+        """Return `changes` extended by `found`, the cases in which a host began or ceased to refuse a class of mail.
+
+        The cached next hops of these classes are discarded.
+        """
         if not found:
             return changes
         for change in found:
@@ -91,7 +101,7 @@ class HostReplies:
     # -- choosing ------------------------------------------------------------------------------------------------------
 
     def find_trial(self, query: RouteQuery, view: ClassView, now: float) -> MeasuredLink | None:
-        """Return an exit that refuses the class and may be tested with this message, or None."""
+        """Return an exit that refuses the message's class and is due to be tested with this message, or None."""
         if not view.refusing or query.peers_only or query.mail is None:
             return None
         for hop in self._refusals.find_trial(view.refusing, query.class_id, query.mail, now):
@@ -101,7 +111,10 @@ class HostReplies:
         return None
 
     def without_refusing(self, query: RouteQuery, view: ClassView, now: float) -> RouteQuery:
-        """Return the query with the exits that refuse its sender in `avoid`, if another exit is usable."""
+        """Return `query` with the exits that refuse the message's sender added to the hops to avoid.
+
+        If no other exit is usable, the query is returned unchanged.
+        """
         assert query.mail is not None
         avoided = self._refusals.avoided((edge.hop for edge in view.exits), query.mail.sender, now)
         if avoided and any(edge.usable and edge.hop not in (*avoided, *query.avoid) for edge in view.exits):
@@ -109,8 +122,11 @@ class HostReplies:
         return query
 
     def standing(self, hop: Hop, class_id: str, mail: MailFacts, since: float, now: float) -> Standing:
-        """Report how a hop has treated other mail since it refused this message at the time `since`."""
+        """Return whether a hop has accepted or refused other mail since it refused `mail` at the time `since`.
+
+        This shows whether the message or the hop is to blame for the refusal.
+        """
         found = self._refusals.standing(hop, class_id, mail, since, now)
         if found is Standing.UNKNOWN and hop in self._views.of(class_id, now).refusing:
-            return Standing.REFUSES_OTHERS  # the whole class, and another exit takes it
+            return Standing.REFUSES_OTHERS  # it refuses the whole class, which another exit accepts
         return found

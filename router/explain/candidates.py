@@ -22,7 +22,7 @@ NOTHING_AT_AN_EXIT = Heard(0, None, EXIT_BACKLOG)
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One message's decision, to be explained."""
+    """A message, the next hop that was chosen for it, and the circumstances that are needed to explain the choice."""
 
     query: RouteQuery
     view: ClassView
@@ -35,7 +35,7 @@ class Case:
     draining: bool = False
     """Whether this relay is draining."""
     pin: Pin | None = None
-    """The pin that is in force, if any."""
+    """The operator's order to send all mail of the class to one hop, if one is in force."""
     peer_tags: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The tags of the relays, by node id."""
 
@@ -111,7 +111,10 @@ def _plan_stride(plan: ClassPlan | None, edge: MeasuredLink) -> float:
 def _terms(
     case: Case, edge: MeasuredLink, forwarding: ForwardingRule, backlogs: Backlogs
 ) -> tuple[Heard, float | None, float | None]:
-    """Return the backlog, rank and gain of a hop. Rank and gain are None if it reaches no exit."""
+    """Return a hop's backlog, its distance from an exit, and its score (gain) in the forwarding rule.
+
+    The last two are None if the hop reaches no exit.
+    """
     class_id = case.query.class_id
     if edge.exit:
         return NOTHING_AT_AN_EXIT, 0.0, forwarding.exit_gain(edge, class_id, case.view)
@@ -168,7 +171,10 @@ def _judge_peer(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[Can
 
 
 def _judge_moment(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[CandidateVerdict, str]:
-    """Return the verdict on an allowed link that was not chosen, for a reason that may soon pass."""
+    """Return the verdict and the reason for a link that may carry the message's class, but was not chosen this time.
+
+    Such reasons are temporary: no free slot, a recent failure, or a better hop.
+    """
     if edge.exit and case.query.peers_only:
         return CandidateVerdict.NOT_DUE, "the next attempt is not due, and no other relay can take it now"
     if edge.hop in case.query.avoid:

@@ -24,7 +24,10 @@ from router.planning.topology import without_backups
 from router.policy import DIRECT_PREFIX
 
 EDGES_SHOWN_MAX = 100
-"""With more links than this, a decision lists only those of its route. Otherwise the table would grow quadratically."""
+"""If a node has more links than this, an explained decision lists only the peers and the exits of its own class.
+
+Otherwise the routing table would list every link for every class.
+"""
 OPEN_STATES = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
 
 
@@ -87,7 +90,10 @@ class Explanations:
         return [*self.views.peers(now), *(edge for edge in exits if edge is not None)]
 
     def _name_refusal(self, candidate: Candidate, class_id: str, now: float) -> Candidate:
-        """Mark an exit that refuses the class, also if it is the only one and is still tried."""
+        """Return `candidate`, marked as refusing and with the host's reply if that exit refuses the class.
+
+        This includes an exit that still gets the mail because there is no other.
+        """
         found = self.views.refusals.find_closed(candidate.hop, class_id)
         if found is None or candidate.state not in OPEN_STATES:
             return candidate

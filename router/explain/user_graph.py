@@ -18,18 +18,21 @@ from router.planning.topology import ANY_DOMAIN, Arc, is_exit, measured_arcs, re
 from router.policy import ANY_WAY
 
 KEPT_S = 1.0
-"""How long the graph of a class is reused while its ranks stay the same. Sinks may ask for it for every message."""
+"""The longest time for which the routing graph of a class is cached, since sinks may ask for it for every message.
+
+A change of the class's next hops discards it sooner.
+"""
 KEPT_MAX = 32
 """Most graphs that are kept. The oldest is dropped first."""
 
 
 class UserGraphs:
-    """The read-only graphs of one node."""
+    """Builds and caches the read-only routing graphs that a node shows to sinks and operators."""
 
     def __init__(self, node_id: str, node_name: str, views: ClassViews, adjacency: Adjacency) -> None:
         self._node_id, self._node_name, self._views, self._adjacency = node_id, node_name, views, adjacency
         self._kept: dict[str, tuple[ClassView, float, MeshGraph]] = {}
-        """By class id: the view from which the graph was built, the time until which it is reused, and the graph."""
+        """The cached graphs by class id, each as (the `ClassView` that it was built from, time of expiry, graph)."""
 
     def get(self, class_id: str, now: float) -> MeshGraph:
         """Return the graph of a class, or of all classes if `class_id` is empty."""

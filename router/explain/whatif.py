@@ -55,12 +55,12 @@ class Forecast:
     offered_mps: float
     delivered_mps: float
     bound_mps: float
-    """What the relays with demand could deliver at most (maximum flow)."""
+    """The most messages a second that the relays which get mail from clients could deliver together (maximum flow)."""
     exits: tuple[ExitForecast, ...]
     transfers: tuple[tuple[str, str, float], ...]
-    """(from, to, messages a second) between relays, node ids."""
+    """The mail that would pass between relays, as (sending node id, receiving node id, messages a second)."""
     stranded: tuple[str, ...]
-    """Relays with demand that reach no exit, node ids."""
+    """The node ids of the relays that get mail from clients but would have no path to an exit."""
 
     @property
     def waiting_mps(self) -> float:

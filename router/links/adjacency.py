@@ -34,7 +34,7 @@ from router.settings import RouterSettings
 
 DIRECT_WINDOW_MAX = 20
 DIRECT_EDGES_MAX = 10_000
-"""Most links in total. Beyond this, the idle links to MX hosts are removed."""
+"""When a node has this many links of all kinds, its idle links to MX hosts are removed to make room."""
 DIRECT_ADVERTISED_MAX = 200
 """Most links to MX hosts that are advertised. The most recently used ones are chosen."""
 UNUSED_ADVERTISED_MAX = 200
@@ -43,7 +43,10 @@ DRIFT_S = 0.5
 PER_LINK_S = 0.002
 """The pause between two scans of all links is this time multiplied by their number, which bounds the cost."""
 TRIALS_PER_S = 10
-"""Most trials of closed links a second, in total. With a hundred dead hosts, each is tried every 10 s."""
+"""Most retries a second of all links that are down, taken together.
+
+With a hundred dead hosts, each is retried every 10 s.
+"""
 PROBES_AT_ONCE = 50
 REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
 UNUSED = frozenset({HopState.UNKNOWN, HopState.HALF_OPEN, *CLOSED})
@@ -57,7 +60,10 @@ class Reported:
     down: bool
     """Most of the reporting relays say that the exit is down."""
     up: frozenset[NodeId]
-    """The relays that report it up. A report from before this node found it down may be out of date."""
+    """The relays that report the exit as up.
+
+    Some of the reports may be older than a failure that this node has seen.
+    """
     statuses: Mapping[NodeId, LinkStatus]
 
 
@@ -80,20 +86,28 @@ class Adjacency:
         """Create the links to the configured exits. `tags` are this node's own."""
         self._settings, self._rng = settings, rng
         self._edges: dict[str, MeasuredLink] = {}
-        """By hop id."""
+        """All links of this node, by hop id."""
         self._reported: dict[Hop, Reported] = {}
-        """The last reports, by exit: only a change of them matters."""
+        """What other relays last reported about each exit.
+
+        It is kept because this node reacts only when the reports change.
+        """
         self.revealed: dict[str, list[RevealedLimits]] = {}
         """Limits of exits that other relays have found, by hop id."""
         self._advertised: tuple[tuple[object, ...], ...] = ()
         self._drift_at = self._scan_at = -math.inf
         self._active: set[MeasuredLink] = set()
-        """The links whose timers can change: those with transactions in flight, or on trial. Links to MX hosts are
-        never among them, because they are neither probed nor checked for stalls."""
+        """The links that have transactions in flight or are being tested, and so may need a probe or a stall check.
+
+        Links to MX hosts are never included, because they get neither.
+        """
         self._new: deque[MeasuredLink] = deque()
         """Links that wait for their first probe."""
         self._pauses: list[tuple[float, str, Hop]] = []
-        """A heap of the times at which closed links are retried. Outdated entries are skipped."""
+        """A heap of (time, hop id, hop) that says when each link that is down is retried.
+
+        Outdated entries are skipped.
+        """
         self._closed = 0
         self._classes: dict[Hop, tuple[str, ...]] = {}
         """A cache of the classes that each smart host serves, cleared when the configuration changes."""
@@ -199,7 +213,10 @@ class Adjacency:
         return self.add(Hop(HopKind.MX, domain), domain, now, terms=self._direct_terms), tuple(forgotten)
 
     def meet(self, self_id: NodeId, snapshot: Snapshot, now: float) -> bool:
-        """Keep one link for each other relay of the database. Return True if any was added or removed."""
+        """Add and remove links so that there is one to each other relay in `snapshot`.
+
+        Return True if any was added or removed.
+        """
         members = {node.node_id for node in snapshot.nodes}
         peers = [edge for edge in self._edges.values() if edge.hop.kind is HopKind.PEER]
         gone = [edge.hop for edge in peers if edge.hop.name not in members and not edge.open_count]
@@ -255,7 +272,7 @@ class Adjacency:
         return _changes(self._note(edge, before, edge.breaker.drain(reason, now), now))
 
     def undrain(self, hop: Hop, reason: str, now: float) -> RoutingChanges:
-        """End the drain of a link. It is used again after a trial."""
+        """End the operator's drain of a link. The link is tested before it gets its full load again."""
         edge = self._edges.get(hop.id)
         if edge is None:
             return RoutingChanges()
@@ -263,9 +280,10 @@ class Adjacency:
         return _changes(self._note(edge, before, edge.breaker.undrain(reason, now), now))
 
     def hear_reports(self, others: Sequence[NodeRecord], now: float) -> tuple[Transition, ...]:
-        """Read what other relays report about this node's exits. That can cause a probe, but never closes a link.
+        """Read what other relays report about this node's exits.
 
-        A change counts only while its record is fresh. An unchanged report stays valid however old it is.
+        A report can make this node probe an exit, but never marks the exit as down. A changed report is heeded only if
+        it is recent; an unchanged one stays valid however old it is.
         """
         self.revealed = {}
         if not others:
@@ -293,9 +311,9 @@ class Adjacency:
         return tuple(transitions)
 
     def on_timer(self, now: float) -> tuple[tuple[Transition, ...], bool]:
-        """Start due trials and detect stalls.
+        """Retry the links whose pause after a failure is over, and detect links whose transactions get no replies.
 
-        Return the transitions, and whether the links should be advertised again.
+        Return the changes of state, and whether the links should be advertised again.
         """
         transitions: list[Transition] = []
         for edge in list(self._active):
@@ -318,7 +336,10 @@ class Adjacency:
         return bool(edge.inflight) or edge.probing or state is HopState.UNKNOWN or state in ON_TRIAL
 
     def use(self, edge: MeasuredLink) -> None:
-        """Start watching the timers of a link that has a transaction or a trial."""
+        """Include a link in the periodic checks for due probes and stalls, because it is carrying mail or being tested.
+
+        Links to MX hosts are ignored.
+        """
         if edge.hop.kind is not MX:
             self._active.add(edge)
 
@@ -398,9 +419,10 @@ class Adjacency:
     def _note(
         self, edge: MeasuredLink, before: HopState, reason: str | None, now: float, *, trial: bool = False
     ) -> list[Transition]:
-        """Process a change of a link's state, if there was one.
+        """Update counters and retry times if a link's state differs from `before`, and return the change as a list.
 
-        `trial` means that only the end of a pause caused it.
+        The list is empty if the state is unchanged. `trial` is True if the only cause was that the pause before a retry
+        ended.
         """
         after = edge.breaker.state
         if reason is None or after is before:
@@ -455,7 +477,11 @@ def _rules_by_host(table: RouteTable) -> dict[str, list[RouteRule]]:
 
 
 def _believe(edge: MeasuredLink, before: Reported, told: Reported, now: float) -> str | None:
-    """React to changed reports of other relays about an exit. Return the reason if the link's state changed."""
+    """Update the state of the link to an exit, because other relays' reports about it changed from `before` to `told`.
+
+    The link becomes suspect if most relays now report the exit down, and is retried if one newly reports it up. Return
+    the reason if the state changed, otherwise None.
+    """
     if told.down and not before.down:
         return edge.breaker.suspect("most other relays report it down", now)
     if told.up - before.up:

@@ -41,18 +41,27 @@ ITS_OWN_FAULT = frozenset(
 """Failures that a single message can cause on a healthy hop."""
 
 SUSPECT_CHANCE, DOWN_CHANCE = 1e-3, 1e-5
-"""A run of failures that is this unlikely makes a link suspect, or down. At the loss of 0.1 that is assumed for a new
-hop, that takes 3 and 5 failures."""
+"""The probabilities below which a run of failures is no longer put down to chance.
+
+Below `SUSPECT_CHANCE` the link becomes suspect, and below `DOWN_CHANCE` it is down. At the failure rate of 0.1 that is
+assumed for a new hop, that takes 3 and 5 failures in a row.
+"""
 PATIENCE_MAX = 3
-"""A lossy link needs more failures in a row to become suspect or down: at most this multiple of the setting."""
+"""A link that often fails needs more failures in a row to become suspect or down than the settings say.
+
+This is the largest factor by which the configured number is raised.
+"""
 LOSS_MAX = 0.9
 TRIFLE = 1.0
-"""A penalty below this is forgotten."""
+"""A link's penalty for flapping (going down repeatedly) is reset to 0 when it has decayed below this value."""
 
 
 @dataclass(slots=True)
 class Breaker:
-    """The state of one link. Its methods return the reason for a change of state, or None if the state stays."""
+    """The circuit breaker of one link: tracks whether the link is up, suspect or down, and when to retry it.
+
+    Methods that can change the state return the reason for the change, or None if there was none.
+    """
 
     settings: RouterSettings
     rng: random.Random
@@ -62,13 +71,13 @@ class Breaker:
     """Why the link is in this state, for display."""
     failures: int = 0
     usual_loss: float = 0.0
-    """Share of the attempts that failed before the failures in a row began."""
+    """The share of attempts that normally fail on this link, as measured before the current run of failures."""
     successes: int = 0
     retry_at: float | None = None
-    """When the next trial of a closed link begins; None while the link is not closed."""
+    """When the link is next retried, if it is down or refuses sessions; otherwise None."""
     pause_s: float = 0.0
     closed_since: float = 0.0
-    """When the link went out of use. Failed trials do not change this."""
+    """When the link went out of use. Failed retries do not change this time."""
     closed_as: HopState = HopState.DOWN
     exit: bool = False
     """Whether the hop is an exit. An exit refuses sessions on purpose; a peer's refusal counts as an ordinary failure.
@@ -77,18 +86,25 @@ class Breaker:
     """The first and the longest pause after refused sessions."""
     succeeded_at: float = -math.inf
     trial_at: float = -math.inf
-    """When the last trial began."""
+    """When the link was last retried after being out of use."""
     ramp: float = 1.0
     ramp_at: float = 0.0
     pause_max_s: float = math.inf
-    """The longest pause for this link, if that is shorter than the one in the settings."""
+    """The longest pause before this link is retried after a failure.
+
+    It applies only if the general setting is longer.
+    """
     pause_min_s: float = 0.0
-    """The shortest pause, which grows when many links are closed. It does not delay a link that worked a moment ago."""
+    """The shortest pause before the link is retried.
+
+    It is raised when many links are down, to limit the total rate of retries, but does not apply to a link that worked
+    a moment ago.
+    """
     penalty: float = 0.0
     penalty_at: float = 0.0
     suppressed: bool = False
     failed_message: str = ""
-    """The message of the last failure that counted."""
+    """The id of the mail message that failed last, so that its repeated failures count only once."""
 
     def record(
         self, kind: OutcomeKind, reason: str, now: float, *, began: float | None = None, message: str = ""
@@ -124,7 +140,7 @@ class Breaker:
         return None if self.state in (*CLOSED, HopState.DRAINING) else self._go_down(reason, now)
 
     def regain(self, reason: str, now: float) -> str | None:
-        """Start a trial without waiting for the end of the pause, because the hop may be up again."""
+        """Retry a link that is down without waiting for the end of its pause, because the hop may be up again."""
         return self._try(reason, now) if self.state in CLOSED else None
 
     def drain(self, reason: str, now: float) -> str | None:
@@ -132,17 +148,21 @@ class Breaker:
         return None if self.state is HopState.DRAINING else self._enter(HopState.DRAINING, reason, now)
 
     def undrain(self, reason: str, now: float) -> str | None:
-        """End a drain by starting a trial."""
+        """End the operator's drain, and put the link in the half-open state, in which it is tested before full use."""
         return self._try(reason, now) if self.state is HopState.DRAINING else None
 
     def on_timer(self, now: float) -> str | None:
-        """Start a trial if the pause is over."""
+        """Begin to test a link that is out of use (the half-open state), if its pause before a retry is over."""
         if self.state in CLOSED and self.retry_at is not None and now >= self.retry_at:
             return self._try(f"{self.state} for {now - self.closed_since:.1f} s, trying again", now)
         return None
 
     def slots(self, window: int, now: float, *, panic: bool = False) -> int:
-        """Return how many transactions may be in flight. With `panic`, suspicion and flap penalties are ignored."""
+        """Return how many transactions the link's state allows in flight, at most `window`.
+
+        A suspect or flapping link normally gets only one. `panic` lifts that restriction, for when most exits are in
+        trouble.
+        """
         match self.state:
             case HopState.UP | HopState.UNKNOWN:
                 return 1 if self.penalty and not panic and self._is_suppressed(now) else window
@@ -155,7 +175,7 @@ class Breaker:
 
     @property
     def on_first_trial(self) -> bool:
-        """Whether the link is on trial and nothing has succeeded yet, so that a probe should go before a message."""
+        """Whether the link is being retried and nothing has succeeded yet, so that a probe should precede mail."""
         return self.state is HopState.HALF_OPEN and not self.successes
 
     # -- changes -------------------------------------------------------------------------------------------------------
@@ -186,7 +206,7 @@ class Breaker:
         return self._enter(HopState.UP, f"{self.successes} successes on trial", now)
 
     def _climb(self, now: float) -> None:
-        """Double the trusted share of a recovered link's capacity, at most once a second."""
+        """Double the share of its capacity that a recovered link may use, at most once a second, until it is 1."""
         if now - self.ramp_at >= 1.0:
             self.ramp, self.ramp_at = min(1.0, self.ramp * 2), now
 
@@ -202,9 +222,9 @@ class Breaker:
         return None
 
     def _refuse(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
-        """Handle a refused session.
+        """Record that the hop refused a session, and take the link out of use if it keeps refusing.
 
-        While other sessions succeed, it only means too many connections, and the link stays open.
+        While other sessions succeed, a refusal only means too many connections, and the link stays in use.
         """
         self.failures += 1
         login = kind is OutcomeKind.LOGIN_REFUSED
@@ -231,9 +251,9 @@ class Breaker:
         )
 
     def _close(self, state: HopState, reason: str, now: float, first_s: float, longest_s: float) -> str:
-        """Close the link and schedule a trial.
+        """Take the link out of use and schedule its retry.
 
-        The pause counts from the start of the last trial, which may have been slow.
+        The pause counts from the start of the previous retry, because that may itself have taken long.
         """
         settings, since = self.settings, self.trial_at if self.on_first_trial else now
         if self.state is not HopState.HALF_OPEN:

@@ -41,7 +41,10 @@ class ClusterLimits:
         return text and f"learned limits: {text}"
 
     def try_again(self, now: float) -> None:
-        """Test soon whether the hosts accept more, since the operator may have agreed on new limits."""
+        """Bring forward the next tests of whether the hosts accept more than their learned limits.
+
+        The operator may have agreed on higher limits with their providers.
+        """
         for edge in self._edges():
             if edge.revealed is not None:
                 edge.revealed.try_again(now)
@@ -100,7 +103,11 @@ class ClusterLimits:
         return changed
 
     def find_other_sender(self, edges: Iterable[MeasuredLink], mail: MailFacts) -> MeasuredLink | None:
-        """Return a host whose limit is used up but may apply only to another sender, which this message can test."""
+        """Return a host that should get this message although its learned rate limit is used up, or None.
+
+        Such a host has so far deferred only another sender's mail, so the message tests whether the limit is per
+        sender.
+        """
         for edge in edges:
             limits = edge.revealed
             if limits is not None and edge.open and edge.inflight < edge.window.size and limits.rate.test(mail):
@@ -109,7 +116,7 @@ class ClusterLimits:
 
     @property
     def doubtful(self) -> bool:
-        """True if a limit may be that of a single sender."""
+        """Whether the learned rate limit of some host may apply only to one sender, instead of to all mail."""
         return any(edge.revealed is not None and bool(edge.revealed.rate.only) for edge in self._edges())
 
     def on_timer(self, now: float) -> bool:

@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 
 AVAILABILITY_TAU_S = 600.0
 HALF_LIFE_S = 300.0
-"""Evidence for the reliability halves in this time."""
+"""After this time, an attempt counts half as much in the estimate of a link's reliability."""
 EVIDENCE_MAX = 200.0
-"""Attempts that the reliability remembers at most, so that a change shows within as many."""
+"""Most attempts on which the estimate of a link's reliability is based, so that it follows a change quickly."""
 PRIOR_SUCCESSES, PRIOR_FAILURES = 1.8, 0.2
 BIN_S = 1.0
 BINS_KEPT = 30
@@ -34,9 +34,15 @@ PROOF_KEPT_S = 300.0
 PROOF_DOUBLES_S = 10.0
 """A measured capacity is assumed to double in this time while the link is not full, since slow hosts can recover."""
 UNPROVEN_GROWTH = 2.0
-"""Unproven capacity is this multiple of the best recent second: it doubles while demand fills it, like slow start."""
+"""Until a link has reached its limit, its capacity is estimated as this multiple of its best recent rate.
+
+The estimate therefore keeps growing while there is mail to fill it, as in TCP slow start.
+"""
 CAPACITY_PRIOR_MPS = 10.0
-"""Unproven capacity is never less: one message an hour says nothing about what a link could take."""
+"""The lowest capacity, in messages a second, that is assumed for a link that has not reached its limit.
+
+Light traffic says nothing about how much a link could carry.
+"""
 DELAY_TAU_S = 6.0
 """The time constant of the mean delay. It hides the noise of single messages, and forgets trouble in half a minute."""
 DELAY_SCALE_S, DELAY_EXPONENT = 0.1, 3
@@ -46,15 +52,27 @@ With these values the shares settle at what each host can carry, without oscilla
 relays, two and three hosts, and loads from 0.3 to 0.92).
 """
 DELAY_KEPT_S = 0.1
-"""Up to this much of a link's delay is never forgotten, so that infrequent mail uses the quicker link."""
+"""An idle link's measured delay fades with time, but a remainder of up to this many seconds is kept.
+
+Infrequent mail therefore still prefers the link that was quicker.
+"""
 FAILURE_S = 2.0
-"""The delay that a failed attempt counts as. The message is late, and some hosts then get it twice."""
+"""A failed attempt counts as this many seconds in a link's mean delay.
+
+The penalty is high because a failure makes the message late, and can cause a duplicate.
+"""
 LATENCY_PEAK_TAU_S = 10.0
 PEAK_WEIGHT_MIN = 0.05
-"""The least weight of a new measurement. Without it, replies that arrive together would be ignored."""
+"""The least weight that a new measurement has in the moving average of a link's latency.
+
+Weights depend on the time since the previous measurement, so replies that arrive together would otherwise be ignored.
+"""
 LATENCY_MIN_KEPT_S = 60.0
 LATENCY_MIN_RISE = 1.5
-"""The smallest latency rises by at most this factor a minute: a queue that lasts for minutes is still a queue."""
+"""The estimate of a link's latency without load may rise by at most this factor a minute.
+
+Otherwise a lasting queue at the next hop would soon be mistaken for its normal latency.
+"""
 
 
 @dataclass(slots=True)
@@ -78,7 +96,10 @@ class Availability:
 
 @dataclass(slots=True)
 class Reliability:
-    """Beta(successes, failures) whose evidence fades toward the prior."""
+    """Estimates the share of a link's attempts that succeed, as the mean of a Beta distribution.
+
+    Old attempts count less and less, so the estimate of an idle link returns to its initial value.
+    """
 
     successes: float = PRIOR_SUCCESSES
     failures: float = PRIOR_FAILURES
@@ -122,15 +143,15 @@ class Capacity:
     full: bool = False
     full_since: float = 0.0
     full_s: float = 0.0
-    """Time in this bin, up to `full_since`, during which all slots were taken."""
+    """For how many seconds of the current measuring interval all slots were taken, counted up to `full_since`."""
     proofs: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=BINS_KEPT))
-    """(when, rate) of bins in which the link was the limit."""
+    """The end time and the messages a second of each recent measuring interval in which the link was at its limit."""
     best: deque[tuple[float, float, int]] = field(default_factory=lambda: deque(maxlen=int(BEST_KEPT_S / BIN_S)))
-    """(when, rate, accepted) of all recent bins with mail."""
+    """The end time, the rate (messages a second) and the message count of each recent measuring interval with mail."""
     known_mps: float = CAPACITY_PRIOR_MPS
     known: bool = False
     known_until: float = -math.inf
-    """`known_mps` and `known` are valid until this time. They change only when a bin ends or evidence grows old."""
+    """The time until which the cached estimate of the capacity is valid."""
 
     def observe_accepted(self, now: float, count: int = 1) -> None:
         """Record that the hop accepted `count` messages."""
@@ -215,7 +236,10 @@ class Latency:
     minimum: float | None = None
     minimum_at: float = 0.0
     lately: float = math.inf
-    """The smallest latency since `minimum_at`. The minimum rises towards it."""
+    """The smallest latency since the long-term `minimum` was last set.
+
+    Once a minute, `minimum` is raised towards it.
+    """
     peak: float | None = None
     seen_at: float = 0.0
 
@@ -266,9 +290,10 @@ class Delay:
 
 @dataclass(slots=True)
 class CongestionWindow:
-    """The transactions that may be in flight.
+    """Adapts the number of simultaneous transactions on a link to what the next hop can handle.
 
-    The size doubles until the next hop queues, then changes by one a round.
+    The number doubles until rising latency shows that mail queues at the next hop. After that it changes in steps of
+    one.
     """
 
     size: int
@@ -284,7 +309,7 @@ class CongestionWindow:
 
     @property
     def settled(self) -> bool:
-        """The window has reached the next hop's limit, or its own."""
+        """Whether the window's initial growth is over, because the next hop was overloaded or `size_max` is reached."""
         return not self.starting or self.size >= self.size_max
 
     def note_filled(self) -> None:

@@ -18,7 +18,11 @@ from gossip.linkstate import NO_LIMITS, RevealedLimits
 from router.links.learned_rate import RateFinder
 
 GROW_FIRST_S, GROW_AGAIN_S, GROW_MAX_S = 600.0, 60.0, 86400.0
-"""The time until one more connection is tried: after a refusal, after a success, and at most."""
+"""The pauses, in seconds, before testing whether a host accepts one more connection than its learned limit.
+
+`GROW_FIRST_S` applies after the host refused a connection, and `GROW_AGAIN_S` after a successful test. Failed tests
+lengthen the pause up to `GROW_MAX_S`.
+"""
 TOGETHER_S = 10.0
 RECIPIENTS_KEPT_S = 86400.0
 
@@ -74,7 +78,7 @@ class HostLimits:
         return True
 
     def try_again(self, now: float) -> None:
-        """Test soon whether the host accepts more."""
+        """Forget the host's recipient limit, and make the tests for higher connection and rate limits due now."""
         self.recipients_max, self._grow_at, self.rate.explore_at = 0, now, now
 
     def advertise(self) -> RevealedLimits:

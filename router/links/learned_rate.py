@@ -31,26 +31,43 @@ from router.links.sending_rate import MINUTE_S
 SAYS_SO = re.compile(r"\brate\b|\blimit|quota|throttl|exceed|too (?:many|much) (?:e-?mail|mail|message)", re.IGNORECASE)
 """Matches a reply that speaks of throttling. Fewer such replies are needed to prove a limit."""
 REFUSED_MIN, SAID_MIN = 3, 2
-"""Different messages that must be deferred in a row to show a limit: without, and with, a reply that matches `SAYS_SO`.
+"""How many different messages a host must defer in a row before it is assumed to have a rate limit.
+
+`SAID_MIN` applies if the host's reply speaks of throttling, and `REFUSED_MIN` otherwise.
 """
 CHANCE = 1e-6
-"""A run of deferrals shows a limit if it is less likely than this to have other causes, such as greylisting."""
+"""A run of deferrals is taken as a rate limit if the probability that it has other causes is below this value.
+
+Greylisting is one such cause.
+"""
 PLACED_MIN = 5
 """If a host does not say why it defers, it must have accepted this many messages before a limit is assumed."""
 REMEMBERED_MAX, DEFERRALS_MAX = 64, 1000
 SETTLED_S = 10.0
-"""For this long after a finding, deferrals are ignored, because they concern messages that were already under way."""
+"""For this long after a rate limit was learned, further deferrals are ignored.
+
+They concern messages that were already under way.
+"""
 FULL_SHARE = 0.9
-"""If a host defers a message when a relay has used this share of its part, the known limit is too high."""
+"""The share of its allowance from which a relay counts as having reached a host's rate limit.
+
+A deferral from then on shows that the learned limit is too high.
+"""
 TRIES_S = (10.0, 600.0, 3600.0)
-"""The time until the first, second and third test for a higher limit. After that it doubles each time."""
+"""The seconds to wait before the first, second and third test of whether a host's rate limit has risen.
+
+Later pauses double each time.
+"""
 TRIES_MAX_S = 86400.0
 SAID = 2
-"""The number of confirmations with which a limit starts if the host's reply mentions it. This skips the early tests."""
+"""A rate limit that the host's reply itself mentions counts as confirmed this many times from the start.
+
+The more often a limit is confirmed, the longer the relays wait before they test for a higher one.
+"""
 TURN_S = 5.0
-"""The time between the tests of two relays, so that the first one's result is known before the second begins."""
+"""Relays test a host for a higher rate limit this many seconds apart, so that each knows the previous one's result."""
 GUESS_KEPT_S = 2.0
-"""A guess is dropped if the host accepts more and no relay reports a deferral within this time."""
+"""An unconfirmed rate limit is dropped if the host accepts more, and no relay reports a deferral within this time."""
 KEPT_S = 65.0
 """A higher rate counts as allowed if it has caused no deferral for this long, which is just over a minute."""
 
@@ -61,12 +78,12 @@ class RateFinder:
 
     found: LearnedRate = NO_LIMITS.rate
     reply: str = ""
-    """The refusal that showed the limit here."""
+    """The SMTP reply from which this relay learned the rate limit."""
     extra: int = 0
-    """Messages a minute that this relay may send beyond its part, as a test."""
+    """How many messages a minute this relay may send beyond its share of the limit, to test for a higher limit."""
     explore_at: float = math.inf
     turn: int = 0
-    """This relay's place among those that use the host."""
+    """This relay's position among the relays that use the host. It staggers their tests for a higher limit."""
     only: str = ""
     """The sender of the deferred messages if they all had the same one. The limit may then apply only to that sender.
     """
@@ -76,13 +93,13 @@ class RateFinder:
     _extra_at: float = 0.0
     _extra_used: bool = False
     _has_taken: bool = False
-    """The host accepted mail after the finding."""
+    """Whether the host has accepted any mail since the current limit was learned."""
     _dropped: tuple[int, float] = (0, -math.inf)
     """When a guessed limit was last dropped: how many messages the host had accepted in that minute, and the time."""
     _others_try: bool = False
     """Another relay is testing a higher rate, so a deferral here is the result of that test."""
     _test: str = ""
-    """The message of another sender that was tried although the limit was used up."""
+    """The id of the message that was sent despite the limit, to test whether that applies only to another sender."""
     _refused: dict[str, MailFacts] = field(default_factory=dict)
     """Messages deferred since the host last took one."""
     _deferrals: deque[float] = field(default_factory=lambda: deque(maxlen=DEFERRALS_MAX))
@@ -98,8 +115,8 @@ class RateFinder:
     def note_refused(self, mail: MailFacts, reply: str, placed: int, now: float, *, part: int) -> bool:
         """Record that the host deferred a message. Return True if the known limit has changed.
 
-        `placed` is how many messages the host accepted from this relay in the last minute, and `part` is how many this
-        relay may send.
+        `placed` is how many messages the host accepted from this relay in the last minute. `part` is how many this
+        relay may send in a minute under the known limit.
         """
         if mail.message == self._test:
             self.only = self._test = ""  # other senders are limited, too
@@ -136,7 +153,11 @@ class RateFinder:
     # -- other relays --------------------------------------------------------------------------------------------------
 
     def hear(self, reports: Iterable[LearnedRate], placed: int, now: float) -> bool:
-        """Adopt what the other relays advertise. Return True if the known limit has changed."""
+        """Merge the other relays' `reports` of the host's rate limit into this relay's knowledge.
+
+        `placed` is how many messages the host accepted from this relay in the last minute. Return True if the known
+        limit has changed.
+        """
         reports, before = list(reports), self.found
         newest = max(reports, key=lambda report: report.finding, default=before)
         if newest.finding > before.finding:
@@ -155,7 +176,7 @@ class RateFinder:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def explore(self, now: float, part: int, used: int, placed: int) -> bool:
-        """Start or evaluate a test for a higher limit when that is due. Return True if `found` has changed.
+        """Start or evaluate a test for a higher rate limit if one is due. Return True if the known limit has changed.
 
         `part` is how many messages this relay may send in a minute, `used` how many it has sent or is sending, and
         `placed` how many the host has accepted.
@@ -225,9 +246,10 @@ class RateFinder:
         return self._find(now, placed, placed=placed, confirmed=SAID if said else int(again))
 
     def _confirm(self, more: int, now: float) -> bool:
-        """Confirm the limit after a test was deferred.
+        """Record that a test for a higher rate limit ended in a deferral, which confirms the limit.
 
-        The host had accepted `more` messages beyond this relay's part.
+        `more` is how many messages beyond this relay's share the host accepted before that. The limit is raised by as
+        many.
         """
         if self.is_guess and not self._has_taken:
             return self._find(now, self.found.per_minute)

@@ -37,25 +37,42 @@ STATUS = {
     HopState.REFUSING: LinkStatus.DOWN,
     HopState.DRAINING: LinkStatus.DRAINING,
 }
-"""Breaker states as advertised. A trial is not advertised until it is over: otherwise the trials of a dead hop would
-use up the rate limit (`gossip.protocol.origination`), and the news of its recovery would be late."""
+"""Maps the state of a link's circuit breaker to the status that is advertised to other relays.
+
+A link that is being retried is not advertised as such. Otherwise the retries of a dead hop would use up the rate limit
+on advertisements (`gossip.protocol.origination`), and the news of its recovery would be late.
+"""
 NO_EVIDENCE = frozenset({OutcomeKind.CANCELLED, OutcomeKind.CONNECT_FAILED, OutcomeKind.MESSAGE_REFUSED})
 """Outcomes that do not count for the reliability. `router.links.refusals` judges refused messages."""
 SENT_DECAY_S = 4.5
-"""Stride counts fade with this time constant: 0.8 per second."""
+"""The time constant with which the count of messages sent over a link decays, to about 0.8 of its value each second.
+
+Exits are balanced by this count, so only recent mail matters.
+"""
 WEIGHT_STEP = 0.25
-"""The step, in expected attempts, to which a link's weight is rounded."""
+"""A link's routing weight (the expected attempts for one delivery) is rounded to a multiple of this value.
+
+Small changes of the measurements then do not cause routes to be recomputed.
+"""
 WEIGHT_HYSTERESIS = 0.1
-"""A weight changes to the next step only when it is this far beyond the midpoint."""
+"""A link's rounded routing weight changes only when the exact value is this far past the midpoint between two steps.
+
+This keeps the weight from oscillating.
+"""
 WEIGHT_KEPT_S = 0.25
 WEIGHT_MPS, WEIGHT_MIN = 10.0, 1e-6
-"""The plan weight of an exit without any delay, and the smallest plan weight, which keeps it above 0."""
+"""The range of the weights by which mail is divided among exits.
+
+An exit without any delay has `WEIGHT_MPS`. No exit has less than `WEIGHT_MIN`, because the weight is used as a divisor.
+"""
 HEADROOM_FULL = 1000
 ADVERTISE_RATIO = 1.3
-"""Change of the capacity that is worth an advertisement."""
+"""A link is advertised again when its estimated capacity has changed by about this factor."""
 PATIENCE_MAX = 64.0
 BURST_DELAY_S = 0.05
-"""A link with more delay than this gets no bursts. It may be getting a single message to test whether it is still slow.
+"""A link whose mean delay reaches this value is given one message for each routing decision, never a batch.
+
+It may have been chosen only to test whether it is still slow.
 """
 ATTEMPTS_MAX = 20.0
 """The upper bound of the expected attempts in a link's weight."""
@@ -78,23 +95,31 @@ class MeasuredLink:
     delay: Delay = field(default_factory=Delay)
     inflight: int = 0
     stranded: int = 0
-    """Transactions that were in flight when the link went down at `stranded_at`. They are counted separately: after a
-    final dot they wait minutes for a reply that may never come, and must not use up the window."""
+    """How many transactions were in flight when the link went down, and have not ended yet.
+
+    They do not occupy slots, because after the final dot they may wait minutes for a reply that never comes.
+    """
     stranded_at: float = -math.inf
     sent: float = 0.0
     sent_at: float = 0.0
     used_at: float = 0.0
     """When the link was last used or probed."""
     inflight_bytes: int = 0
-    """Mail data of the transactions in flight."""
+    """The total size of the messages that are being sent over the link."""
     progress_at: float = 0.0
     """When the last reply arrived, or the first transaction in flight began."""
     headroom_permille: int = HEADROOM_FULL
-    """The headroom that a peer advertises, which is the share of the window that may be used."""
+    """The room for more mail that the peer advertises, in thousandths.
+
+    Only this share of the link's slots may be used.
+    """
     stalled: bool = False
     """The transactions in flight get no replies."""
     patience: float = 1.0
-    """Factor on the time until the link counts as stalled; each successful probe doubles it."""
+    """A factor on the time that the link may go without a reply before it counts as stalled.
+
+    Each successful probe doubles it, since the hop is then slow rather than dead.
+    """
     probing: bool = False
     terms: Terms = NO_TERMS
     reserve: float = 0.0
@@ -102,20 +127,20 @@ class MeasuredLink:
     rate: SendingRate | None = None
     """The throttle of a host that accepts a limited number of messages a minute."""
     rate_set: int = 0
-    """Messages a minute as the operator set them; 0 = any number."""
+    """The operator's limit on the messages a minute for this host; 0 for no limit."""
     revealed: HostLimits | None = None
     """Limits that the host has shown by its replies."""
     window_set: int = 0
     """Transactions in flight that the operator allows."""
     shared_window: int = 0
-    """Transactions in flight that all relays together may have there; 0 = each has its own limit."""
+    """Most simultaneous transactions of all relays together at this host; 0 if each relay has its own limit."""
     planned: float = 0.0
     """The cached result of `plan_weight`, valid until `planned_until`."""
     planned_until: float = -math.inf
     weight_level: float = 1.0
     advertised_mps: float = 0.0
     began_at: float = -math.inf
-    """Results of attempts that began earlier are ignored: the name belonged to another server then."""
+    """When the hop's name began to stand for its current server. The results of earlier attempts are ignored."""
 
     @property
     def usable(self) -> bool:
@@ -134,9 +159,9 @@ class MeasuredLink:
 
     @property
     def awaits_probe(self) -> bool:
-        """Whether the link waits for a probe, because nothing has succeeded since it was down.
+        """Whether mail must wait until a probe has succeeded, because nothing has succeeded since the link was down.
 
-        MX hosts are not probed, so there a message is the trial.
+        This is never true for MX hosts, which are tested with a real message.
         """
         breaker = self.breaker
         return breaker.state is HALF_OPEN and breaker.on_first_trial and self.hop.kind is not HopKind.MX
@@ -154,13 +179,19 @@ class MeasuredLink:
         return breaker.state is UP and breaker.ramp >= 1 and self.rate is None and not in_trouble
 
     def burst(self, now: float) -> int:
-        """Return how many messages one choice of this link may cover. The link's stride compensates afterwards."""
+        """Return how many messages may be assigned to this link by a single routing decision.
+
+        That is all its free slots if the link is healthy and quick, otherwise 1. Load balancing makes up for a batch
+        afterwards.
+        """
         return max(1, self.free_slots(now)) if self.steady and self.delay.mean < BURST_DELAY_S else 1
 
     def free_slots(self, now: float, *, panic: bool = False, repeat: bool = False) -> int:
-        """Return how many more transactions may begin now. A probe may take the only slot of a trial.
+        """Return how many more transactions may begin on the link now.
 
-        `repeat` is for a message that the hop may already have, so that its headroom does not matter.
+        A link that is being retried has one slot, which a probe may occupy. `panic` lifts the throttling of a suspect
+        or flapping link. `repeat` is for a message that the peer may already have: it may be sent even if the peer
+        advertises no room.
         """
         breaker = self.breaker
         if self.rate is not None and self.rate.free(now) <= 0:
@@ -174,39 +205,48 @@ class MeasuredLink:
         return min(size, breaker.slots(size, now, panic=panic)) - self.inflight - trial
 
     def _shrunk(self) -> int:
-        """Return the window reduced to a peer's advertised headroom; 0 if it has none."""
+        """Return the allowed number of simultaneous transactions, scaled down by the room that the peer advertises.
+
+        The result is 0 if the peer has no room for more mail.
+        """
         return math.ceil(self.window.size * self.headroom_permille / HEADROOM_FULL)
 
     def effective_capacity(self, now: float) -> float:
-        """Return the messages a second to plan with: capacity x reliability x ramp, less the reserve."""
+        """Return how many messages a second the link can be relied on to deliver.
+
+        This is the estimated capacity, reduced for failed attempts, for the slow start after an outage, and by the
+        operator's reserve.
+        """
         return self.capacity.at(now) * self.reliability.value * self.breaker.ramp * (1 - self.reserve)
 
     def plan_weight(self, now: float) -> float:
-        """Return the value to which the link's share of a class is proportional. It is larger the quicker the link is.
+        """Return the link's weight for load balancing: exits get mail in proportion to their weights.
 
-        A host that is near its limit answers late, so its capacity need not be known. Every message needs this value,
-        so it is cached for `WEIGHT_KEPT_S`, or until a transaction ends or the idle link is used.
+        The quicker a link is, the larger its weight. A host that is near its limit answers late, so its capacity need
+        not be known. Every message needs the value, so it is cached for `WEIGHT_KEPT_S`, or until a transaction ends or
+        the idle link is used.
         """
         if now >= self.planned_until:
             unused_s = 0.0 if self.inflight else max(0.0, now - self.used_at)
-            ramp = min(1.0, self.breaker.ramp * (1 + unused_s))  # it grows by deliveries: there must be a first one
+            ramp = min(1.0, self.breaker.ramp * (1 + unused_s))  # only deliveries raise it, so allow a first one
             self.planned = self.delay.ease(unused_s) * ramp * (1 - self.reserve)
             self.planned = max(WEIGHT_MIN, self.planned * WEIGHT_MPS)
             self.planned_until = now + WEIGHT_KEPT_S
         return self.planned
 
     def stride(self, now: float) -> float:
-        """Return the recently sent messages divided by the plan weight, plus the cost.
+        """Return the link's load-balancing score.
 
-        The exit with the smallest stride is chosen next.
+        The exit with the lowest score gets the next message. The score is the number of recently sent messages divided
+        by `plan_weight`, plus the configured cost.
         """
         weight = self.planned if now < self.planned_until else self.plan_weight(now)
         return (self.sent * math.exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
 
     def offer(self, now: float) -> float:
-        """Return the link's stride if it may take a message now, otherwise infinity.
+        """Return the link's load-balancing score (lowest wins), or infinity if the link cannot take a message now.
 
-        This runs for every exit and message.
+        This runs for every exit and every message, so it must be quick.
         """
         breaker = self.breaker
         if self.rate is not None and self.rate.free(now) <= 0:
@@ -220,7 +260,10 @@ class MeasuredLink:
         return (self.sent * exp((self.sent_at - now) / SENT_DECAY_S) + 1) / weight + self.cost
 
     def weight(self, now: float) -> float:
-        """Return the link's weight for ranks: the expected attempts, rounded with hysteresis, plus the cost."""
+        """Return the link's length for shortest paths: the expected attempts per delivery, plus the configured cost.
+
+        The attempts are rounded with hysteresis, so that routes stay stable.
+        """
         chance = self.availability.at(now) * self.reliability.value
         attempts = min(ATTEMPTS_MAX, 1 / max(1 / ATTEMPTS_MAX, chance))
         if abs(attempts - self.weight_level) > WEIGHT_STEP / 2 + WEIGHT_HYSTERESIS:
@@ -327,7 +370,10 @@ class MeasuredLink:
         return reason
 
     def record_accepted(self, latencies_s: Sequence[float], size_bytes: int, now: float) -> None:
-        """Record several messages that a `steady` link has accepted, with `size_bytes` of mail data together."""
+        """Record that the hop accepted several messages, with `size_bytes` of mail data together.
+
+        Call this only while the link is `steady`: up, without trouble and without a rate limit.
+        """
         self._free(len(latencies_s), size_bytes)
         self.progress_at = self.used_at = now
         self.planned_until = -math.inf
@@ -370,7 +416,11 @@ class MeasuredLink:
         self._note_full(now)
 
     def _note_progress(self, outcome: AttemptOutcome, now: float) -> None:
-        """Record a reply. A successful probe gives stalled transactions more time, and a reply to mail resets that."""
+        """Update the detection of stalls after a reply from the hop.
+
+        A successful probe gives the waiting transactions more time before the link counts as stalled. A reply to a
+        message restores the normal time.
+        """
         if outcome.probe and self.stalled and outcome.kind is OutcomeKind.ACCEPTED:
             self.patience = min(PATIENCE_MAX, 2 * self.patience)
         elif self.patience > 1 and not outcome.probe and outcome.kind is not OutcomeKind.CANCELLED:
@@ -378,9 +428,9 @@ class MeasuredLink:
         self.progress_at, self.stalled = now, False
 
     def _note_full(self, now: float) -> None:
-        """Record whether all slots are taken.
+        """Tell the congestion window and the capacity estimator whether all slots of the link are taken.
 
-        That proves the capacity only if the window, not the breaker, is the limit.
+        A full link shows its true capacity only if it is up and its window has finished its initial growth.
         """
         full = self.inflight >= self.window.size
         if full:
@@ -433,7 +483,7 @@ class MeasuredLink:
     def advert_key(self, now: float) -> tuple[object, ...]:
         """Return a key that changes when an advertisement is due. Values are rounded, so small changes cause none."""
         if STATUS[self.breaker.state] is LinkStatus.DOWN:
-            return self.hop.id, LinkStatus.DOWN  # what is known of it fades, and nobody needs it
+            return self.hop.id, LinkStatus.DOWN  # changes in a dead link's measurements need no advertisement
         level = self.settings.advertise_level
         capacity = self.effective_capacity(now)
         if max(capacity, self.advertised_mps) > ADVERTISE_RATIO * min(capacity, self.advertised_mps):

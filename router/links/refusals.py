@@ -28,16 +28,24 @@ CONTRASTS_MIN = 2
 ALIKE_MIN = 5
 """A hop also counts as refusing a class when it has permanently refused this many different messages in a row."""
 TRIAL_FIRST_S, TRIAL_MAX_S = 1.0, 40.0
-"""Pauses between two trials of a refused class. The longest is below a minute, so that a hop is used again within a
-minute after it accepts mail."""
+"""The first and the longest pause before a hop that refuses a class of mail is tested with one such message.
+
+The longest is below a minute, so that the hop is used again within a minute after it stops refusing.
+"""
 UNTRIED_S = 20.0
-"""If no mail came for a trial within this time after it was due, the hop is used again."""
+"""A hop that refused a class is put back into use if its test is overdue by this time for lack of a message to send."""
 TRIAL_LOST_S = 60.0
-"""A trial that has not ended after this time is forgotten."""
+"""If a message that was sent to test a refusing hop has no result after this time, another test may begin."""
 FORGOTTEN_S = 600.0
-"""Evidence older than this is discarded; the next refusal begins new evidence."""
+"""Too few refusals to stop using a hop are forgotten when this time passes without another one.
+
+This is also the longest time for which a refused sender is kept away from a hop.
+"""
 REMEMBERED_MAX = 64
-"""Messages, senders and domains kept for one class; more would not change the verdict."""
+"""Most refused messages, senders and domains that are remembered for one hop and class.
+
+More are not needed to tell what the hop refuses.
+"""
 SENDERS_MAX = 1000
 """Most senders that are kept away from hops, in total. The oldest are forgotten first."""
 DISCERNING_S, DISCERNING_MAX = 10.0, 3
@@ -59,20 +67,20 @@ class Evidence:
     for_good: set[str] = field(default_factory=set)
     """The messages that the hop refused permanently."""
     elsewhere: set[str] = field(default_factory=set)
-    """Messages that another exit took."""
+    """The ids of the messages that this hop refused and another exit then accepted."""
     closed_at: float | None = None
-    """Since when the hop gets no mail of the class."""
+    """When routing stopped sending the class's mail to the hop because of its refusals; None if it has not."""
     retry_at: float = 0.0
     pause_s: float = 0.0
     trial: str = ""
-    """The message of the current trial."""
+    """The id of the message that is being sent to test whether the hop accepts the class again, or an empty string."""
     trial_at: float = 0.0
 
     def is_unlike(self, mail: MailFacts) -> bool:
-        """Return True if a message shares neither sender nor recipient domain with any refused one.
+        """Return True if the hop may accept `mail`, because no refused message has the same sender or recipient domain.
 
-        Return False once `ALIKE_MIN` different senders and sets of domains were refused, because these are then not the
-        cause.
+        Once the hop has refused mail of `ALIKE_MIN` different senders and sets of domains, the result is always False:
+        the hop evidently refuses regardless of them.
         """
         refused = self.messages.values()
         if min(len({item.sender for item in refused}), len({item.domains for item in refused})) >= ALIKE_MIN:
@@ -84,7 +92,7 @@ class Evidence:
         return any(_differ(mail, self.messages[name]) for name in self.for_good)
 
     def rest(self, now: float) -> None:
-        """Double the pause before the next trial, because the class was refused again."""
+        """Double the pause before the hop is tested with this class again, because it has refused another message."""
         self.pause_s = min(TRIAL_MAX_S, max(TRIAL_FIRST_S, 2 * self.pause_s))
         self.retry_at, self.trial = now + self.pause_s, ""
 
@@ -172,7 +180,10 @@ class Refusals:
             del self._senders[key]
 
     def on_timer(self, now: float) -> list[RefusalChange]:
-        """Reopen the refusing hops for which no trial message came. If they still refuse, new evidence will show it."""
+        """Put refusing hops back into use if no message has come to test them with.
+
+        If they still refuse mail, that will be detected anew.
+        """
         changes = []
         for (hop, class_id), found in list(self._evidence.items()):
             if found.closed_at is not None and now >= found.retry_at + UNTRIED_S and not found.trial:
@@ -190,7 +201,10 @@ class Refusals:
         return [RefusalChange(hop, class_id, found.reply, refusing=True)]
 
     def _keep_away(self, hop: Hop, found: Evidence, taken: str, now: float) -> None:
-        """Keep repeatedly refused senders away from a hop, now that it accepts mail of the sender `taken`."""
+        """Stop sending a hop the mail of the senders that it has refused repeatedly, according to `found`.
+
+        The hop has just accepted mail of the sender `taken`, which shows that it refuses only certain senders.
+        """
         senders = [mail.sender for mail in found.messages.values()]
         for sender in set(senders):
             if sender != taken and senders.count(sender) >= REPEATED_MIN:
@@ -225,16 +239,19 @@ class Refusals:
                 yield hop
 
     def begin_trial(self, hop: Hop, class_id: str, message: str, now: float) -> None:
-        """Record that a message is being sent as a trial, if the hop refuses its class."""
+        """Record that a message is being sent to test whether a hop still refuses its class.
+
+        Nothing is recorded if the hop is not known to refuse the class.
+        """
         found = self._evidence.get((hop, class_id))
         if found is not None and found.closed_at is not None:
             found.trial, found.trial_at = message, now
 
     def standing(self, hop: Hop, class_id: str, mail: MailFacts, since: float, now: float) -> Standing:
-        """Report how a hop has treated other mail since it refused this message at the time `since`.
+        """Return whether a hop has accepted or refused other mail since it refused `mail` at the time `since`.
 
-        Only messages without a common sender or recipient domain count: a sender may write twice to the same mailbox
-        that does not exist.
+        Only messages with another sender and other recipient domains count, because one sender may write twice to a
+        mailbox that does not exist.
         """
         found, taken_at = self._evidence.get((hop, class_id)), self._taken_at.get((hop, class_id), -math.inf)
         refused = len(found.for_good - {mail.message}) if found is not None else 0

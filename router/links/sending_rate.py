@@ -39,7 +39,7 @@ class SendingRate:
         self.extra = 0
         """Further messages a minute that this relay may send to test for a higher limit."""
         self.turn = 0
-        """This relay's position among the relays that use the host."""
+        """This relay's position among the relays that use the host. It staggers their tests for a higher limit."""
         self._under_way = 0
         self._ended = deque(placed)
 
@@ -72,5 +72,8 @@ class SendingRate:
         return self.part + self.extra - self.used(now)
 
     def free_at(self) -> float:
-        """Return when the next message may begin, assuming that none may now."""
+        """Return the time at which the rate limit allows the next message.
+
+        Call this only while the limit is used up.
+        """
         return self._ended[0] + MINUTE_S if self._ended else math.inf

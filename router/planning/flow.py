@@ -30,7 +30,10 @@ class Bound:
 
     flow_mmps: int
     cut: tuple[tuple[str, str], ...]
-    """(node id, hop id of an exit or node id of a peer) of the edges of a minimum cut."""
+    """The links that form the bottleneck (a minimum cut).
+
+    Each is the sending relay's node id, paired with an exit's hop id or a peer's node id.
+    """
 
 
 def compute_bound(arcs: Sequence[Arc], source: str, *, no_transit: frozenset[str] = frozenset()) -> Bound:

@@ -26,15 +26,18 @@ import networkx as nx
 from router.planning.plan_input import SINK, TRIFLE_MPS, UNLIMITED, Commodity, PlanInput, PlanLink
 
 SWEEPS_MAX = 20
-"""Most sweeps. In each sweep, every class searches for new paths."""
+"""Most iterations (sweeps) of the solver. In each one, the mail of every class is moved towards cheaper paths."""
 SETTLED = 0.003
-"""A sweep that moves less than this share of the mail is the last one."""
+"""The solver stops after an iteration that moves less than this share of the mail to other paths."""
 ROUNDS = 1
 """How often mail is moved between the known paths after each search, which is cheaper than another search."""
 KNEE = 0.95
 """Above this share of a link's capacity, its cost follows a parabola, so that it stays finite under overload."""
 DUST_MPS = 0.0001
-"""Paths with less flow are dropped while the plan is made. With a larger value paths would come and go forever."""
+"""The solver drops paths that carry fewer messages a second than this.
+
+With a larger value, it would drop and find the same paths forever.
+"""
 
 Path = tuple[int, ...]
 """A path, as the indexes of its links in `PlanInput.links`."""
@@ -42,7 +45,10 @@ Path = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class JointPlan:
-    """Flows by class: (tail, head) -> messages per second, without the links into `SINK`."""
+    """The cluster's traffic plan: how many messages a second of each class should go over each link.
+
+    A link is identified by the pair (sending vertex, receiving vertex).
+    """
 
     problem: PlanInput
     flows: Mapping[str, Mapping[tuple[str, str], float]]
@@ -58,7 +64,10 @@ class JointPlan:
 
 
 def solve(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> Generator[None, None, JointPlan]:
-    """Compute the plan, pausing after each class. The plan is the generator's return value."""
+    """Compute the cluster's traffic plan: the flow of each class on each link that gives the least total delay.
+
+    This generator yields after each class, so that the caller can do other work, and returns the plan at its end.
+    """
     backward: nx.DiGraph[str] = nx.DiGraph()
     backward.add_node(SINK)
     backward.add_edges_from((link.head, link.tail, {"number": number}) for number, link in enumerate(problem.links))
@@ -80,7 +89,7 @@ def solve(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> Generator[None, None,
 
 
 def complete(problem: PlanInput, sweeps: int = SWEEPS_MAX) -> JointPlan:
-    """Compute the plan without pauses."""
+    """Compute the cluster's traffic plan in one call, by running the generator `solve` to its end."""
     steps = solve(problem, sweeps)
     while True:
         try:
@@ -97,7 +106,7 @@ class _Flow:
         self.class_id = commodity.class_id
         self._links, self._demand = problem.links, commodity.demand
         self._paths: dict[str, dict[Path, float]] = {vertex: {} for vertex, _ in commodity.demand}
-        """Relay where the mail enters -> path -> messages per second."""
+        """The messages a second on each path, grouped by the relay at which the mail enters the cluster."""
         self._backward = backward
         """The links of all classes with their direction reversed. Each edge has the `number` of its link."""
         self._usable = {number for number in commodity.links if problem.links[number].capacity_mps > 0}

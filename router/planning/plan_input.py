@@ -16,33 +16,45 @@ from router.decision import HopKind
 from router.planning.topology import Arc
 
 HOP_S = 0.05
-"""Delay of a link with rank weight 1 and no load: a transaction and a durable write."""
+"""The delay that the traffic plan assumes for a reliable, idle link: one transaction and one durable write."""
 CAPACITY_RATIO, DEMAND_RATIO = 1.1, 1.2
-"""Capacities and demands are rounded to powers of these ratios."""
-HEADROOM = 1.05
-"""The plan is made for a little more than what arrives."""
-DRAIN_S = 10.0
-"""The plan empties a backlog within this time, at no more than the arriving rate plus `DRAIN_MPS`."""
-DRAIN_MPS, DRAIN_FREE, DRAIN_FREE_S = 5.0, 20, 2.0
-"""Only mail beyond `DRAIN_FREE` messages plus the arrivals of `DRAIN_FREE_S` seconds counts as a backlog.
+"""Capacities are rounded to powers of `CAPACITY_RATIO`, and demands to powers of `DEMAND_RATIO`.
 
-The plan empties a backlog at no more than the arrival rate plus `DRAIN_MPS`.
+Small fluctuations then do not cause a new traffic plan.
+"""
+HEADROOM = 1.05
+"""The traffic plan is computed for the measured arrival rate multiplied by this factor, as a safety margin."""
+DRAIN_S = 10.0
+"""The traffic plan provides for delivering a relay's backlog within this many seconds, in addition to new mail."""
+DRAIN_MPS, DRAIN_FREE, DRAIN_FREE_S = 5.0, 20, 2.0
+"""Bounds on the extra flow that the traffic plan provides for a relay's backlog.
+
+The first `DRAIN_FREE` queued messages and the arrivals of `DRAIN_FREE_S` seconds are normal, and need no extra flow.
+The extra flow is at most the arrival rate plus `DRAIN_MPS` messages a second.
 """
 DEMAND_MIN_MPS = 0.5
-"""Smaller demands are left out of the plan: the forwarding rule alone serves them, and a quiet cluster computes
-nothing."""
+"""Demands of fewer messages a second than this are left out of the traffic plan, so a quiet cluster computes no plan.
+
+Such mail is routed by backlogs and distances alone.
+"""
 TRIFLE_MPS = 0.01
-"""Smaller flows are left out."""
+"""Flows of fewer messages a second than this are left out of the traffic plan."""
 UNLIMITED = math.inf
 SINK = "*"
 """An artificial vertex to which all exits lead."""
 WORK_MAX = 100_000
-"""The limit on the links of all planned classes together. Beyond it, only the classes with most demand are planned."""
+"""Bounds the work for one traffic plan, measured as the number of usable links summed over all planned classes.
+
+If the sum would be larger, only the classes with the most mail are planned.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PlanLink:
-    """A link of the problem. Vertices are node ids, hop ids of exits, and `SINK`."""
+    """A link with its capacity and delay, as input for the traffic plan.
+
+    Its ends are node ids, hop ids of exits, or the artificial vertex `SINK`, to which all exits lead.
+    """
 
     tail: str
     head: str
@@ -52,18 +64,18 @@ class PlanLink:
 
 @dataclass(frozen=True, slots=True)
 class Commodity:
-    """The mail of one class."""
+    """A destination class as input for the traffic plan: where its mail enters, and which links it may use."""
 
     class_id: str
     links: tuple[int, ...]
     """The indexes of the links that the class may use, ascending."""
     demand: tuple[tuple[str, float], ...]
-    """(node id, messages per second), ascending."""
+    """How much mail of the class enters at each relay, as sorted pairs of node id and messages a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlanInput:
-    """The input of a plan."""
+    """The input from which the cluster's traffic plan is computed: the links, and the demand of each class."""
 
     links: tuple[PlanLink, ...] = ()
     commodities: tuple[Commodity, ...] = ()
@@ -102,7 +114,7 @@ def build_problem(classes: Mapping[str, Sequence[Arc]], nodes: Iterable[NodeReco
 
 
 def has_demand(nodes: Iterable[NodeRecord]) -> bool:
-    """Return True if any node has enough demand for a plan."""
+    """Return True if any node has enough mail to make it worth computing a traffic plan for the cluster."""
     return any(_wanted(load) >= DEMAND_MIN_MPS for node in nodes for load in node.load.classes)
 
 

@@ -17,14 +17,17 @@ from router.planning.topology import Arc, Topology
 from router.policy import DIRECT_PREFIX, DestinationClass
 
 PLAN_S = 1.0
-"""The shortest time between two plans."""
+"""The shortest time between two computations of the cluster's traffic plan."""
 RELAYS_MAX = 200
 FADE = 0.8
 """Factor on the counts of sent mail for each second that passes, so that older mail counts less."""
 FADES_MAX = 30
 SOLVED_MAX = 64
 CHURN_MIN = 0.1
-"""A share that changes by this much between two plans is counted in `Planning.churn`."""
+"""If a hop's share of a class differs by at least this much between two traffic plans, it is counted as a change.
+
+The count is `Planning.churn`.
+"""
 
 
 @dataclass(slots=True)
@@ -32,7 +35,10 @@ class ClassPlan:
     """The planned shares of one class at this relay: a part for its exits, the rest for peers."""
 
     exits: float
-    """The share of all exits together. Among them, speed and health decide (`MeasuredLink.stride`)."""
+    """The part of the class's mail that this relay should send to its own exits, all taken together.
+
+    It is divided among them by their speed and health.
+    """
     peers: dict[str, float]
     """The share of each peer, by node id."""
     sent_exits: float = 0.0
@@ -53,31 +59,36 @@ class ClassPlan:
             self.sent[peer] = self.sent.get(peer, 0.0) + count
 
     def stride_of_exits(self) -> float:
-        """Return the exits' sent messages divided by their share, or infinity without a share.
+        """Return the messages recently sent to this relay's exits, divided by their planned share.
 
-        The smallest goes next.
+        The next message goes to the exits or to the peer with the lowest such value. It is infinity if the exits have
+        no share.
         """
         return (self.sent_exits + 1) / self.exits if self.exits else float("inf")
 
     def stride_of(self, peer: str) -> float:
-        """Return a peer's sent messages divided by its share, or infinity without a share. The smallest goes next."""
+        """Return the messages recently sent to a peer, divided by its planned share.
+
+        The next message goes to the peer or to the exits with the lowest such value. It is infinity if the peer has no
+        share.
+        """
         share = self.peers.get(peer)
         return (self.sent.get(peer, 0.0) + 1) / share if share else float("inf")
 
 
 class Planning:
-    """The current plan of one node."""
+    """Holds a node's copy of the cluster's traffic plan, and recomputes it in small steps when links or load change."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self.relays_max = RELAYS_MAX
-        """Larger clusters have no plan. 0 turns planning off."""
+        """No traffic plan is computed for a cluster with more relays than this. 0 turns planning off."""
         self.plan: JointPlan | None = None
         self.made_at = float("-inf")
         self.made = 0
         """The number of plans since the start."""
         self.churn = 0
-        """Shares of this node that changed by a tenth or more from one plan to the next."""
+        """How often a hop's share of this node's mail has changed by 0.1 or more from one traffic plan to the next."""
         self.solved: dict[PlanInput, JointPlan] | None = None
         """Plans by their input, shared by the relays of a simulation, so that each is computed once."""
         self._classes: dict[str, ClassPlan] = {}
@@ -90,7 +101,10 @@ class Planning:
         return self._classes.get(class_id)
 
     def begin(self, topology: Topology, classes: Mapping[str, DestinationClass], now: float) -> bool:
-        """Start a new plan if one is due. Return True if a plan is in progress, so that `step` must be called."""
+        """Start computing a new traffic plan if one is due.
+
+        Return True if a computation is in progress; the caller must then call `step` until it is finished.
+        """
         if self._steps is not None:
             return True
         snapshot = topology.snapshot

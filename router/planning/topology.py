@@ -39,14 +39,17 @@ ANY_DOMAIN = "mx:*"
 ASSUMED_DIRECT_LINK = LinkState(ANY_DOMAIN, LinkStatus.UNKNOWN, 1000, 1000, capacity_mmps=10_000, latency_us=0)
 """What is assumed of a relay's link to a domain's MX hosts until the relay advertises measurements."""
 CLOSED = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN, LinkStatus.DRAINING})
-"""States of links that carry no mail now. A link on trial opens within a second if it works."""
+"""The advertised states in which a link carries no mail.
+
+They include links that are being retried, since those are advertised as up within a second if they work.
+"""
 RANKINGS_MAX = 64
 """Most results of `compute_ranks` that are kept. All are dropped when there are more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arc:
-    """An open link as a value, for computations that must not see the graph change under them."""
+    """An immutable description of a usable link, for computations that must not be affected by updates of the graph."""
 
     origin: str
     """Node id of the sending relay."""
@@ -66,7 +69,10 @@ class Arc:
 
 
 class Topology:
-    """The graph of a link-state database, and the ranks and policy views that are computed from it."""
+    """The cluster as a graph of relays and exits, built from the link-state database.
+
+    It computes each relay's rank (distance from an exit), and which links a route's policy allows.
+    """
 
     def __init__(self, snapshot: Snapshot | None = None) -> None:
         self.graph: nx.DiGraph[str] = nx.DiGraph()
@@ -76,16 +82,20 @@ class Topology:
         self.routes_digest = ""
         """Digest of this node's routes. A relay with an equal digest enforces the same `tls_min` towards MX hosts."""
         self._rankings: dict[tuple[object, ...], dict[str, float]] = {}
-        """Classes that leave from the same relays share their ranks, as thousands of directly served domains do."""
+        """A cache of the relays' distances from the exits.
+
+        Classes whose mail leaves from the same relays share an entry, which matters when thousands of domains get
+        direct delivery.
+        """
         if snapshot is not None:
             self.update(snapshot)
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def update(self, snapshot: Snapshot) -> set[str]:
-        """Apply the differences from the previous database, and return the relays whose changes may move a rank.
+        """Update the graph from a new link-state database. Return the relays whose changes may affect paths.
 
-        Membership, policy, the state of a link and its weight can move a rank. Load, latency and capacity cannot.
+        Changes of membership, policy, and a link's state or weight can affect them. Load, latency and capacity cannot.
         """
         before: dict[str, NodeRecord] = {node.node_id: node for node in self.snapshot.nodes}
         self.snapshot = snapshot
@@ -112,9 +122,9 @@ class Topology:
         return changed
 
     def _set_links(self, relay: str, links: Iterable[LinkState], touched: set[str]) -> bool:
-        """Replace the edges that leave a relay, and return True if that may move a rank.
+        """Replace the edges that leave a relay, and return True if that may change any distance from an exit.
 
-        The vertices that need `_tidy` afterwards are added to `touched`.
+        The vertices whose edges changed are added to `touched`, so that the caller can clean them up.
         """
         graph, changed = self.graph, False
         old_links: dict[str, LinkState] = {head: edge["link"] for head, edge in graph.succ[relay].items()}
@@ -202,7 +212,10 @@ class Topology:
         return view
 
     def arcs_of(self, wanted: DestinationClass, closed: Collection[str] = ()) -> list[Arc]:
-        """Return the links in the `view` of a class, sorted."""
+        """Return the links that may carry mail of the class `wanted` now, sorted.
+
+        Links into the relays in `closed` are left out.
+        """
         peers = [edge["arc"] for _, head, edge in self.view(wanted, closed).edges(data=True) if not is_exit(head)]
         return sorted([*peers, *self.exits_of(wanted)], key=by_ends)
 
@@ -269,7 +282,8 @@ class Topology:
 def compute_own_rank(own: Iterable[Arc], ranks: Mapping[str, float]) -> float | None:
     """Return a relay's distance from the nearest exit, or None if it reaches none.
 
-    `own` are the relay's links. `ranks` are those of the relays that take its mail, computed without it.
+    `own` are the relay's links. `ranks` has the distances of the relays that accept its mail, by node id, over paths
+    that do not lead back through this relay.
     """
     distances = [
         arc.weight if arc.hop.kind is not HopKind.PEER else arc.weight + ranks[arc.hop.name]
@@ -296,7 +310,7 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
 
 
 def without_backups(arcs: Sequence[Arc]) -> Sequence[Arc]:
-    """Leave out the links to backups, unless there is no other exit."""
+    """Return `arcs` without the links to backup exits, or all of them if there is no regular exit."""
     regular = [arc for arc in arcs if arc.weight < BACKUP_COST]
     return regular if any(arc.hop.kind is not HopKind.PEER for arc in regular) else arcs
 
@@ -322,7 +336,7 @@ def refuses_transit(info: NodeInfo) -> bool:
 
 
 def weight_of(link: LinkState) -> float:
-    """Compute `MeasuredLink.weight` from the bounded integers of an advertisement."""
+    """Return the length of an advertised link for shortest paths: the expected attempts per delivery, plus its cost."""
     attempts = min(ATTEMPTS_MAX, 1e6 / max(1, link.availability_permille * link.reliability_permille))
     return max(1.0, round(attempts / WEIGHT_STEP) * WEIGHT_STEP) + link.cost
 
