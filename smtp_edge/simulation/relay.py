@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TypeVar
 
-from gossip.linkstate import LinkState
+from gossip.linkstate import LinkState, NodeId
 from router.decision import Hop, HopKind, HopState, Pin
 from router.engine import RoutingEngine
 from smtp_edge.client.attempt import DeliveryJob
@@ -58,6 +58,7 @@ class SimulatedRelay:
         self.configuration, self._environment, self._rng = configuration, environment, rng
         self.disk = Disk(root)
         self.wall_offset_s = 0.0
+        self.firewalled: set[NodeId] = set()
         self.draining = False
         self.drained: set[str] = set()
         """The hosts that an operator took out of service. Like `draining` and `pins`, this survives a kill."""
@@ -338,6 +339,7 @@ class SimulatedRelay:
         return self.has_keeper and all(
             isinstance(keeper, SimulatedRelay)
             and keeper.alive
+            and keeper.node_id not in self.firewalled
             and keeper._is_well()
             and not (network.blocked(here, keeper.node_id) or network.blocked(keeper.node_id, here))
             for keeper in keepers

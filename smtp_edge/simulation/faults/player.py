@@ -132,6 +132,8 @@ class FaultPlayer:
                     self._audit.record_fault()
             case FaultKind.CUT | FaultKind.ONE_WAY_CUT | FaultKind.ISOLATE:
                 await self._cut(fault)
+            case FaultKind.FIREWALL:
+                await self._block_connections(relay, self._relays[fault.other], fault.for_s)
             case FaultKind.LOST_REPLIES:
                 await self._lose_replies(relay, fault.for_s)
             case FaultKind.CLOCK_STEP:
@@ -218,6 +220,16 @@ class FaultPlayer:
         await asyncio.sleep(fault.for_s)
         for pair in pairs:
             self._injector.mend(*pair)
+
+    async def _block_connections(self, here: SimulatedRelay, there: SimulatedRelay, for_s: float) -> None:
+        def lift() -> None:
+            here.firewalled.discard(there.node_id)
+            self._injector.unblock(here.name, there.name)
+
+        with self._hold(("firewall", here.name, there.name), lift):
+            here.firewalled.add(there.node_id)
+            self._injector.block(here.name, there.name)
+            await asyncio.sleep(for_s)
 
     async def _lose_replies(self, relay: SimulatedRelay, for_s: float) -> None:
         until = self._now() + for_s

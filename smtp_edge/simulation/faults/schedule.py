@@ -48,10 +48,13 @@ class FaultKind(enum.StrEnum):
     REMOVE = "remove"
     MOVE = "move"
     EXPORT = "export"
+    FIREWALL = "firewall"
 
 
-BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.MOVE})
+BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.FIREWALL, FaultKind.MOVE})
 """Kinds that need two relays."""
+USUAL = tuple(kind for kind in FaultKind if kind is not FaultKind.FIREWALL)
+"""The kinds that a seed chooses from. A firewall matters only beside repeated deaths, so it has to be named."""
 OFTEN = (
     (FaultKind.KILL, 0.6),
     (FaultKind.POWER_CUT, 0.25),
@@ -108,7 +111,7 @@ def draw_faults(
     kinds: Sequence[FaultKind] = (),
 ) -> list[Fault]:
     """Return `count` faults that begin within `span`, in order. Without `kinds`, a random subset of all is used."""
-    possible = [kind for kind in kinds or FaultKind if len(relays) > 1 or kind not in BETWEEN_RELAYS]
+    possible = [kind for kind in kinds or USUAL if len(relays) > 1 or kind not in BETWEEN_RELAYS]
     possible = [kind for kind in possible if hosts or kind is not FaultKind.HOST_DOWN]
     if not possible:
         raise MeshError(f"{', '.join(kinds)}: this mesh has too few relays or hosts for such faults")

@@ -31,6 +31,8 @@ class Host(Protocol):
 
     node_id: NodeId
     name: str
+    firewalled: set[NodeId]
+    """The relays to which this one cannot open a connection."""
 
     @property
     def silent(self) -> bool:
@@ -165,7 +167,8 @@ class SimulatedConnection:
                 self.server[0].on_end[self._end_server] = None
                 self.server[0].call_soon(self.reply, answered.set)
 
-        self.send(accept)
+        if self.there.node_id not in self._here.firewalled:
+            self.send(accept)
         await answered.wait()
         if self.server is None:
             raise ConnectionRefusedError("connection refused")

@@ -22,6 +22,9 @@ MAILBOXES, WEIGHTS = ("user", "late", "gone"), (62, 35, 3)
 INLINE_BYTES_MAX = 4000
 STORAGES = ((1, "majority"), (2, "majority"), (2, "alone"))
 """`copies` and `copies_takeover`. Two relays have no majority, so they mostly take over alone."""
+THEMES, LOST_DISKS, ONE_WAY = 8, 3, 7
+"""Two of every eight seeds have a theme, because a free choice of faults seldom takes a relay through two takeovers."""
+KINDS = {LOST_DISKS: ("kill", "kill", "empty_disk"), ONE_WAY: ("kill", "firewall")}
 
 
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
@@ -29,6 +32,8 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     rng = random.Random(f"mesh {seed}")
     names = "abcde"[: rng.choice((2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5))]
     copies, takeover = rng.choices(STORAGES, (2, 1, 5) if len(names) == 2 else (3, 5, 2))[0]
+    if seed % THEMES in KINDS:
+        names, copies, takeover = names[: 2 if seed % THEMES == ONE_WAY else 3], 2, "alone"
     queue = QueueSettings(
         copies=copies,
         copies_takeover=takeover,
@@ -59,11 +64,15 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         mailboxes = rng.choices(MAILBOXES, WEIGHTS, k=rng.choice((1, 1, 2, 3)))
         to = [f"{box}{number}@{rng.choice(('rare', 'common'))}.test" for number, box in enumerate(mailboxes)]
         size_bytes = 2 * INLINE_BYTES_MAX if rng.random() < 0.05 else 0
-        mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=rng.uniform(0, DURATION_S) * rng.choice((1, 0.1)))
+        at = rng.uniform(0, DURATION_S) * rng.choice((1, 0.1))
+        if seed % THEMES == LOST_DISKS:  # the first faults meet empty queues
+            at = rng.uniform(0.5, 0.9) * DURATION_S
+        mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=at)
     return mesh
 
 
 def plan_experiment(seed: int, *, logs: bool = False) -> Experiment:
     """Return the experiment of a seed."""
     count = random.Random(f"count {seed}").randint(FAULTS_MIN, FAULTS_MAX)
-    return Experiment(partial(build_mesh, seed, logs=logs), count, DURATION_S)
+    kinds = KINDS.get(seed % THEMES, ())
+    return Experiment(partial(build_mesh, seed, logs=logs), FAULTS_MIN if kinds else count, DURATION_S, kinds)
