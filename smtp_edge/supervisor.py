@@ -162,9 +162,8 @@ class Supervisor:
         processes = {item.process.pid: item for item in self._workers if item.process is not None}
         for process, lines in reports.read():
             item = processes.get(process)
-            if item is not None and not all(
-                line.startswith("STATUS=") for line in lines
-            ):  # otherwise it is still starting
+            # A worker that reports only its status is still starting.
+            if item is not None and not all(line.startswith("STATUS=") for line in lines):
                 item.heard_at = self._clock()
                 item.ready |= "READY=1" in lines
 

@@ -42,8 +42,9 @@ class Takeovers(OwnershipObserver):
         parts.dispatcher.note_unclaimed()
 
     def shared(self, relay: str) -> None:
-        """Find out whether messages sent to the dead `relay` without an answer had arrived, now that others have its
-        mail.
+        """Find out whether messages that were sent to the dead `relay` without an answer had arrived there.
+
+        This is called when other relays have taken over all its mail.
         """
         for node in self._parts.gossip.snapshot().nodes:
             if node.info.name == relay:

@@ -18,11 +18,11 @@ from smtp_edge.simulation.topology import MeshError, check_number
 DOMAIN = "example.org"
 """The domain of recipients, unless a load names another one."""
 RATE_STEP_S = 0.1
-"""How often a rate that changes is read."""
+"""The interval at which a submission rate that is given as a function of time is evaluated."""
 RATE_MAX_MPS = 1_000_000.0
 
 Rate = float | Callable[[float], float]
-"""Messages a second; one that changes is a function of the mesh's time."""
+"""A submission rate in messages a second: a constant, or a function of the simulated time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class ClientLoad:
     until: float
     size_bytes: int
     even: bool
-    """Evenly spaced; otherwise a Poisson stream."""
+    """True if messages are submitted at equal intervals, False if at random times (a Poisson process)."""
 
     def __post_init__(self) -> None:
         if not callable(self.rate_mps):
@@ -87,7 +87,7 @@ class LoadGenerator:
 
     async def _wait_for_next(self) -> None:
         due = 1.0 if self._load.even else self._rng.expovariate(1.0)
-        """How many messages the rate has to add up to before the next one is submitted."""
+        """The next message is submitted when the integral of the rate over time has reached this value."""
         if not callable(self._load.rate_mps):
             await asyncio.sleep(due / self._load.rate_mps)
             return

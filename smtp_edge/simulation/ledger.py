@@ -28,7 +28,7 @@ class Ledger:
     destroyed: set[str] = field(default_factory=set)
     """Messages that were on a disk when it was destroyed."""
     removed: set[str] = field(default_factory=set)
-    """Messages that the operator of a random fault has ordered to be removed."""
+    """The messages that a simulated operator has ordered to be removed, as one of the random faults."""
     unanswered: Counter[str] = field(default_factory=Counter)
     """How many replies of smart hosts to each message were lost. Each loss makes a relay send the message again."""
     delays_s: list[float] = field(default_factory=list)
@@ -36,7 +36,7 @@ class Ledger:
     transfers: int = 0
     """The number of transfers between relays."""
     revisits: int = 0
-    """How often a message came to a relay again, other than by a step back."""
+    """How often a message came to a relay that it had visited before, except by being sent back from a dead end."""
     steps_back: int = 0
     """How often a message went back from a dead end to the relay that had sent it there."""
     repeats: int = 0

@@ -36,9 +36,15 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 LOST = "unreachable"
 CLOSED = frozenset({"down", "half-open", "draining"})
 LATENCY_DEFAULT_S, LATENCY_MIN_S, LATENCY_MAX_S = 0.002, 0.0002, 0.02
-"""Latencies of one direction. A measured one includes the wait at a busy host, which is simulated, so it is bounded."""
+"""The one-way latency of a simulated link that has no measurement, and the bounds for one that has.
+
+The upper bound is needed because a measurement includes the wait at a busy host, which the simulation adds itself.
+"""
 LOSS_MIN, SAMPLES_MIN = 0.02, 20
-"""A link with fewer losses or samples counts as reliable: the reliability of a young link is mostly its prior."""
+"""A link is simulated without loss if its loss rate is below `LOSS_MIN`, or it has fewer samples than `SAMPLES_MIN`.
+
+With few samples, the estimate mostly reflects its initial value.
+"""
 CAPACITY_MIN_MPS = 0.1
 RATE_MIN_MPS = 0.01
 DURATION_S = 60.0
@@ -51,7 +57,7 @@ class LiveError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class LiveMesh:
-    """A mesh, and what is down in it from the beginning."""
+    """The description of a running cluster as a mesh to simulate, including the parts that are down at the start."""
 
     mesh: MeshFile
     events: tuple[EventSection, ...]

@@ -119,7 +119,7 @@ class Mesh:
         self._leaving: dict[tuple[str, str], float] = {}
         """For each relay that still uses a failed next hop, the time of the failure."""
         self._bound: tuple[frozenset[str], float] | None = None
-        """The running relays and the bound computed for them. None after an event."""
+        """A cache for `bound_mps`: the set of running relays, and the result for them. Each event resets it to None."""
         self.relays: dict[str, SimulatedRelay] = {}
         self.ledger = Ledger()
         self.rerouted: list[RerouteTime] = []
@@ -378,7 +378,10 @@ class Mesh:
         self._at(at, lambda: self._faults.degrade(name, to, speed, error_rate), text, fails=speed < 1 or error_rate > 0)
 
     def answer(self, host: str, *replies: HostReply, at: float | None = None) -> None:
-        """Replace the negative replies of a host. Without any, the host accepts all mail."""
+        """Set the rules by which a smart host refuses mail, replacing its earlier ones.
+
+        With none, it accepts all mail.
+        """
         if host not in self._topology.hosts:
             raise MeshError(f"{host!r} is no host: only hosts have replies")
         text = f"{host} answers {', '.join(f'{item.reply} at {item.at}' for item in replies) or 'all mail with 250'}"
@@ -402,7 +405,7 @@ class Mesh:
         self._at(at, lambda: self._faults.block(here, there), f"block {here} -> {there}", fails=True)
 
     def unblock(self, here: str, there: str, *, at: float | None = None) -> None:
-        """End a `block`."""
+        """Let mail pass again from the relay `here` to the next hop `there`, after `block`."""
         self._topology.check_link(here, there)
         self._at(at, lambda: self._faults.unblock(here, there), f"unblock {here} -> {there}")
 
@@ -417,7 +420,7 @@ class Mesh:
         self._at(at, lambda: self._drain(known, True), f"drain {name}")
 
     def undrain(self, name: str, *, at: float | None = None) -> None:
-        """End a `drain`."""
+        """Return a drained relay or host to service."""
         known = self._topology.check_name(name)
         self._at(at, lambda: self._drain(known, False), f"undrain {name}")
 
@@ -565,9 +568,9 @@ class Mesh:
 
     @property
     def doubled_inside(self) -> int:
-        """The part of `doubled` that no lost reply of a smart host explains.
+        """The number of duplicate deliveries that were not caused by a lost reply of a smart host.
 
-        This is 0 unless a relay died or was cut off just as it handed the message on.
+        This is 0 unless a relay died or was cut off just as it sent a message on.
         """
         return self.ledger.doubled_inside
 
@@ -586,7 +589,7 @@ class Mesh:
 
     @property
     def destroyed(self) -> int:
-        """The part of `lost` that was on a disk which was destroyed."""
+        """The number of lost messages that were on a disk which the test destroyed. They are included in `lost`."""
         return len(self._find_lost() & self.ledger.destroyed)
 
     def _find_lost(self) -> set[str]:
@@ -596,7 +599,7 @@ class Mesh:
         return ledger.accepted.keys() - ledger.deliveries.keys() - ledger.bounced.keys() - ledger.removed - waiting
 
     def queue(self, relay: str = "") -> list[tuple[float, int]]:
-        """Return the time and the number of queued deliveries for every `sample_s`, of one relay or of all."""
+        """Return the queue length of one relay, or of all, as a pair of time and deliveries for each sample."""
         if not relay:
             return [(sample.at, sample.queued) for sample in self.samples]
         self._topology.check_relay(relay)
@@ -817,7 +820,10 @@ class Mesh:
         self._audit.record_fault()
 
     def _at(self, at: float | None, act: Callable[[], None], text: str, *, fails: bool = False) -> None:
-        """Plan an event for the timeline. `fails` says that a run which ends before the event proves nothing."""
+        """Schedule `act` for the time `at`, or for now if that is None, and show it as `text` in the timeline.
+
+        `fails` marks the event as a failure. It is an error if the run ends before such an event has happened.
+        """
         now = self.now
         if at is not None and not now <= at + ROUNDING_S:
             raise MeshError(f"{text} at {at:g} s: it is {now:g} s already")

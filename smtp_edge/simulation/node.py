@@ -62,11 +62,11 @@ Strategy = Callable[[RoutingEngine, Callable[[], float], random.Random], Sink]
 PRUNE_S = 3600.0
 """The time between two removals of finished messages whose history has expired."""
 STOP_GRACE_S, SETTLE_S = 10.0, 3.0
-"""How long an orderly stop waits for attempts, and then for their settlements."""
+"""How long a stopping relay waits for running attempts, and then for their outcomes to be stored."""
 
 
 class Machine(Host, Protocol):
-    """What a relay keeps from one process to the next."""
+    """The state of a simulated relay that survives a restart of its process: disk, configuration, drains and pins."""
 
     exits: tuple[str, ...]
     tags: tuple[str, ...]
@@ -83,7 +83,7 @@ class Machine(Host, Protocol):
         """Return the time on the wall clock of the machine."""
 
     def distort(self, link: LinkState) -> LinkState:
-        """Return a link as the relay advertises it."""
+        """Return a link's measurements as the relay advertises them, with any simulated error in the capacity."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,11 +103,14 @@ class RelayEnvironment:
     capacity_noise: float = 0.0
     """The error of advertised capacities, as the standard deviation of its logarithm."""
     solved: dict[PlanInput, JointPlan] = field(default_factory=dict)
-    """The joint plans computed so far. The relays share them, because all compute the same ones."""
+    """A cache of solved routing plans by their input. It saves time, because all relays compute the same plans."""
 
 
 class SimulatedNode:
-    """The parts of one process. Create and use it with `process` as the running loop."""
+    """The real components (queue, dispatcher, router and others) of one process of a simulated relay.
+
+    Create and use it with `process` as the running loop.
+    """
 
     def __init__(self, machine: Machine, process: Process, environment: RelayEnvironment, rng: random.Random) -> None:
         self._machine, self.process, self._environment, self._rng = machine, process, environment, rng
@@ -116,7 +119,7 @@ class SimulatedNode:
         self._ids = QueueIds(machine.node_id, self._derive_rng())
         self._loops: list[asyncio.Task[None]] = []
         self.recalled: list[bytes] = []
-        """The memos that other relays returned at the start."""
+        """The summaries of this relay's queue (memos) that its neighbours returned when it started."""
         self._memo = b""
         self._build_routing()
         self._build_dispatch()
@@ -304,7 +307,7 @@ class SimulatedNode:
     # -- what an operator orders ---------------------------------------------------------------------------------------
 
     def apply_drain(self) -> None:
-        """Begin or end a drain, as the machine says, and advertise that."""
+        """Begin or end draining to match `Machine.draining`, and advertise the new state by gossip."""
         machine = self._machine
         self.engine.draining = machine.draining
         self.acceptor.set_draining(machine.draining)
@@ -327,7 +330,7 @@ class SimulatedNode:
             self._shell.act(self.engine.pin(class_id, pin.hop, pin.until, self._now()))
 
     def reload(self) -> None:
-        """Apply the routes that the machine has now, as `smtpmesh reload` does."""
+        """Apply the routes of the current `Machine.configuration`, as `smtpmesh reload` does."""
         machine = self._machine
         self._configuration = configuration = replace(machine.configuration, queue=self._configuration.queue)
         self.commands.reporting = reporting = self._build_reporting()
@@ -394,7 +397,10 @@ class SimulatedNode:
         self.dispatcher.ask_again(news=True)
 
     def resolve_doubts(self, relay: NodeId, find_received: FindReceived) -> None:
-        """Ask the heir of a dead relay which unanswered transfers had arrived."""
+        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
+
+        `find_received` asks the relay that has taken over its mail.
+        """
         self._doubts.look(relay, find_received)
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MISSING = "plots need matplotlib: pip install 'smtpmesh[plot]'"
 LABEL_ROOM = 0.025
-"""Share of the width that a marked failure's name needs."""
+"""The share of the plot's width that the label of one failure needs."""
 STEPS: Any = {"drawstyle": "steps-mid"}
 """Draw each window as a step, so that no line leads from before a failure to after it."""
 STYLE = "body{font:16px sans-serif;margin:2em auto;max-width:60em}pre{font-size:13px;overflow-x:auto}"

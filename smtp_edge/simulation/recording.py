@@ -80,7 +80,7 @@ KNOWN[Origin.__name__] = Origin
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call and its answer."""
+    """One recorded call of the routing engine, and its result."""
 
     method: str
     arguments: tuple[Any, ...]
@@ -93,7 +93,7 @@ class ReplayDifference:
     """An answer that differs from the recorded one."""
 
     line: int
-    """The number of the line in the recording, from 1. The first line is the origin."""
+    """The number of the line in the recording, from 1. Line 1 has the arguments that created the engine."""
     method: str
     recorded: str
     replayed: str
@@ -132,7 +132,7 @@ class Recorder:
             self.calls.append(Call(DRAINING, (self._draining,), {}, ""))
 
     def lines(self) -> Iterator[str]:
-        """Yield the recording: the origin, and then one line for each call."""
+        """Yield the recording as JSON lines: the arguments that created the engine, and then one line for each call."""
         yield json.dumps(_encode(self.origin))
         for call in self.calls:
             yield json.dumps([call.method, _encode(call.arguments), _encode(call.named), call.answer])
@@ -164,7 +164,7 @@ def replay(lines: Iterable[str]) -> tuple[int, list[ReplayDifference]]:
 
 
 def describe(answer: object) -> str:
-    """Return the part of an answer that is compared."""
+    """Return a short text for a result of the routing engine. A replay compares these texts to find differences."""
     if isinstance(answer, Decision):
         return f"{answer.chosen.id if answer.chosen is not None else '-'} {answer.rule}"
     if isinstance(answer, tuple) and len(answer) == 2 and isinstance(answer[1], str):  # of `pick`

@@ -10,15 +10,15 @@ from typing import Any
 from smtp_edge.simulation.mesh import Mesh
 
 WINDOW_S = 4.0
-"""The length of a line of the timeline. In shorter windows the throughput of a mail relay is mostly noise."""
+"""The time that one line of the report's timeline covers. Over shorter times, throughput is mostly noise."""
 PLOT_WINDOW_S = 1.0
-"""The length of a window in pictures, where a failure must not seem to begin earlier than it did."""
+"""The time over which throughput is averaged in plots. It is short, so that failures show when they happened."""
 BAR_CHARACTERS = 30
 
 
 @dataclass(frozen=True, slots=True)
 class TimeWindow:
-    """Some seconds of the run."""
+    """The throughput and other figures of one time interval of a simulation."""
 
     since: float
     until: float
@@ -38,7 +38,7 @@ class Report:
     duration_s: float
     windows: tuple[TimeWindow, ...]
     bounds: tuple[tuple[float, float], ...]
-    """Each change of the max-flow bound, as the time and the messages a second."""
+    """The most messages a second that the mesh could have carried, as a pair of time and rate for each change."""
     accepted: int
     refused: int
     delivered: int
@@ -59,7 +59,7 @@ class Report:
     p95_s: float
     shares: dict[str, float]
     rerouted: tuple[tuple[float, str, str, float], ...]
-    """For each failed next hop that a relay left: the time of the failure, the hop, the relay, and the delay."""
+    """For each time that a relay stopped using a failed next hop: when it failed, the hop, the relay, and the delay."""
 
     def values(self) -> dict[str, Any]:
         """Return the figures as JSON values."""

@@ -25,7 +25,10 @@ GC_THRESHOLDS = (20_000, 20, 50)
 
 
 class Runner:
-    """Owns the loop. The first exception of a task, a callback or a logged bug ends the run and is raised."""
+    """Runs a virtual-time event loop for synchronous callers.
+
+    The first exception in a task or callback, or in a relay's log, ends the run and is raised to the caller.
+    """
 
     def __init__(self, *, logs: bool) -> None:
         """Create the loop. With `logs`, relays log as structlog is configured; otherwise they are silent."""
@@ -57,7 +60,7 @@ class Runner:
 
     @property
     def closed(self) -> bool:
-        """True when no time can pass any more."""
+        """True once the event loop has been closed, so that the simulation cannot continue."""
         return self.loop.is_closed()
 
     def close(self) -> None:

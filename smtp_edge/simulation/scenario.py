@@ -40,7 +40,7 @@ Model = TypeVar("Model", bound=Section)
 
 
 class ReplySection(Section):
-    """One of a host's `replies`."""
+    """A rule by which a simulated smart host refuses mail: one item of `replies` in a TOML file."""
 
     code: Annotated[int, Meta(ge=400, le=599)]
     at: Stage = "rcpt"
@@ -131,7 +131,7 @@ class MeshFile(Section):
     duration_s: Annotated[float, Meta(gt=0, le=604_800)] = 60.0
     copies: Annotated[int, Meta(ge=1, le=2)] = 1
     copies_takeover: Literal["majority", "alone"] = "majority"
-    """`copies` and `copies_takeover` are those of `[queue]` in node.toml, for all relays."""
+    """The setting `queue.copies_takeover` of node.toml, for all simulated relays."""
     host: tuple[HostSection, ...] = ()
     relay: tuple[RelaySection, ...] = ()
     route: tuple[RouteSection, ...] = ()
@@ -161,11 +161,11 @@ class EventSection(Section):
         "pin",
     ]
     what: str = ""
-    """A relay or host; for block and unblock the relay that sends."""
+    """The name of the relay or host that the event affects. For `block` and `unblock`, the relay that sends."""
     to: str = ""
-    """For block, unblock, pin, and a way that is degraded: the next hop."""
+    """The name of the next hop, for the events `block`, `unblock` and `pin`, and for `degrade` of a link."""
     class_id: str = "default"
-    """For pin: name of the route whose mail it is."""
+    """For the event `pin`, the name of the route whose mail is pinned."""
     for_s: Annotated[float, Meta(gt=0)] = 3600.0
     """How long a pin or a freeze lasts."""
     speed: Share = 0.2
@@ -174,10 +174,10 @@ class EventSection(Section):
     """The time between repetitions of the event, if `times` is more than 1."""
     times: Annotated[int, Meta(ge=1, le=100_000)] = 1
     replies: tuple[ReplySection, ...] = ()
-    """For answer: what the host refuses from now on, and nothing else."""
+    """For the event `answer`, the rules by which the host refuses mail from now on. They replace its earlier ones."""
     one: tuple[Name, ...] = ()
     other: tuple[Name, ...] = ()
-    """For partition: the two groups."""
+    """For the event `partition`, the names in the second of the two groups that are cut off from each other."""
 
 
 class ScenarioFile(Section):

@@ -29,7 +29,10 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class Experiment:
-    """A mesh, and the arguments of `Mesh.play_faults`. `build` returns the same new mesh each time."""
+    """A repeatable simulation under random faults: a function `build` that creates the mesh, and the faults to use.
+
+    `build` must return an identical new mesh each time. The other fields are arguments for `Mesh.play_faults`.
+    """
 
     build: Callable[[], Mesh]
     count: int
@@ -37,9 +40,9 @@ class Experiment:
     kinds: Sequence[str] = ()
 
     def run(self, only: Collection[int] | None = None, show: Callable[[Mesh], None] | None = None) -> Trial:
-        """Play the schedule of the mesh's seed, or only the faults with some numbers. Raises MeshError.
+        """Run a new mesh under the random faults that its seed selects, or only those numbered in `only`.
 
-        `show` gets the closed mesh if no invariant was broken.
+        `show` is called with the closed mesh if no invariant was broken. Raises MeshError.
         """
         broken = reason = ""
         mesh = self.build()

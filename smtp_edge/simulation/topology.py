@@ -33,7 +33,7 @@ def check_number(value: float, what: str, low: float = 0.0, high: float = float(
 
 @dataclass(frozen=True, slots=True)
 class RelayPlan:
-    """A relay before it runs."""
+    """The declaration of a relay, from which it is built when the simulation starts."""
 
     name: str
     node_id: NodeId

@@ -56,9 +56,7 @@ class SQLiteWriter(GroupCommitWriter):
         self._test_disk, self._free_reserve = test_disk, free_reserve
         self._tested_at = 0.0
         self._doubtful_files: set[str] = set()
-        """The spool files of commits that reported an error but may have reached the disk, and so cannot be removed
-        yet.
-        """
+        """The spool files of commits that reported an error but may have reached the disk. They must be kept."""
 
     def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
         if self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT:

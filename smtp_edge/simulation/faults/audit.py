@@ -22,11 +22,15 @@ from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.smtp.message import Parcel, is_report, read_parcels
 
 IN_FLIGHT_S = 1.0
-"""A parcel counts as in flight for so long after a relay has handed it on: the record of that takes some commits."""
-MEMO_S = 3.0
-"""A parcel that was handed on this shortly before a backup was restored may arrive twice.
+"""A message may arrive twice if a fault occurs within this time after a relay has sent it on.
 
-The restored relay learns from its memos which mail has ended, and a memo is written only about once a second.
+The relay needs some commits to record that the message was sent.
+"""
+MEMO_S = 3.0
+"""A message that was sent on within this time before a backup was restored may arrive twice.
+
+The restored relay learns which mail has ended from summaries of its queue that its neighbours keep, and these are
+written only about once a second.
 """
 REPEAT = "already have it"
 
@@ -41,38 +45,49 @@ class InvariantError(AssertionError):
 
 
 class Audit:
-    """Follows each parcel of a mesh. It implements `AttemptWatcher`, and keeps the ledger up to date."""
+    """Tracks each message and recipient (a parcel) in a simulated mesh, to check that none is lost or duplicated.
+
+    It implements `AttemptWatcher`, and keeps the `Ledger` up to date.
+    """
 
     def __init__(self, relays: Mapping[str, SimulatedRelay], ledger: Ledger, now: Callable[[], float]) -> None:
         self._relays, self._ledger, self._now = relays, ledger, now
         self._by_id: dict[str, SimulatedRelay] = {}
         self.open: set[Parcel] = set()
-        """Accepted parcels that have not ended."""
+        """The parcels (a message and one recipient) that got 250 and are not yet delivered, bounced or removed."""
         self.exported: Counter[Parcel] = Counter()
-        """Parcels in export files that have not been imported yet."""
+        """The parcels (a message and one recipient) in export files that have not been imported yet."""
         self.restored: dict[object, set[Parcel]] = {}
-        """For each restored backup, the parcels whose fate no other relay knew. They may arrive a second time."""
+        """For each restored backup, the mail in it whose fate no other relay knew.
+
+        Such mail may arrive a second time.
+        """
         self.deferred_at: dict[Parcel, float] = {}
-        """When a host last answered 4yz."""
+        """For each message and recipient, the time at which a smart host last answered it with 4yz."""
         self._arrivals: Counter[Parcel] = Counter()
         self._ended: set[Parcel] = set()
         self._unwanted: dict[Parcel, str] = {}
-        """Parcels that must not arrive any more, and why."""
+        """The mail that must not reach a smart host, because it was refused or removed, each with that reason."""
         self._suspects: dict[Parcel, str] = {}
-        """Parcels that have arrived when they should not have, unless they turn out to have been in flight."""
+        """The mail that arrived twice, or although it was refused or removed, each with the reason.
+
+        That breaks an invariant unless the mail turns out to have been in flight during a fault.
+        """
         self._in_flight: set[Parcel] = set()
         self._on_lost_disk: set[Parcel] = set()
         self._forfeit: set[Parcel] = set()
-        """Parcels whose loss the storage does not promise to prevent."""
+        """The mail that may disappear without that being a bug, such as mail that an operator asked to remove."""
         self._handed_on: dict[str, deque[tuple[float, list[Parcel]]]] = defaultdict(deque)
         self._broken: InvariantError | None = None
 
     # -- what clients, hosts and operators see -------------------------------------------------------------------------
 
     def record_submission(self, parcels: list[Parcel], replies: list[Reply | None]) -> None:
-        """Record whether a client's message was accepted.
+        """Record the result of a client's attempt to submit a message, so that its delivery can be checked later.
 
-        `replies` has one item for each relay that the client tried, in order. None stands for a lost reply.
+        `parcels` has one item for each recipient of the message. `replies` has the final reply of each relay that the
+        client tried, in order, or None where the reply was lost. If the last reply is positive, the message must be
+        delivered; otherwise it must not be. A lost reply excuses an unexpected delivery.
         """
         if None in replies:
             self._in_flight.update(parcels)
@@ -85,12 +100,12 @@ class Audit:
                 self._suspects[parcel] = self._unwanted[parcel]
 
     def record_order(self, parcels: list[Parcel]) -> None:
-        """Record that an operator asks for the removal of parcels. They may be gone even if no answer comes."""
+        """Record that an operator has asked to remove this mail, so that it does not count as lost if it disappears."""
         self._forfeit.update(parcels)
         self._ledger.removed.update(parcel.name for parcel in parcels)
 
     def record_doubtful(self, parcels: list[Parcel]) -> None:
-        """Record that a handover of parcels was interrupted, so that both sides may have them."""
+        """Record that moving this mail between relays was interrupted, so that it may be delivered twice."""
         self._in_flight.update(parcels)
 
     def record_removal(self, relay: SimulatedRelay, parcels: list[Parcel]) -> None:
@@ -144,7 +159,11 @@ class Audit:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def record_fault(self) -> None:
-        """Mark the parcels that any relay has just sent as in flight at a fault, which allows them to arrive twice."""
+        """Record that a fault is being injected now, so that the duplicates it may cause do not count as bugs.
+
+        Every message that any relay has sent on in about the last second is allowed to arrive twice, because the relay
+        may not have stored that fact yet.
+        """
         for relay in self._relays.values():
             self._in_flight |= self.list_handed_on(relay, IN_FLIGHT_S + 4 * relay.disk.commit_s)
 
@@ -160,7 +179,7 @@ class Audit:
             self._in_flight |= queue | self.list_handed_on(relay, float("inf"))
 
     def list_handed_on(self, relay: SimulatedRelay, within_s: float) -> set[Parcel]:
-        """Return the parcels that a relay has handed on in the last seconds before now, or before its process ended."""
+        """Return the mail that `relay` has sent to a next hop in the last `within_s` seconds in which it ran."""
         found, since = set[Parcel](), relay.last_ran_at - within_s
         for at, parcels in reversed(self._handed_on[relay.name]):
             if at < since:
@@ -176,7 +195,11 @@ class Audit:
     # -- checks --------------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Check invariants 1, 2 and 4 now. Raises InvariantError."""
+        """Raise InvariantError if accepted mail was lost, wrongly confirmed as a repeat, or delivered without excuse.
+
+        Delivering a message twice, or after it was refused or removed, is excused only if it was in flight during a
+        fault.
+        """
         if self._broken is not None:
             raise self._broken
         if missing := self._find_missing(self.open):
@@ -188,7 +211,7 @@ class Audit:
                 raise self._build_error("doubled", f"has arrived although {reason}", alike)
 
     def list_waiting(self) -> set[Parcel]:
-        """Return the parcels that the relays have yet to deliver. Mail that is held for the operator is left out."""
+        """Return the accepted mail that the relays have yet to deliver, except what is held for the operator."""
         stored = [item for relay in self._relays.values() for item in relay.read_queue()]
         held = {item.parcel for item in stored if item.state == DeliveryState.HELD or item.unroutable}
         moving = {item.parcel for item in stored if item.state != DeliveryState.HELD and not item.unroutable}

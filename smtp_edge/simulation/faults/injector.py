@@ -60,7 +60,7 @@ class FaultInjector:
         self.block(there, here)
 
     def mend(self, here: str, there: str) -> None:
-        """End one `cut`."""
+        """Let packets pass again from the relay `here` to the relay `there`, undoing one call of `cut`."""
         world, one, other = self._clock.world, self._relays[here].node_id, self._relays[there].node_id
         self._clock.catch_up()
         world.network.unblock(one, other)
@@ -99,7 +99,7 @@ class FaultInjector:
             host.speed, host.error_rate = speed, error_rate
 
     def answer(self, host: str, replies: Sequence[HostReply]) -> None:
-        """Replace the negative replies of a host."""
+        """Set the rules by which a simulated smart host refuses mail, replacing its earlier ones."""
         self._topology.hosts[host].replies = replies
 
     def partition(self, west: Sequence[str], east: Sequence[str]) -> None:
@@ -119,7 +119,7 @@ class FaultInjector:
         self._reroutes.start(there, self._topology.hop_id(there), [here])
 
     def unblock(self, here: str, there: str) -> None:
-        """End a `block`."""
+        """Let mail pass again from the relay `here` to the next hop `there`."""
         self._topology.link(here, there).unblock()
         self._reroutes.stop(there, [here])
 

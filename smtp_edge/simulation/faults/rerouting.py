@@ -27,7 +27,7 @@ class RerouteTime:
 
 
 class RerouteTimer:
-    """Adds a `RerouteTime` to `found` for each relay that used a next hop when it failed."""
+    """Measures how long each relay goes on using a next hop that has failed, and adds the results to `found`."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class RerouteTimer:
         """Create a timer. `pending` gets the time of the failure for each relay that still uses a failed next hop."""
         self._relays, self._found, self._pending, self._now, self._spawn = relays, found, pending, now, spawn
         self.enabled = True
-        """Random faults turn this off: under overlapping faults the times mean little, and they cost time."""
+        """False if nothing is measured, as under random faults: they overlap, so the times would mean little."""
 
     def start(self, hop: str, hop_id: str, relays: Iterable[str] | None = None) -> None:
         """Begin to measure, because a next hop has failed for some `relays` or for all."""

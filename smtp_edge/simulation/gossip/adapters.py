@@ -33,7 +33,7 @@ class WorldClock:
         self.arm()
 
     def now(self) -> float:
-        """Return the time of the world."""
+        """Return the current virtual time of the gossip simulation."""
         return self.loop.time() + self._ahead_s
 
     def catch_up(self) -> None:
@@ -101,7 +101,7 @@ class SimulatedGossip:
         return self._node.machine.snapshot(self._clock.now())
 
     def standing(self) -> Standing:
-        """Return which nodes hear this one, and which are away."""
+        """Return which other nodes are reachable and which are away."""
         return self._find_view().standing(self._clock.now())
 
     def find_info(self, node: NodeId) -> NodeInfo | None:
@@ -126,7 +126,10 @@ class SimulatedGossip:
         self._node.on_effects, self._closed = None, True
 
     def _find_view(self) -> MemberView:
-        """Return the view of the node's machine, which a restart of the node replaces."""
+        """Return the `MemberView` of this node's gossip state machine.
+
+        A new one is built after the node has restarted.
+        """
         machine = self._node.machine
         if self._view is None or self._view[0] is not machine:
             self._view = machine, MemberView(self._node.node_id, machine, LostMembers(), self._began_at)

@@ -12,7 +12,7 @@ from gossip.linkstate import NodeId
 from gossip.pki.identity import IdentityError
 
 CERTIFICATE_BYTES = 620
-"""What a P-256 node certificate of `gossip.pki.identity` takes."""
+"""The size of a simulated certificate, which is that of a real P-256 node certificate."""
 SIGNATURE_BYTES = 71
 PREFIX = b"simulated "
 
@@ -34,7 +34,10 @@ def sign_as(node: NodeId, message: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class StubMember:
-    """Satisfies `gossip.protocol.database.RecordVerifier`."""
+    """A simulated cluster member, which checks fake signatures.
+
+    Implements `gossip.protocol.database.RecordVerifier`.
+    """
 
     node_id: NodeId
     certificate_der: bytes

@@ -10,7 +10,7 @@ V = TypeVar("V")
 
 
 class Layered(MutableMapping[K, V]):
-    """Reads fall through to `base`; changes stay here."""
+    """A mapping that stores its own changes on top of a shared `base` mapping, which it never modifies."""
 
     __slots__ = ("_base", "_count", "_gone", "_own")
 

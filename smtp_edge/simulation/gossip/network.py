@@ -16,7 +16,7 @@ RTO_MAX_S = 8.0
 
 
 class Network:
-    """Each pair of nodes has its own one-way delay, within the bounds `delay_s`."""
+    """A simulated network in which each pair of nodes has its own one-way delay, within the bounds `delay_s`."""
 
     def __init__(self, rng: random.Random, *, delay_s: tuple[float, float] = (0.001, 0.001), loss: float = 0.0) -> None:
         self._rng, self._bounds, self.loss = rng, delay_s, loss
@@ -45,7 +45,7 @@ class Network:
         self._cut[here, there] = self._cut.get((here, there), 0) + 1
 
     def unblock(self, here: NodeId, there: NodeId) -> None:
-        """Undo one `block`."""
+        """Undo one call of `block`, which drops the packets from `here` to `there`."""
         left = self._cut.get((here, there), 0) - 1
         if left > 0:
             self._cut[here, there] = left

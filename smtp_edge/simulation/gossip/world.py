@@ -38,7 +38,10 @@ ADVERTISEMENT_BYTES = 16
 LINE_BYTES = 60
 BASE_LIFETIME_S = 86_400
 OUTBOX_BLOCKED, OUTBOX_OPEN, OUTBOX_MAX = 32, 4, 1000
-"""Frames that wait for one peer, as in `gossip.transport.service`."""
+"""Limits on the number of frames that wait for a slow peer, as in `gossip.transport.service`.
+
+The session counts as blocked at `OUTBOX_BLOCKED`, as open again at `OUTBOX_OPEN`, and is closed at `OUTBOX_MAX`.
+"""
 
 
 @dataclass(slots=True)
@@ -49,13 +52,13 @@ class Stream:
     other: NodeId
     dialled_by: NodeId
     open: set[NodeId] = field(default_factory=set)
-    """The ends that still use the session."""
+    """The ids of those of the two nodes that have not closed the session yet."""
     arrives: dict[NodeId, float] = field(default_factory=dict)
-    """For each end, when its last frame arrives. A stream keeps its order."""
+    """For each end, the arrival time of the latest frame. Later frames must not arrive before it."""
     stuck: list[tuple[NodeId, Frame | None]] = field(default_factory=list)
     """The frames that wait for the end of a cut, each with its receiver. None stands for the closing of the stream."""
     unread: dict[NodeId, deque[Frame | None]] = field(default_factory=dict)
-    """What waits for an end that reads slowly."""
+    """For each node that reads slowly, the frames that have arrived and that it has not read yet."""
 
     def peer(self, node: NodeId) -> NodeId:
         """Return the other end of the session."""
@@ -64,7 +67,7 @@ class Stream:
 
 @dataclass(slots=True)
 class SimulatedNode:
-    """One node with its shell."""
+    """One node of the gossip simulation: its real protocol state machine, and the state of its simulated transport."""
 
     node_id: NodeId
     name: str
@@ -75,7 +78,7 @@ class SimulatedNode:
     vanished: bool = False
     frozen_until: float = 0.0
     reads_every_s: float = 0.0
-    """For a slow reader, the time between two frames of a stream."""
+    """If the node is made to read slowly, the time that it takes for each frame of a session; otherwise 0."""
     timer_at: float = float("inf")
     streams: dict[NodeId, Stream] = field(default_factory=dict)
     links: tuple[LinkState, ...] = ()
@@ -83,7 +86,7 @@ class SimulatedNode:
     frames_sent: int = 0
     incarnation: int = 0
     on_effects: Callable[[Effects], None] | None = None
-    """Receives the effects of the machine, for the relay around it (`simulation.gossip.adapters`)."""
+    """Called with each output of the node's gossip state machine, if a simulated relay uses this node."""
 
 
 class GossipWorld:
@@ -98,7 +101,9 @@ class GossipWorld:
         self.nodes: list[NodeId] = []
         self.events: list[tuple[float, NodeId, GossipEvent]] = []
         self.losses: list[tuple[float, NodeId, NodeId, str]] = []
-        """The sessions that a machine gave up and the peers that it reported as lost, as (when, who, whom, why)."""
+        """A log of the sessions that nodes gave up and the peers that they reported as lost: (time, node, peer,
+        reason).
+        """
         self.on_stored: Callable[[NodeId, Record], None] | None = None
         self.keeps_events = True
         self._heap: list[tuple[float, int, Callable[..., None], tuple[object, ...]]] = []
@@ -301,7 +306,7 @@ class GossipWorld:
         self.retransmit()
 
     def retransmit(self) -> None:
-        """Send again what waits for the end of a cut. Call this after `Network.unblock`."""
+        """Send again the frames that a network cut has held back. Call this after `Network.unblock`."""
         streams = {id(stream): stream for node in self.by_id.values() for stream in node.streams.values()}
         for stream in streams.values():
             stuck, stream.stuck = stream.stuck, []
@@ -319,11 +324,14 @@ class GossipWorld:
         return self.by_id[node].machine.database
 
     def knows_dead(self, node: NodeId, dead: NodeId) -> bool:
-        """Return True if no other node lists `dead` as a peer in the database of `node`."""
+        """Return True if, in the database of `node`, no other node lists the node `dead` as a peer."""
         return self.database(node).isolated(dead)
 
     def roots(self) -> set[int]:
-        """Return the roots of the running nodes' databases. There is only one if all databases are equal."""
+        """Return the distinct root hashes of the running nodes' databases.
+
+        There is only one if all databases are equal.
+        """
         return {self.by_id[node].machine.database.root() for node in self.nodes if self.by_id[node].alive}
 
     def trace(self) -> str:
@@ -433,7 +441,10 @@ class GossipWorld:
         self._push(at, self._deliver, stream, here, there, frame)
 
     def _queue_unread(self, stream: Stream, here: NodeId, there: NodeId, frame: Frame | None) -> None:
-        """Hold back data that the peer does not read, and notify its machine; above a limit the session ends."""
+        """Queue a frame for a peer that reads slowly.
+
+        When many frames wait, the sender is told that the session is blocked. At `OUTBOX_MAX` the session ends.
+        """
         unread = stream.unread.setdefault(there, deque())
         unread.append(frame)
         every_s = self.by_id[there].reads_every_s

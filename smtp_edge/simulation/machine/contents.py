@@ -32,7 +32,7 @@ class StoredParcel:
     copy: int
     state: str
     unroutable: bool
-    """No route takes it. `health` reports such mail."""
+    """True if no route matches the recipient. `health` reports such mail."""
 
 
 def read_queue(disk: Disk) -> list[StoredParcel]:

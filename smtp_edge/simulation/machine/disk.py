@@ -64,9 +64,12 @@ class Disk:
     def __init__(self, root: Path) -> None:
         self._root = root
         self.folder = self._create_folder()
-        """The current contents. The path changes whenever a process ends."""
+        """The real folder that has the disk's current contents. The path changes whenever a simulated process ends."""
         self.memos: dict[NodeId, bytes] = {}
-        """The memos that other relays have left here. A real relay keeps them in the state file of its gossip."""
+        """The summaries of their queues (memos) that other relays have left with this one, by node id.
+
+        A real relay keeps them in the state file of its gossip.
+        """
         self.commit_s = COMMIT_S
         self.fault: DiskFault | None = None
         self._reader: sqlite3.Connection | None = None
@@ -85,7 +88,10 @@ class Disk:
             reader.close()
 
     def detach(self) -> Path:
-        """Continue with a copy of the folder. Returns the old folder, which the caller removes."""
+        """Switch to a copy of the disk's folder, so that a killed process cannot change the contents any more.
+
+        Returns the old folder, which the caller removes.
+        """
         old, self.folder = self.folder, self._copy(self.folder)
         self.close()
         return old

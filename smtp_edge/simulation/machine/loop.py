@@ -26,7 +26,7 @@ class NothingDueError(RuntimeError):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop in virtual time, which begins at `start_s`. It never asks the system for events: none come."""
+    """An event loop in virtual time, which begins at `start_s`. It runs timers and callbacks, but does no real I/O."""
 
     def __init__(self, start_s: float = 0.0) -> None:
         super().__init__()
@@ -67,7 +67,9 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self.call_at(self._now_s + delay, callback, *args, context=context)
 
     def add_ready(self, handles: Sequence[asyncio.Handle], *, first: bool = False) -> None:
-        """Run callbacks of a `Process` in the next turn, after the others or `first`."""
+        """Schedule callbacks of a `Process` for the next iteration: after those already scheduled, or before if
+        `first`.
+        """
         if first:
             self._ready.extendleft(reversed(handles))
         else:

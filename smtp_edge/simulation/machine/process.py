@@ -17,7 +17,7 @@ from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 
 T = TypeVar("T")
 JOB_SHARE = 0.1
-"""The duration of an executor job, as a share of `COMMIT_S`.
+"""The simulated duration of an executor job, as a share of the time that a commit takes on a healthy disk.
 
 On a slow disk, the disk's extra delay is added in full.
 """
@@ -26,13 +26,13 @@ CANCELS_MAX = 20
 
 
 class Process(asyncio.AbstractEventLoop):
-    """The part of an event loop that code without sockets needs."""
+    """A simulated process: an event loop without sockets that runs in virtual time, and can be frozen or killed."""
 
     def __init__(self, world: VirtualTimeLoop, disk: Disk, name: str) -> None:
         self.world, self.disk, self.name = world, disk, name
         self.ended = False
         self.on_end: dict[Callable[[], None], None] = {}
-        """Called in this order when the process ends, as the kernel closes its connections."""
+        """An ordered set of callbacks that run when the process ends, to close its connections as a kernel would."""
         self._frozen_until = 0.0
         self._held: list[asyncio.Handle] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}

@@ -20,7 +20,7 @@ from smtp_edge.queue.sqlite.writer import DiskReserve, SQLiteWriter
 from smtp_edge.simulation.machine.disk import Disk, DiskFault
 
 LOG_PAGES_MAX = 64
-"""The write-ahead log is kept short, because each kill copies it."""
+"""The size limit of a simulated queue's write-ahead log. It is small because each simulated kill copies the log."""
 
 
 class SteppedWriter(SQLiteWriter):
@@ -79,7 +79,7 @@ class SteppedWriter(SQLiteWriter):
 
 
 class SteppedCopyingWriter(SteppedWriter, CopyingWriter):
-    """A `SteppedWriter` that passes its changes to the feed."""
+    """A simulated queue writer that also passes each commit's changes on to be copied to another relay."""
 
 
 class _NoReserve(DiskReserve):

@@ -21,7 +21,7 @@ from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finis
 from smtp_edge.smtp.peer_extension import parse_backlogs
 
 ROUND_TRIPS = 2
-"""The round trips of a pipelined transaction on an open connection. The last half is the reply to the final dot."""
+"""The network round trips that a pipelined SMTP transaction takes, including the reply to the final dot."""
 HANDSHAKES = 4
 """Round trips before the first MAIL: TCP, TLS, greeting and EHLO."""
 GREETINGS = 2
@@ -65,7 +65,10 @@ class ModelledClient:
         self._late: set[asyncio.Task[None]] = set()
         """Deliveries of messages that were on the wire when this relay died."""
         self._idle: dict[str, tuple[int, int]] = {}
-        """For each hop id, the generation of the server and the number of idle connections to it."""
+        """For each hop id, the server's restart count and the number of idle connections.
+
+        A restart invalidates them.
+        """
         self._stalled: dict[str, dict[asyncio.Future[bool], None]] = {}
         """For each hop id, the transactions that get no answer and that `forget` may end."""
 
@@ -248,9 +251,10 @@ class ModelledClient:
     async def _stall(
         self, server: ModelledServer, link: ModelledLink, until: float, group: dict[asyncio.Future[bool], None]
     ) -> bool:
-        """Wait while nothing passes. Returns False after a timeout, a reset, or when `forget` ends the group.
+        """Wait while packets to the server are dropped, and return True once they pass again.
 
-        TCP retransmits at doubling intervals, so what was stalled for a while passes within as long again.
+        Returns False at the time `until`, after a reset, or when `forget` ends the waits in `group`. TCP retransmits at
+        doubling intervals, so a random delay of up to the length of the stall is added.
         """
         loop = asyncio.get_running_loop()
         began = loop.time()

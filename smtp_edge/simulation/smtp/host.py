@@ -21,7 +21,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.server import EnvelopeReplies, ModelledServer
 
 Stage = Literal["greeting", "mail", "rcpt", "dot"]
-"""What a host answers: the connection, MAIL, each RCPT, or the final dot."""
+"""The point of an SMTP session at which a host replies: the greeting, MAIL, each RCPT, or the final dot."""
 MINUTE_S = 60.0
 NO_MAILBOX = "5.1.1"
 GREYLISTED = Reply(451, "Greylisted, come back later", "4.7.1")

@@ -50,7 +50,7 @@ def read_name(envelope: Envelope, data: MailData) -> str:
 
 
 def read_parcels(envelope: Envelope, data: MailData) -> list[Parcel]:
-    """Return the parcels of a message. For a bounce, return the parcels that have failed."""
+    """Return one `Parcel` for each recipient of a message. For a bounce, return those whose failure it reports."""
     if envelope.envid:
         return [Parcel(envelope.envid, recipient.address) for recipient in envelope.recipients]
     return read_bounced(data.path.read_bytes() if data.path is not None and data.path.exists() else data.inline or b"")

@@ -47,7 +47,7 @@ class ModelledServer:
     error_rate: float = 0.0
     """The share of transactions in which MAIL gets 451."""
     speed: float = 1.0
-    """The current factor on the capacity."""
+    """The factor by which the server's capacity is currently multiplied; below 1 while it is degraded."""
     reply_delay_s: float = 0.0
     """The time from the final dot to its reply, as with a slow content filter. The message is accepted at the dot."""
     refusing: bool = False
@@ -92,14 +92,14 @@ class ModelledLink:
     """The latency of one direction."""
     capacity_mps: float = float("inf")
     speed: float = 1.0
-    """The current factor on the capacity."""
+    """The factor by which the link's capacity is currently multiplied; below 1 while it is degraded."""
     loss: float = 0.0
     """Share of transactions whose connection breaks before the final dot."""
     lost_replies: float = 0.0
     """The share of transactions whose connection breaks after the message was accepted, and before the reply."""
     blocked: bool = False
     missing: bool = False
-    """The link does not exist, and `heal` does not create it."""
+    """True if the relay can never reach this next hop. Unlike a block, this is not undone by `heal`."""
     free_at: float = 0.0
     """The time at which the link will have carried the messages that are on it."""
     taken: int = 0
@@ -109,7 +109,7 @@ class ModelledLink:
 
     @property
     def closed(self) -> bool:
-        """True while nothing passes."""
+        """True while no packets pass over the link."""
         return self.blocked or self.missing
 
     def unblock(self) -> None:
@@ -124,6 +124,9 @@ class ModelledLink:
 
 
 def finish(waiting: asyncio.Future[bool], goes_on: bool) -> None:
-    """Wake a transaction, unless something else has done so."""
+    """Wake a simulated transaction that waits on this future, unless it was woken already.
+
+    It continues if `goes_on` is True, and otherwise loses its connection.
+    """
     if not waiting.done():
         waiting.set_result(goes_on)
