@@ -15,7 +15,7 @@ NodeId = NewType("NodeId", str)
 
 
 class Kind(enum.IntEnum):
-    """What a record describes. NODE sorts first: it carries the certificate that verifies the others."""
+    """The type of a gossip record. NODE sorts first, because its certificate is needed to verify the other records."""
 
     NODE = 1
     LINKS = 2
@@ -40,13 +40,13 @@ class Urgency(enum.IntEnum):
 
 
 class LinkStatus(enum.IntEnum):
-    """State of one link as its origin sees it (the breaker's states, `router.links.breaker`)."""
+    """The state of a link to a next hop, as the node that advertises the link sees it."""
 
     UNKNOWN = 0
     UP = 1
     SUSPECT = 2
     HALF_OPEN = 3
-    """Understood, but not advertised by this release: a trial is advertised when it is over."""
+    """The link was down and is being tested. This release accepts the value from others, but never advertises it."""
     DOWN = 4
     DRAINING = 5
 
@@ -61,7 +61,7 @@ class TlsLevel(enum.IntEnum):
 
 
 class Version(NamedTuple):
-    """Orders the records of one key. The epoch grows when the origin restarts, the sequence with each change."""
+    """The version of a gossip record. The epoch grows when the issuing node restarts, the sequence with each change."""
 
     epoch: int
     sequence: int
@@ -76,7 +76,7 @@ class Key(NamedTuple):
 
     origin: NodeId
     kind: int
-    """A `Kind`, or a number that only newer versions know."""
+    """The type of the record: a value of `Kind`, or a number that only newer releases know."""
     shard: int = 0
 
 
@@ -113,18 +113,20 @@ class LearnedRate:
     """The messages per minute that a host accepts from all nodes together, as learned from its deferrals."""
 
     per_minute: int = 0
-    """0 = no limit is known."""
+    """The host's limit in messages a minute; 0 if no limit is known."""
     finding: int = 0
-    """Sequence number of what the nodes have learned about the host. The finding with the highest number is used."""
+    """The version number of this estimate of the limit. If nodes disagree, the highest number wins."""
     placed: int | None = None
-    """How many messages the host accepted from the advertising node in the minute before it began to defer mail.
+    """The advertising node's contribution to the estimate of the host's rate limit.
 
-    The sum of this value over all nodes is the host's limit. None if the limit was found in another way.
+    It is the number of messages that the host accepted from this node in the minute before it began to defer mail. The
+    nodes add up their contributions to get the limit for the whole cluster. None if the estimate was not made by such
+    counting.
     """
     confirmed: int = 0
-    """How often the host refused an attempt to exceed the limit."""
+    """How often the limit was confirmed, because the host deferred mail that was sent to test for a higher one."""
     tried: int = 0
-    """Messages beyond the limit that the origin tries each minute, to see whether the host takes more by now."""
+    """How many messages a minute the advertising node sends beyond the limit, to test whether it has risen."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +135,7 @@ class RevealedLimits:
 
     rate: LearnedRate = LearnedRate()
     connections_max: int = 0
-    """Most simultaneous connections from the origin."""
+    """Most simultaneous connections that the host accepts from the advertising node."""
     recipients_max: int = 0
     """Most recipients of one message."""
 
@@ -143,7 +145,7 @@ NO_LIMITS = RevealedLimits()
 
 @dataclass(frozen=True, slots=True)
 class LinkState:
-    """One link of the origin: to a peer, a smart host or an MX destination, as measured by the origin alone."""
+    """A node's advertised measurements of its link to one peer, smart host or domain's MX hosts."""
 
     hop: str
     """Hop id: `peer:NODE_ID`, `host:NAME` or `mx:DOMAIN` (see `router.decision.Hop`)."""
@@ -151,7 +153,10 @@ class LinkState:
     availability_permille: int
     """Share of time that the link accepts a session, 0..1000."""
     reliability_permille: int
-    """Share of attempts that end in a final 2yz reply, the hop's own faults only, 0..1000."""
+    """The share of attempts that end in a final 2yz reply, 0..1000.
+
+    Only failures that the hop caused count against it.
+    """
     capacity_mmps: int
     """Messages that the link accepts, per 1000 s (milli-messages per second)."""
     latency_us: int
@@ -159,7 +164,7 @@ class LinkState:
     samples: int = 0
     """Number of recent attempts on which the reliability is based; 0 if it is only the initial assumption."""
     cost: int = 0
-    """The cost that the operator set. It is added to the rank."""
+    """The cost that the operator set for the link. It makes paths over the link longer, and so less preferred."""
     classes: tuple[str, ...] = ()
     """Destination classes that an exit serves; empty for peers."""
     tags: tuple[str, ...] = ()
@@ -168,14 +173,17 @@ class LinkState:
     size_bytes_max: int = 0
     """Largest message that an exit accepts; 0 if it has no limit."""
     sustained_mmps: int = 0
-    """The measured rate: the average while the link was full, otherwise the highest seen; 0 if there is none yet. If
-    several nodes fill one host, the sum of their rates is what the host accepts; the sum of `capacity_mmps` is more."""
+    """The link's measured throughput in messages per 1000 s; 0 if there is no measurement yet.
+
+    It is the average while all slots were taken, or the highest rate seen if they never were. If several nodes saturate
+    one host, these values add up to what the host accepts, whereas their `capacity_mmps` estimates add up to more.
+    """
     revealed: RevealedLimits = NO_LIMITS
 
 
 @dataclass(frozen=True, slots=True)
 class ClassLoad:
-    """Stored mail of one destination class on the origin."""
+    """The backlog of one destination class, as the node that stores the mail advertises it."""
 
     class_id: str
     backlog_count: int
@@ -185,10 +193,10 @@ class ClassLoad:
 
 @dataclass(frozen=True, slots=True)
 class WaitingMail:
-    """All undelivered mail of one class on the origin, including deferred and held mail. Routing does not use it."""
+    """All undelivered mail of one class on a node, including deferred and held mail. Routing does not use it."""
 
     class_id: str
-    """Empty for the sum of all classes that are not listed by name."""
+    """The destination class. An empty id marks the entry that sums up all classes without an entry of their own."""
     count: int
     oldest_at: int
     """When the oldest message was accepted, in Unix seconds."""
@@ -196,7 +204,7 @@ class WaitingMail:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Payload of a LOAD record: what waits on the origin and how much it can still accept (back-pressure)."""
+    """The payload of a LOAD record: how much mail waits on a node, and how much more it can accept."""
 
     accept_capacity_mmps: int = 0
     headroom_permille: int = 1000
@@ -208,7 +216,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """Payload of a LINKS record (one shard of them)."""
+    """The payload of a LINKS record: a node's links, or a part of them if they do not fit into one record."""
 
     links: tuple[LinkState, ...] = ()
 
@@ -225,7 +233,7 @@ class Sessions:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """An operator's statement that a node will not return. It applies until the node is heard with a newer epoch."""
+    """An operator's statement that a node will not return. It ceases to apply if the node starts again."""
 
     node_id: NodeId
     epoch: int
@@ -250,7 +258,7 @@ Payload = NodeInfo | Links | Load | Sessions | Notices | Opaque
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """Everything that the database holds about one origin, as `Snapshot` shows it."""
+    """Everything that the link-state database holds about one node, combined from all records that it has issued."""
 
     node_id: NodeId
     info: NodeInfo
@@ -268,10 +276,10 @@ class NodeRecord:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A consistent copy of the database, sorted by node id. Equal roots mean equal databases."""
+    """A consistent copy of the link-state database, sorted by node id."""
 
     root: str
-    """Digest over all records except LOAD, 16 hexadecimal digits."""
+    """A hash of all records except LOAD records, in 16 hexadecimal digits. Nodes that are in sync have equal hashes."""
     nodes: tuple[NodeRecord, ...] = ()
 
 

@@ -17,7 +17,11 @@ class GossipSettings:
     silence_min_s: float = 3.0
     silence_max_s: float = 10.0
     phi: float = 8.0
-    """Phi-accrual threshold (Hayashibara et al. 2004), between the two bounds on silence."""
+    """The threshold of the phi-accrual failure detector (Hayashibara et al. 2004).
+
+    A higher value lets a peer be silent for longer before it is suspected, within the configured minimum and maximum
+    silence.
+    """
     check_s: float = 1.0
     """Other neighbours of a silent peer have this long to answer whether they hear it."""
     pause_s: float = 2.0
@@ -32,15 +36,21 @@ class GossipSettings:
     hold_sessions_max_s: float = 4.0
     hold_quiet_s: float = 60.0
     hold_bypass_s: float = 5.0
-    """A degradation may bypass the hold time once in this interval, and so may a withdrawal on average."""
+    """Urgent advertisements may skip the minimum pause between advertisements about once in this interval.
+
+    The limit is strict for worse measurements, and an average for failed links.
+    """
     trifle_s: float = 10.0
-    """Changes of less than two score levels wait this long."""
+    """Small changes in a link's measurements are advertised only after this delay."""
     load_s: float = 0.25
     load_per_s: float = 40.0
     """LOAD records a second in the whole cluster. With more members, each one sends less often."""
     refresh_s: float = 900.0
     refresh_per_s: float = 0.33
-    """Nodes that refresh their records each second, in the whole cluster."""
+    """How many nodes a second, in the whole cluster, should issue their records again to keep them from expiring.
+
+    In a larger cluster, each node does so less often.
+    """
     refresh_jitter: float = 0.25
     refresh_max_s: float = 28_800.0
     lifetime_factor: int = 3
@@ -66,7 +76,7 @@ class GossipSettings:
     redial_late_after_s: float = 600.0
     redial_late_s: float = 60.0
     silent_node_s: float = 30.0
-    """A random unreachable member is dialled this often, to heal a partition whose two sides skip each other."""
+    """A random unreachable member is dialled this often, so that the two sides of a network partition meet again."""
     dial_anyway_s: float = 2.0
     """The node with the larger id waits this long for the other node to dial first."""
     dial_timeout_s: float = 5.0

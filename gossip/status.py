@@ -40,9 +40,9 @@ class MemberStatus:
     """The nodes that have a session with the member or, if it is unreachable, those that withdrew theirs."""
     reason: str = ""
     root: str = ""
-    """The root of the member's database in its last hello; empty without a session."""
+    """The checksum of the member's link-state database, from its last hello; empty without a session."""
     in_sync: bool | None = None
-    """Whether the member's root is a recent root of this node; None without a session."""
+    """Whether the member's database equals this node's, or did a moment ago; None without a session."""
     lag_ms: int | None = None
     """How late the member's gossip timer was at its last hello; None without a session."""
     round_trip_ms: float | None = None
@@ -68,7 +68,7 @@ class EventKind(enum.Enum):
     NODE_EXPIRED = "node-expired"
     NODE_REVOKED = "node-revoked"
     CHANGED = "changed"
-    """A record with a state change was stored (withdraw, degrade, recover; not refreshes)."""
+    """A record was stored that reports a failure, a degradation or a recovery. Periodic refreshes do not count."""
     IN_SYNC = "in-sync"
     REFUSED = "refused"
     CONFLICT = "conflict"
@@ -79,7 +79,7 @@ class EventKind(enum.Enum):
     DAMPED = "damped"
     UNDAMPED = "undamped"
     NODE_DRAINING = "node-draining"
-    """A member drains, or takes mail again."""
+    """A member began to drain, or accepts mail again."""
     NEXT_HOP = "next-hop"
     """A smart host or relay changed its state, as this node sees it."""
     ORDER = "order"
@@ -87,19 +87,19 @@ class EventKind(enum.Enum):
     PRESSURE = "pressure"
     """This node's capacity for mail changed."""
     TAKEOVER = "takeover"
-    """Mail of a dead relay became this node's, or this node's mail became others'."""
+    """This node took over the mail of a dead relay, or other relays took over this node's mail."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipEvent:
-    """One line of the monitor."""
+    """An event in the cluster, which `smtpmesh monitor` shows as one line."""
 
     kind: EventKind
     node_id: NodeId
     """The member that the event concerns, which may be this node."""
     text: str = ""
     peer: NodeId | None = None
-    """The peer from which it was learned, where that matters."""
+    """The peer from which this node learned of the event, if that is relevant."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,14 +113,14 @@ class GossipStats:
     """Bytes of frames, without the overhead of TLS and TCP."""
     bytes_received: int = 0
     records: Mapping[str, int] = field(default_factory=dict)
-    """Offered records by verdict: stored, known, conflict, refused, ..."""
+    """How many received records were stored, already known, in conflict, refused and so on, by that result."""
     originated: Mapping[str, int] = field(default_factory=dict)
     """Versions issued by this node, by kind of record: node, links, load, sessions."""
     events: Mapping[str, int] = field(default_factory=dict)
     """Events by the value of their `EventKind`."""
     sessions: int = 0
     sessions_wanted: int = 0
-    """Neighbours that the overlay names."""
+    """The number of members with which this node should have a session."""
     members: int = 0
     unreachable: int = 0
     database_records: int = 0
@@ -128,11 +128,11 @@ class GossipStats:
     outbox_records: int = 0
     """Records that wait to be sent, over all sessions."""
     eager_sessions: int = 0
-    """Sessions that carry whole records. The others carry announcements."""
+    """The number of sessions on which new records are sent in full. On the others, only their ids are announced."""
     local_lag_s: float = 0.0
     """Recent delay of the gossip timer: the largest of the last 10 seconds."""
     timeout_factor: float = 1.0
-    """Multiplies the silence that peers are allowed, because this node itself is late."""
+    """The factor by which the timeouts for silent peers are lengthened, because this node itself is running late."""
     damped: int = 0
     quarantined: int = 0
     epoch: int = 0
@@ -149,12 +149,15 @@ class Standing:
     members: int = 1
     """The size of the cluster with this node, without members that were shut down cleanly or forgotten."""
     heard_at: Mapping[NodeId, float] = field(default_factory=dict)
-    """For each other reachable member, when this node sent the newest hello that the member is known to have heard. For
-    a member without a session here, this is the newest such time among the members with one."""
+    """The latest time at which each other reachable member is known to have heard from this node.
+
+    It is when this node sent the newest hello that the member has acknowledged. Members without a direct session get
+    the latest time of any member that has one.
+    """
     away_s: Mapping[NodeId, float] = field(default_factory=dict)
-    """For each member that is away, for how many seconds."""
+    """For how many seconds each unreachable or stopped member has been away, by node id."""
     stopped: frozenset[NodeId] = frozenset()
-    """The members in `away_s` that were shut down cleanly."""
+    """The absent members that were shut down cleanly."""
     age_s: float = 0.0
     """Seconds since this node was started."""
     forgotten: frozenset[NodeId] = frozenset()

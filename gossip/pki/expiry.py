@@ -14,7 +14,10 @@ from gossip.pki.identity import Identity, Member
 
 WARNING_DAYS = 30
 AUTHORITY_WARNING_DAYS = 180
-"""An authority needs an earlier warning, because replacing it takes several steps on every node."""
+"""How many days before its expiry a warning is given for the certificate of the cluster's authority.
+
+That is earlier than for a node's certificate, because replacing an authority takes several steps on every node.
+"""
 
 
 class CertificateKind(enum.Enum):
@@ -33,7 +36,7 @@ class CertificateEnd:
     name: str
     """Name of the node, or of the cluster for an authority."""
     not_after: datetime
-    """Aware UTC."""
+    """When the certificate expires, as a timezone-aware time in UTC."""
 
     def days_left(self, at: datetime) -> int:
         """Return the whole days until expiry, rounded down; negative after expiry."""

@@ -142,7 +142,7 @@ class TrustBundle:
 
     @property
     def pem(self) -> bytes:
-        """The certificates without any text between them, in the order of the file."""
+        """The bundle's certificates in PEM format, in the order of the file and without any text between them."""
         return b"".join(authority.public_bytes(serialization.Encoding.PEM) for authority in self._authorities)
 
     def member(self, certificate_der: bytes, *, at: datetime) -> Member:
@@ -430,9 +430,10 @@ class Identity:
         return self._trust.check_revocation(body, signature)
 
     def apply_revocation(self, revocation: Revocation) -> None:
-        """Make `member` refuse a node from now on.
+        """Refuse the certificate of a revoked node from now on.
 
-        The revocation must come from `check_revocation`. If the node is revoked already, the first revocation is kept.
+        The revocation must have been verified with `check_revocation`. If the node is revoked already, the first
+        revocation is kept.
         """
         self._revoked.setdefault(revocation.node_id, revocation)
 

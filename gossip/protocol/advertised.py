@@ -18,9 +18,15 @@ from dataclasses import dataclass, field, replace
 from gossip.linkstate import Links, LinkState, LinkStatus, NodeId, Payload, Urgency
 
 SHARE_LEVEL = 32
-"""Permille in one level of availability and reliability."""
+"""The step, in thousandths, in which changes of a link's availability and reliability are measured.
+
+A change of two steps is advertised at once; a smaller one can wait.
+"""
 RATIO_LEVEL = math.log(1.25)
-"""One level of capacity and latency: a quarter more or less."""
+"""The step in which changes of a link's capacity and latency are measured: a factor of 1.25, as a logarithm.
+
+A change of two steps is advertised at once; a smaller one can wait.
+"""
 LEVELS_MIN = 2
 GOOD = frozenset({LinkStatus.UP, LinkStatus.UNKNOWN})
 """States in which a link is used. UNKNOWN is among them, because no attempt has failed yet."""
@@ -69,7 +75,7 @@ def _compare(was: LinkState, link: LinkState) -> Urgency | None:
 
 
 def _configured(link: LinkState) -> tuple[object, ...]:
-    """Return the parts of a link that come from the configuration or from the host's limits."""
+    """Return the fields of a link that are not measurements: its configuration and the host's learned limits."""
     return link.cost, link.classes, link.tags, link.tls, link.size_bytes_max, link.revealed
 
 
@@ -83,19 +89,19 @@ SUPPRESS_AT = 3000.0
 REUSE_AT = 1000.0
 SUPPRESSED_MAX_S = 600.0
 KEPT_AT = 100.0
-"""Below this a penalty is forgotten."""
+"""A link's penalty for flapping (going down and up repeatedly) is forgotten when it has decayed below this value."""
 
 
 @dataclass(slots=True)
 class Merit:
-    """The penalty of one link for its changes, and whether it is suppressed."""
+    """The flap damping state of one link (RFC 2439): its penalty, and whether it is therefore advertised as down."""
 
     penalty: float = 0.0
     at: float = 0.0
     suppressed_at: float | None = None
 
     def decay(self, now: float) -> None:
-        """Reduce the penalty for the time that has passed, and end the suppression if it is due."""
+        """Reduce the link's penalty for the time that has passed, and stop advertising it as down if that is due."""
         self.penalty *= 0.5 ** (max(0.0, now - self.at) / HALF_LIFE_S)
         self.at = now
         if self.suppressed_at is not None and (self.penalty < REUSE_AT or now - self.suppressed_at >= SUPPRESSED_MAX_S):
@@ -104,7 +110,7 @@ class Merit:
 
 @dataclass(slots=True)
 class Damping:
-    """The flap damping of all links of one origin, by name."""
+    """Tracks which of a node's links keep going down and up, so that they are advertised as down until stable."""
 
     merits: dict[str, Merit] = field(default_factory=dict)
 
@@ -129,7 +135,10 @@ class Damping:
         )
 
     def hidden(self, up: Collection[str], now: float) -> frozenset[str]:
-        """Return the links among `up` that must be advertised as down."""
+        """Return the links among `up` that are flapping, and must therefore be advertised as down.
+
+        The result is empty if that would apply to more than half of them.
+        """
         for name in [name for name, merit in self.merits.items() if merit.penalty < KEPT_AT]:
             del self.merits[name]
         for merit in self.merits.values():
@@ -138,16 +147,16 @@ class Damping:
         return frozenset() if 2 * len(hidden) > len(up) or len(hidden) == len(up) else hidden
 
     def next_change(self) -> float:
-        """Return when to check again whether a suppression has ended; infinity if nothing is suppressed."""
+        """Return when to check again whether a flapping link may be advertised as up; infinity if none is flapping."""
         times = [merit.at + 1.0 for merit in self.merits.values() if merit.suppressed_at is not None]
         return min(times, default=float("inf"))
 
 
 class AdvertisedLinks:
-    """The links of the LINKS record. A link that flaps is shown as down until it is stable.
+    """Decides which state is advertised for each of this node's links. A flapping link is shown as down.
 
-    Only recoveries from DOWN and HALF_OPEN count as flapping. A link that loses every seventh connection is suspected
-    once a minute, and a drain is an operator's decision.
+    Only recoveries from DOWN and HALF_OPEN count as flapping. Recoveries from SUSPECT do not, because a merely lossy
+    link is suspected about once a minute. Nor does the end of a drain, which is an operator's decision.
     """
 
     def __init__(self) -> None:
@@ -171,25 +180,33 @@ class AdvertisedLinks:
         ]
 
     def update_if_due(self, now: float) -> list[Payload] | None:
-        """Return the links to advertise if a suppression may have ended, otherwise None."""
+        """Return the links to advertise if a flapping link may have become stable by now, otherwise None."""
         return self.update(self._measured, now) if self._damping.next_change() <= now else None
 
     def damped_count(self, now: float) -> int:
-        """Count the links that are up but advertised as down."""
+        """Count the links that are up, but are advertised as down because they are flapping."""
         return len(self._damping.hidden(self._up, now))
 
 
 class AdvertisedSessions:
-    """The peers of the SESSIONS record. A session that lingers (`protocol.dialing`) stays listed if it was listed."""
+    """Decides which peers this node advertises as having a gossip session with it.
+
+    A peer whose session has just broken stays listed while it is being redialled. A flapping one is left out.
+    """
 
     def __init__(self) -> None:
         self._damping = Damping()
         self._lost_once: frozenset[NodeId] = frozenset()
         self.listed: frozenset[NodeId] = frozenset()
-        """The peers that are listed before damping is applied."""
+        """The peers that count as connected, including those left out of the advertisement because they are flapping.
+        """
 
     def update(self, two_way: Iterable[NodeId], lingering: Iterable[NodeId], now: float) -> frozenset[NodeId]:
-        """Store which sessions are up now, and return the peers to advertise."""
+        """Store which gossip sessions are up now, and return the peers to advertise.
+
+        `two_way` are the peers with a working session. `lingering` are those whose session has just broken, and that
+        stay listed while they are being redialled.
+        """
         up = set(two_way)
         for peer in up - self.listed:
             if self.listed and peer in self._lost_once:
@@ -200,5 +217,5 @@ class AdvertisedSessions:
         return self.listed - self._damping.hidden([str(peer) for peer in up], now)
 
     def damped_count(self, sessions: Collection[NodeId], now: float) -> int:
-        """Count the peers that have a session but are advertised as down."""
+        """Count the peers that have a session, but are advertised as down because it is flapping."""
         return len(self._damping.hidden([str(peer) for peer in sessions], now))

@@ -43,9 +43,15 @@ BUCKETS = 256
 SUM_MASK = 2**64 - 1
 MARK_MASK = 2**32 - 1
 TOMBSTONE_S = float(LIFETIME_MAX_S)
-"""How long a tombstone is kept: the longest lifetime that any older version can have."""
+"""How long the version of an expired record is remembered, so that no older version is accepted again.
+
+This is the longest lifetime that any such version can have.
+"""
 TOMBSTONES_MAX = 100_000
-"""Bounds the memory that a member can take by issuing and abandoning keys; the oldest tombstones go first."""
+"""Most expired records whose versions are remembered.
+
+The oldest are forgotten first. This bounds the memory that a member can use up by issuing ever new records.
+"""
 
 
 class RecordVerifier(Protocol):
@@ -65,7 +71,10 @@ class RecordVerdict(enum.Enum):
     KNOWN = "known"
     """The record is stored already, or is older than the stored one."""
     CONFLICT = "conflict"
-    """Same version, other bytes: two nodes use one key, or its origin is faulty. The larger hash is kept."""
+    """The record has the same version as the stored one, but other content.
+
+    Either two nodes use one key, or the issuing node is faulty. The record with the larger hash is kept.
+    """
     UNKNOWN_ORIGIN = "unknown origin"
     UNTRUSTED = "untrusted origin"
     """The origin's certificate is not valid here: it has expired by the local clock, or this node does not know its
@@ -117,7 +126,7 @@ class LinkStateDatabase:
         self._sums = list(sums)
         self._root = sum(self._sums) & SUM_MASK
         self._expire_from = expire_from
-        """No record and no tombstone expires before this."""
+        """The earliest time at which anything in the database can expire. Until then, `expire` need not search."""
 
     def offer(self, record: Record, now: float, age_s: float = 0.0) -> tuple[RecordVerdict, str]:
         """Verify a record and store it if it is new. Return the verdict and, for a refusal, the reason.
@@ -221,7 +230,7 @@ class LinkStateDatabase:
         return self._members.get(node_id)
 
     def isolated(self, node_id: NodeId) -> bool:
-        """Return True if a node lists peers but none of them lists the node: all its neighbours have lost it."""
+        """Return True if all neighbours of a node have lost it: it advertises sessions that no peer confirms."""
         peers = self.sessions(node_id)
         return bool(peers) and not any(node_id in self.sessions(peer) for peer in peers)
 
@@ -234,7 +243,7 @@ class LinkStateDatabase:
         return len(self._tombstones)
 
     def aged(self, record: Record, now: float) -> Aged:
-        """Add its current age to a stored record, for sending."""
+        """Return a stored record paired with its current age, which is the form in which it is sent to peers."""
         return Aged(record, self.age_s(record.key, now))
 
     def records(self) -> list[Record]:
@@ -242,27 +251,35 @@ class LinkStateDatabase:
         return [self._held[key].record for key in sorted(self._held, key=order)]
 
     def root(self) -> int:
-        """Return the 64-bit sum of the marks of all records.
+        """Return a 64-bit checksum of the database, by which two nodes can tell whether they are in sync.
 
-        LOAD records are left out, because they change all the time and are soon replaced.
+        It is the sum of the records' hashes. LOAD records are left out, because they change all the time and are soon
+        replaced.
         """
         return self._root
 
     def sums(self) -> tuple[int, ...]:
-        """Return the 64-bit sum of the records' marks for each bucket of origins, without LOAD records."""
+        """Return a 64-bit checksum for each of the 256 buckets into which records are divided by their node id.
+
+        Peers compare these to find where their databases differ. LOAD records are left out.
+        """
         return tuple(self._sums)
 
     def lines(self, buckets: frozenset[int]) -> list[HeldLine]:
-        """Return the key, version and short mark of each record in some buckets, without LOAD records."""
+        """Return the key, the version and a 32-bit hash of each record in the given buckets, except LOAD records.
+
+        A bucket holds the records of all nodes whose ids begin with the same byte.
+        """
         wanted = {f"{bucket:02x}" for bucket in buckets}
         keys = [key for key in self._held if key.origin[:2] in wanted and key.kind != Kind.LOAD]
         found = ((key, self._held[key].record) for key in sorted(keys, key=order))
         return [HeldLine(key, record.version, record.mark & MARK_MASK) for key, record in found]
 
     def after(self, key: Key | None, bytes_max: int) -> tuple[list[Record], bool]:
-        """Return the records that follow a key in `order`, and whether they are the last ones.
+        """Return the next chunk of the sorted database after `key`, and whether it is the last chunk.
 
-        Together they have at most `bytes_max` bytes, but a first record is returned even if it is larger.
+        If `key` is None, the first chunk is returned. A chunk has at most `bytes_max` bytes, unless it is a single
+        larger record.
         """
         keys = sorted((found for found in self._held if key is None or order(found) > order(key)), key=order)
         chunk: list[Record] = []
@@ -340,7 +357,10 @@ def order(key: Key) -> tuple[int, NodeId, int]:
 
 
 def bucket_of(key: Key) -> int:
-    """Return the bucket of a key's origin, from 0 to 255."""
+    """Return the bucket, from 0 to 255, into which a record falls when two databases are compared.
+
+    It is the first byte of the issuing node's id.
+    """
     return int(key.origin[:2], 16)
 
 

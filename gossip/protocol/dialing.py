@@ -14,11 +14,14 @@ from gossip.linkstate import NodeId
 from gossip.settings import GossipSettings
 
 RESET_TWICE_S = 0.5
-"""If a session is reset this soon after it began, the fault is not transient and the link does not linger."""
+"""If a session is reset this soon after it began, the fault is not taken to be transient.
+
+The link to the peer is then withdrawn at once, instead of staying advertised while the peer is redialled.
+"""
 YIELD_S = 0.1
-"""After a reset, the node with the larger id waits this long, so that the other node dials first."""
+"""After a session is reset, the node with the larger id waits this long, so that both do not redial at once."""
 STEP_OVER_AT = 2
-"""After this many failed dials in a row, the overlay uses the next member on the ring."""
+"""After this many failed dials in a row, another member is chosen as a substitute gossip neighbour."""
 
 
 @dataclass(slots=True)
@@ -31,22 +34,25 @@ class Contact:
     failures: int = 0
     lost_at: float | None = None
     lingers_until: float | None = None
-    """The member's link is advertised as up until this time."""
+    """Until when the link to the member is still advertised as up although its session broke; None if it is not."""
     reason: str = ""
 
 
 class Contacts:
-    """The dialling state of all members that are wanted or were lost."""
+    """Schedules the dials of members without a session: gossip neighbours, and peers that were just lost."""
 
     def __init__(self, node_id: NodeId, settings: GossipSettings, rng: random.Random) -> None:
         self._node_id, self._settings, self._rng = node_id, settings, rng
         self.by_node: dict[NodeId, Contact] = {}
 
     def set_neighbours(self, neighbours: Iterable[NodeId], sessions: Iterable[NodeId], now: float) -> None:
-        """Dial these members if they have no session, and stop dialling others unless their links linger."""
+        """Schedule dials of the `neighbours` that are not among `sessions`, and stop dialling other members.
+
+        A member whose session has just broken is still dialled for as long as its link is advertised as up.
+        """
         wanted = set(neighbours)
         have = set(sessions)
-        for node in sorted(wanted):  # a set's order is another one in each process
+        for node in sorted(wanted):  # the order of a set differs between processes
             if node not in self.by_node and node not in have:
                 wait_s = self._settings.dial_anyway_s if node < self._node_id else 0.0
                 self.by_node[node] = Contact(now + wait_s, self._settings.redial_first_s)
@@ -65,7 +71,11 @@ class Contacts:
         return contact is None or contact.lingers_until is None
 
     def record_reset(self, node: NodeId, now: float, reason: str, *, grace_until: float, was_up_s: float) -> None:
-        """Record that a peer's stream broke, and schedule an immediate redial."""
+        """Record that a peer's stream broke after `was_up_s` seconds, and schedule a prompt redial.
+
+        The link normally stays advertised for a short time. If this node was paused, that time counts from
+        `grace_until`.
+        """
         settings = self._settings
         contact = self.by_node.setdefault(node, Contact(now, settings.redial_first_s))
         twice = was_up_s < RESET_TWICE_S and now >= grace_until
@@ -74,14 +84,18 @@ class Contacts:
         contact.due = now + (YIELD_S if node < self._node_id else 0.0) + (settings.redial_first_s if twice else 0.0)
 
     def record_lost(self, node: NodeId, now: float, reason: str) -> None:
-        """Record that a peer is lost. Its link is withdrawn without lingering."""
+        """Record that a peer is lost, so that its link is withdrawn at once without waiting for a redial."""
         contact = self.by_node.setdefault(node, Contact(now, self._settings.redial_first_s))
         contact.reason, contact.lost_at, contact.lingers_until = reason, now, None
         contact.failures = max(contact.failures, STEP_OVER_AT)
         contact.due = now + self._pause(contact, now)
 
     def record_failure(self, node: NodeId, now: float, *, refused: bool, grace_until: float) -> bool:
-        """Record a failed dial. Return True if the link stops lingering because the connection was refused."""
+        """Record a failed dial and schedule the next one.
+
+        Return True if the link to the member must be withdrawn now. That is the case if it was still advertised as up,
+        the connection was `refused`, and the grace period after a pause of this node (`grace_until`) is over.
+        """
         contact = self.by_node.get(node)
         if contact is None:
             return False
@@ -101,7 +115,10 @@ class Contacts:
         return due
 
     def take_expired(self, now: float) -> list[tuple[NodeId, str]]:
-        """End the lingering that has lasted long enough, and return these members with the reason of each loss."""
+        """Return the members that have not reconnected in time after their session broke, each with the reason.
+
+        Their links are no longer treated as up, so each is returned only once.
+        """
         over = [
             (node, contact.reason)
             for node, contact in self.by_node.items()
@@ -112,7 +129,10 @@ class Contacts:
         return over
 
     def extend(self, until: float) -> None:
-        """Let lingering links last at least until the given time, because this node was paused."""
+        """Give the members whose sessions have just broken at least until `until` to reconnect.
+
+        This is needed after this node was paused, since it could not redial them meanwhile.
+        """
         for contact in self.by_node.values():
             if contact.lingers_until is not None:
                 contact.lingers_until = max(contact.lingers_until, until)
@@ -122,12 +142,12 @@ class Contacts:
         return [node for node, contact in self.by_node.items() if contact.lingers_until is not None]
 
     def stepped_over(self, node: NodeId) -> bool:
-        """Return True if dialling a member failed so often that the overlay uses the next member instead."""
+        """Return True if dialling a member has failed so often that another one replaces it as a gossip neighbour."""
         contact = self.by_node.get(node)
         return contact is not None and contact.failures >= STEP_OVER_AT
 
     def next_due(self) -> float:
-        """Return the monotonic time of the next dial or the next end of a lingering."""
+        """Return the monotonic time of the next dial, or of the next deadline for a member to reconnect."""
         times = [contact.due for contact in self.by_node.values() if not contact.dialling]
         times += [c.lingers_until for c in self.by_node.values() if c.lingers_until is not None]
         return min(times, default=float("inf"))

@@ -23,20 +23,23 @@ ID_SHIFT = 32
 
 
 def id_of(record: Record) -> int:
-    """Return the id by which a record is announced: the upper 96 bits of its mark."""
+    """Return the short id by which a record is announced to peers: the upper 96 bits of the hash of its body."""
     return record.mark >> ID_SHIFT
 
 
 @dataclass(slots=True)
 class Missing:
-    """An announced record that is not here yet."""
+    """A record that peers have announced, but that this node has not received yet."""
 
     due: float
     peers: list[NodeId] = field(default_factory=list)
 
 
 class Dissemination:
-    """Decides what each peer gets of a new record, and asks for announced records that did not come."""
+    """Decides which peers get a new record in full and which get only its id.
+
+    It also requests the records whose ids were announced but which did not arrive.
+    """
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
@@ -63,7 +66,7 @@ class Dissemination:
             self._missing.pop(id_of(record), None)
 
     def on_announce(self, peer: NodeId, ids: tuple[int, ...], now: float) -> None:
-        """Note that a peer has these records. They are requested if they do not arrive within `graft_s`."""
+        """Record that a peer has announced the records with these ids. Those that do not arrive soon are requested."""
         for item in ids:
             if item in self._recent:
                 continue
@@ -74,7 +77,7 @@ class Dissemination:
                 missing.peers.append(peer)
 
     def on_graft(self, ids: tuple[int, ...], get: Callable[[Key], Record | None]) -> list[Record]:
-        """Return the requested records that are still stored."""
+        """Return the records that a peer has requested by their announced ids, as far as they are still stored."""
         found = (get(self._recent[item]) for item in ids if item in self._recent)
         return [record for record in found if record is not None]
 
@@ -86,7 +89,7 @@ class Dissemination:
                 continue
             peers = [peer for peer in missing.peers if peer in sessions]
             if not peers:
-                del self._missing[item]  # repair will bring it
+                del self._missing[item]  # the next comparison of the databases fetches the record
                 continue
             wanted.setdefault(peers[0], []).append(item)
             missing.peers = peers[1:]
@@ -96,7 +99,7 @@ class Dissemination:
         return [(peer, Graft(tuple(ids))) for peer, ids in wanted.items()]
 
     def next_due(self) -> float:
-        """Return the monotonic time at which `grafts` has the next request."""
+        """Return the monotonic time at which the next announced but missing record must be requested."""
         return min((missing.due for missing in self._missing.values()), default=float("inf"))
 
     def _remember(self, record: Record) -> None:

@@ -11,7 +11,7 @@ from gossip.wire.frames import Frame
 
 @dataclass(frozen=True, slots=True)
 class PeerRefusal:
-    """An advertisement that was not stored, and why. One log line each."""
+    """A record from a peer that this node refused to store, with the reason. Each one is logged."""
 
     peer: NodeId
     origin: str
@@ -29,13 +29,19 @@ class PeerChange:
 
 @dataclass(slots=True)
 class Effects:
-    """The actions and news that result from one event. Each list is in the order in which its items arose."""
+    """What the caller of the gossip state machine must do or report after one event.
+
+    Each list is in the order in which its items arose.
+    """
 
     frames: list[tuple[NodeId, Frame]] = field(default_factory=list)
     drops: list[tuple[NodeId, str]] = field(default_factory=list)
-    """Sessions to close, with the reason. The machine has forgotten them already."""
+    """The peers whose streams the caller must close, each with the reason. Their session state is already deleted."""
     dials: list[tuple[NodeId, str]] = field(default_factory=list)
-    """Members to dial, with their addresses. The shell reports the result with `on_session` or `on_dial_failed`."""
+    """The members that the caller must dial, with their addresses.
+
+    The caller reports each result with `Machine.on_session` or `Machine.on_dial_failed`.
+    """
     peers: list[PeerChange] = field(default_factory=list)
     refusals: list[PeerRefusal] = field(default_factory=list)
     complaints: list[str] = field(default_factory=list)

@@ -25,7 +25,7 @@ from gossip.wire.frames import Answer, Check
 ASKED_MAX = 2
 HOPS_MAX = 6
 FRESH_S = 2.5
-"""A neighbour that heard the suspect within this time vouches for it."""
+"""A silent peer is considered alive if another of its neighbours has heard from it within this time."""
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class Suspicion:
     until: float
     asked: set[NodeId] = field(default_factory=set)
     vouched: bool = False
-    """Another neighbour hears the suspect."""
+    """Whether another neighbour of the silent peer has reported that it still hears that peer."""
 
     def record_answer(self, asked: NodeId, heard: bool) -> None:
         """Record whether a neighbour that was asked hears the suspect."""
@@ -50,7 +50,10 @@ class Suspicion:
 
 
 class FailureDetector:
-    """Watches the machine's `sessions` for silence. `peers_of` returns the sessions that another node advertises."""
+    """Detects peers that have fallen silent, and asks their other neighbours before it declares them lost.
+
+    `sessions` are this node's gossip sessions. `peers_of` returns the peers that another node advertises.
+    """
 
     def __init__(
         self,
@@ -65,7 +68,7 @@ class FailureDetector:
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._check_number = 0
         self._look_at = float("inf")
-        """When the first session will have been silent for too long."""
+        """The earliest time at which one of the sessions will have been silent for too long, unless a frame arrives."""
         self._active_at = now
         self._timer_due = now
         self.timeout_factor = TimeoutFactor()
@@ -119,7 +122,7 @@ class FailureDetector:
         return min([self._look_at, *waiting])  # a suspect that another node hears waits for `_look_at`
 
     def plan(self, now: float) -> None:
-        """Compute when the first session will have been silent for too long."""
+        """Schedule the next check for silent peers, for the earliest time at which one can exceed its limit."""
         times = [session.silence.heard_at + self._limit_s(session, now) for session in self._sessions.values()]
         self._look_at = min(times, default=float("inf")) + 0.001
 
@@ -174,7 +177,10 @@ class FailureDetector:
         return suspicion
 
     def on_check(self, peer: NodeId, session: GossipSession, check: Check, effects: Effects, now: float) -> None:
-        """Answer a question about another node, or pass it on along its path."""
+        """Handle a peer's question whether a certain node is still heard.
+
+        The question is answered if it is addressed to this node, and otherwise forwarded along the path that it names.
+        """
         if not self._is_on_path(peer, session, check, now) or self._pass_on(check, effects):
             return
         target = self._sessions.get(check.target)
@@ -183,7 +189,10 @@ class FailureDetector:
         effects.frames.append((peer, Answer(check.number, check.target, back, target is not None, silent_ms)))
 
     def on_answer(self, peer: NodeId, session: GossipSession, answer: Answer, effects: Effects, now: float) -> bool:
-        """Handle or forward an answer. Return True if it concerns a current suspicion of this node."""
+        """Handle the answer to a question whether a silent node is still heard, or forward it to the node that asked.
+
+        Return True if the answer is about a peer that this node currently suspects.
+        """
         if not self._is_on_path(peer, session, answer, now) or self._pass_on(answer, effects):
             return False
         suspicion = self._suspicions.get(answer.target)
@@ -193,7 +202,11 @@ class FailureDetector:
         return True
 
     def _is_on_path(self, peer: NodeId, session: GossipSession, frame: Check | Answer, now: float) -> bool:
-        """Return True if a frame comes from the previous node on its path, and the peer has not used up its budget."""
+        """Return True if a question or answer about a silent node should be handled.
+
+        It must come from the node before this one on the path that it names, and that peer must be within its rate
+        limit for such frames.
+        """
         if not session.checks.take(now) or self._node_id not in frame.path[1:]:
             return False
         return frame.path[frame.path.index(self._node_id) - 1] == peer

@@ -19,14 +19,14 @@ LOST_MAX = 1000
 
 @dataclass(frozen=True, slots=True)
 class LostMember:
-    """A member that is away, and its mail."""
+    """A member that is unreachable or shut down, and the undelivered mail that it last advertised."""
 
     name: str
     epoch: int
     left: bool
     """The member was shut down cleanly."""
     lost_at: int
-    """Unix seconds."""
+    """When the member was lost, in Unix seconds."""
     waiting: tuple[WaitingMail, ...]
 
 

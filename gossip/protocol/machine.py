@@ -90,7 +90,7 @@ class Machine:
         members = Membership(node_id, self.database, zones, rings_of)
         self._origination.members = max(1, len(members))
         self.notices = NoticeBoard(self.database)
-        """Callers must not change the notice board."""
+        """The notices of all nodes about forgotten members and duplicated keys. Callers must only read them."""
         self._links = AdvertisedLinks()
         self._hello_at = now + settings.hello_s * rng.random()
         self._expire_at = now + EXPIRE_S
@@ -154,7 +154,7 @@ class Machine:
 
     @property
     def epoch(self) -> int:
-        """The epoch of this node's records."""
+        """The first part of the version of this node's records. It grows with each restart."""
         return self._origination.epoch
 
     def is_away(self, node: NodeId) -> bool:
@@ -194,7 +194,7 @@ class Machine:
         return self._repair.is_recent_root(session.hello.root)
 
     def stats(self, now: float) -> GossipStats:
-        """Return the machine's statistics. The shell adds the counts of frames and bytes."""
+        """Return the protocol's counters and gauges. The transport adds the counts of frames and bytes."""
         nodes = self.database.nodes()
         timeout_factor = self._detector.timeout_factor
         damped_sessions = self._sessions.advertised.damped_count(self._sessions.by_peer, now)
@@ -247,7 +247,11 @@ class Machine:
         return effects
 
     def forget(self, node: NodeId, epoch: int, now: float, wall: int) -> Effects:
-        """Advertise an operator's decision that a member will not return. `epoch` is the last one heard from it."""
+        """Advertise an operator's decision that a member will not return.
+
+        `epoch` identifies the member's last known run. The decision ceases to apply if the member restarts with a
+        higher one.
+        """
         self.notices.forget(node, epoch, wall)
         return self.publish(Kind.NOTICES, [self.notices.payload()], now, wall)
 
@@ -289,7 +293,7 @@ class Machine:
             effects.frames += [(other, Revocations(tuple(new))) for other in self._sessions.by_peer if other != peer]
 
     def _remove_revoked(self, node: NodeId, effects: Effects, now: float, wall: int) -> None:
-        """Delete a revoked member's records and end its session. The shell refuses new sessions."""
+        """Delete a revoked member's records and end its session. New sessions are refused by the transport."""
         if self.database.revoke(node, now):
             effects.changed = True
         self._records.remove_member(node)
@@ -305,7 +309,7 @@ class Machine:
     # -- in: sessions --------------------------------------------------------------------------------------------------
 
     def is_excluded(self, peer: NodeId, now: float) -> bool:
-        """Return True if a peer is in quarantine or revoked. The shell refuses its sessions."""
+        """Return True if the caller must refuse a peer's sessions, because it is revoked or has sent bad records."""
         return self._excluded.is_excluded(peer, now)
 
     def on_session(self, peer: NodeId, now: float, wall: int) -> Effects:
@@ -458,7 +462,7 @@ class Machine:
             self._paused_s = paused_s
 
     def _finish(self, effects: Effects, now: float, wall: int) -> Effects:
-        """End an event: recompute stale values, dial the neighbours that are due, and send what may be sent now."""
+        """Complete the handling of an event: update derived state, dial due neighbours, and send queued records."""
         if self._paused_s:
             effects.event(EventKind.PAUSED, self._node_id, f"for {self._paused_s:.1f} s")
             self._paused_s = 0.0

@@ -38,7 +38,7 @@ class MemberView:
         self._states: dict[NodeId, tuple[MemberState, float]] = {node_id: (MemberState.SELF, now)}
         """The state of each member and since when. It is recorded at the change, not when somebody asks."""
         self._certificate_names: dict[NodeId, str] = {}
-        """Names of the peers with a stream, by their certificates."""
+        """The name in the certificate of each peer with an open stream, by node id."""
         self._lost: dict[NodeId, tuple[float, str]] = {}
         self.is_duplicate = False
         """Peers refuse this node, because another machine uses its key."""
@@ -70,7 +70,7 @@ class MemberView:
         return info.name if info is not None else self._certificate_names.get(node, "")
 
     def epoch_of(self, node: NodeId) -> int:
-        """Return the last epoch that was heard from a node; 0 if it is unknown."""
+        """Return the epoch, which grows with each restart, of the last record from a node; 0 if it is unknown."""
         record = self._machine.database.get(Key(node, Kind.NODE))
         if record is not None:
             return record.version.epoch
@@ -92,7 +92,7 @@ class MemberView:
         return SessionStatus(node, address, False, now - lost_at, None, reason)
 
     def standing(self, now: float) -> Standing:
-        """Report which members hear this node and which are away."""
+        """Return which members are known to hear this node and which are away, for decisions that need a majority."""
         machine, heard_at, away_s, stopped = self._machine, dict[NodeId, float](), dict[NodeId, float](), set[NodeId]()
         sessions = {node: session for node in self.known_peers() if (session := machine.session(node)) is not None}
         latest_at = max((session.confirmed_at for session in sessions.values()), default=float("-inf"))

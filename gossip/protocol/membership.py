@@ -23,15 +23,19 @@ RINGS = 3
 RINGS_LARGE = 4
 LARGE = 500
 STEPS_MAX = 64
-"""Most unreachable members that are skipped on one side of a ring."""
+"""Most unreachable members that are skipped in each direction of a hash ring when looking for a gossip neighbour."""
 
 Place = tuple[str, int, NodeId]
-"""Sort key on a ring: the zone (only on the first ring), a hash, and the node id."""
+"""A member's position on a hash ring, as a sort key: its zone (only on the first ring), a hash, and its node id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rings:
-    """All members on each ring, sorted."""
+    """The hash rings that determine gossip neighbours.
+
+    Each ring has all members, in a different order. Members that are adjacent on any ring keep a session with each
+    other.
+    """
 
     rings: tuple[tuple[Place, ...], ...]
     count: int
@@ -68,7 +72,9 @@ def _place(ring: int, node: NodeId, zone: str) -> Place:
 
 
 RingsOf = Callable[[int, dict[NodeId, str]], Rings]
-"""A function that builds the rings from the members' zones. Its first argument is a cache key for the set of members.
+"""A function that builds the hash rings which determine gossip neighbours.
+
+Its arguments are a cache key for the set of members, and the zone of each member.
 """
 
 
@@ -88,7 +94,7 @@ class Membership:
         self._rings_of: RingsOf = rings_of or (lambda _, zones: Rings.of(zones))
         self._rings = Rings.of({node_id: ""})
         self.stale = True
-        """Members or zones changed since the last `neighbours`."""
+        """Whether members or their zones have changed, so that the gossip neighbours must be computed again."""
 
     def __len__(self) -> int:
         return len(self._zones)
@@ -97,7 +103,7 @@ class Membership:
         return iter(self._zones)
 
     def adopt(self, rings: Rings) -> None:
-        """Use rings that were already computed for the current members."""
+        """Use hash rings that were already computed for the current members, instead of computing them again."""
         self._rings, self.stale = rings, False
 
     def record(self, node: NodeId, zone: str) -> bool:
@@ -117,7 +123,10 @@ class Membership:
         return True
 
     def neighbours(self, stepped_over: Callable[[NodeId], bool]) -> frozenset[NodeId] | None:
-        """Return this node's regular neighbours and the substitutes for unreachable ones; None until it is a member."""
+        """Return the members with which this node should have sessions; None while it is not a member itself.
+
+        These are its regular neighbours, and a substitute for each one that `stepped_over` reports as unreachable.
+        """
         if self.stale:
             self.stale = False
             self._rings = self._rings_of(hash(frozenset(self._zones.items())), self._zones)

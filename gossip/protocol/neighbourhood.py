@@ -21,7 +21,7 @@ from gossip.settings import GossipSettings
 from gossip.status import EventKind
 
 Sessions = Callable[[NodeId], Iterable[NodeId]]
-"""A function that returns the peers that a node lists."""
+"""A function that returns the peers with which a given node advertises a gossip session."""
 
 
 def reachable(origin: NodeId, local: Iterable[NodeId], sessions: Sessions) -> frozenset[NodeId]:
@@ -71,14 +71,14 @@ def path_to_neighbour(
 
 REACH_MIN_S = 0.05
 REACH_S_PER_MEMBER = 0.001
-"""The pause between two computations of the reachable members, for each member of the cluster.
+"""This time, multiplied by the number of members, is the pause between two computations of which are reachable.
 
 A computation takes about a microsecond for each session of each member, so it uses less than 2 % of the time.
 """
 
 
 class Neighbourhood:
-    """The neighbours of this node and the reachable members. The machine updates both after each event."""
+    """Tracks with which members this node should have sessions, and which members it can reach through others."""
 
     def __init__(
         self,
@@ -96,13 +96,13 @@ class Neighbourhood:
         self._database, self._sessions, self._contacts, self._notices = database, sessions, contacts, notices
         self.members = members
         self.neighbours: frozenset[NodeId] = frozenset()
-        """Members with which the overlay wants a session."""
+        """The members with which this node should have a gossip session."""
         self.neighbours_stale = True
         self.reached: frozenset[NodeId] = frozenset({node_id})
         """This node, and the members on a path of two-way sessions from here."""
         self.reach_stale = True
         self.reach_at = now
-        """The earliest time at which `reached` may be computed again."""
+        """The earliest time at which the set of reachable members may be computed again."""
         self._dial_silent_at = now + settings.silent_node_s * (0.5 + rng.random())
 
     def has_left(self, node: NodeId) -> bool:
@@ -123,7 +123,7 @@ class Neighbourhood:
             self._contacts.set_neighbours(neighbours, self._sessions, now)
 
     def _is_stepped_over(self, node: NodeId) -> bool:
-        """Return True if the overlay should skip a member because it cannot be reached."""
+        """Return True if a member cannot be reached, so that another one should replace it as a gossip neighbour."""
         if node in self._sessions:
             return False
         return self._contacts.stepped_over(node) or self._database.isolated(node)
@@ -131,7 +131,8 @@ class Neighbourhood:
     def dial_silent_member(self, now: float) -> None:
         """Dial a random unreachable member from time to time.
 
-        This heals a partition whose two sides skip each other.
+        After a network partition, each side has chosen new neighbours among itself, and would otherwise never contact
+        the other side again.
         """
         if now < self._dial_silent_at:
             return
@@ -150,7 +151,7 @@ class Neighbourhood:
             self._contacts.try_once(self._rng.choice(lost), now)
 
     def compute_reached(self, effects: Effects, now: float) -> None:
-        """Walk over all sessions, and report the members that became reachable or unreachable."""
+        """Find the members to which a path of gossip sessions leads, and report the changes in `effects`."""
         self.reach_stale = False
         self.reach_at = now + max(REACH_MIN_S, REACH_S_PER_MEMBER * len(self.members))
         found = reachable(self._node_id, [*self._sessions, *self._contacts.lingering()], self._database.sessions)

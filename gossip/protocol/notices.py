@@ -15,16 +15,25 @@ from gossip.wire.codec import LIFETIME_MAX_S
 from gossip.wire.payloads import NOTICES_MAX
 
 KEPT_S = 2 * LIFETIME_MAX_S
-"""How long a `forget` notice is advertised. No earlier record of the member can live longer, wherever it is stored."""
+"""How long an operator's decision to forget a member is advertised.
+
+By then, every record that the member issued before the decision has expired on all nodes.
+"""
 
 
 @dataclass(slots=True)
 class NoticeBoard:
-    """The notices of this node, and what those of all nodes say together."""
+    """Tracks which members operators have forgotten, and whose keys are in use on two machines.
+
+    It holds this node's own reports, and combines them with those that the other nodes advertise.
+    """
 
     database: LinkStateDatabase
     ordered: dict[NodeId, tuple[int, int]] = field(default_factory=dict)
-    """The members that an operator forgot at this node, each with its epoch and the time in Unix seconds."""
+    """The members that an operator has told this node to forget.
+
+    Each maps to the epoch of the member's last run and the time of the order in Unix seconds.
+    """
     duplicated: tuple[NodeId, ...] = ()
     """The members that this node has seen on two machines."""
     _forgotten: dict[NodeId, int] = field(default_factory=dict)
@@ -71,7 +80,7 @@ class NoticeBoard:
         return heard is None or heard <= self._forgotten[node]
 
     def list_forgotten(self) -> list[NodeId]:
-        """Return the nodes for which `is_forgotten` is true."""
+        """Return the nodes that an operator has forgotten and that have not restarted since."""
         return [node for node in self._forgotten if self.is_forgotten(node)]
 
     def duplicate_reporters(self, node: NodeId) -> tuple[NodeId, ...]:

@@ -40,29 +40,33 @@ from gossip.wire.payloads import EPOCH_MAX
 from gossip.wire.sharding import fit
 
 PASSES_IN_A_ROW = 4.0
-"""How many withdrawals may bypass the hold in a row, and how many recoveries. One more is allowed every `bypass_s`."""
+"""How many advertisements of a failed link may skip the rate limit in a row.
+
+Advertisements of a recovered link have a separate allowance of the same size. Each allowance regains one use every
+`GossipSettings.hold_bypass_s`.
+"""
 
 
 @dataclass(slots=True)
 class Passes:
-    """A token bucket that limits how often the hold time may be bypassed."""
+    """A token bucket that limits how often urgent advertisements may skip the minimum pause between advertisements."""
 
     left: float = PASSES_IN_A_ROW
     """The tokens that were left at the time `at`."""
     at: float = 0.0
 
     def due(self, pass_s: float) -> float:
-        """Return the monotonic time at which a whole token is available."""
+        """Return the monotonic time at which a whole token is available, if one is added every `pass_s` seconds."""
         return self.at + max(0.0, 1 - self.left) * pass_s
 
     def use(self, pass_s: float, now: float) -> None:
-        """Take a token."""
+        """Take a token from the bucket, to which one is added every `pass_s` seconds."""
         self.left, self.at = min(PASSES_IN_A_ROW, self.left + (now - self.at) / pass_s) - 1, now
 
 
 @dataclass(slots=True)
 class AdvertisementRate:
-    """The rate limit of one kind of record."""
+    """Limits how often this node issues new versions of one kind of record."""
 
     first_s: float
     max_s: float
@@ -71,7 +75,7 @@ class AdvertisementRate:
     hold_s: float = 0.0
     issued_at: float = float("-inf")
     degraded_at: float = float("-inf")
-    """When a degradation last bypassed the hold."""
+    """When an advertisement of worse link measurements last skipped the minimum pause between advertisements."""
     withdrawals: Passes = field(default_factory=Passes)
     returns: Passes = field(default_factory=Passes)
 
@@ -90,7 +94,7 @@ class AdvertisementRate:
         return held
 
     def record_issue(self, urgency: Urgency, now: float, *, returned: bool = False) -> None:
-        """Record that a version was issued, and set the next hold time."""
+        """Record that a new version of the record was issued, and set the minimum pause before the next one."""
         if now < self.issued_at + self.hold_s:
             self._note_bypass(urgency, now, returned=returned)
         quiet = now - self.issued_at > self.quiet_s
@@ -107,7 +111,11 @@ class AdvertisementRate:
 
 
 REISSUES_MAX = 3
-"""More reissues than this within `REISSUE_WINDOW_S` mean that another machine uses this node's key."""
+"""The threshold for concluding that another machine uses this node's key.
+
+A node issues all its records again when a peer has a newer version of one. More than this many such rounds within
+`REISSUE_WINDOW_S` are taken as proof.
+"""
 REISSUE_WINDOW_S = 60.0
 REISSUE_PAUSE_MAX_S = 60.0
 
@@ -121,7 +129,7 @@ class LocalRecords:
     pending_since: float = 0.0
     urgency: Urgency = Urgency.REFRESH
     returned: bool = False
-    """The pending content shows a link as up that was down."""
+    """Whether the content that waits to be issued reports that a link has recovered, which makes it urgent."""
     issued: tuple[Payload, ...] = ()
 
     def latest(self) -> tuple[Payload, ...]:
@@ -131,7 +139,10 @@ class LocalRecords:
 
 @dataclass(slots=True)
 class Reissues:
-    """The times at which all records were recently issued again, and the pause that this has caused."""
+    """Tracks how often this node had to issue all its records again because a peer had newer versions.
+
+    If that keeps happening, another machine uses the same key, and further rounds are delayed.
+    """
 
     times: list[float] = field(default_factory=list)
     pause_until: float = float("-inf")
@@ -158,12 +169,15 @@ class Origination:
         self._local = {kind: LocalRecords(_rate_of(kind, settings)) for kind in Kind}
         self._reissues = Reissues()
         self._refresh_at = float("inf")
-        """All kinds are refreshed at this one time, so that their records share frames."""
+        """When all of this node's records are next issued again so that they do not expire.
+
+        One time serves for all kinds, so that the records can be sent together.
+        """
         self.issued: dict[str, int] = {}
         self.members = 1
 
     def resume(self, issued: dict[Kind, tuple[Payload, ...]], now: float) -> None:
-        """Treat these payloads as already issued, as the first versions of this epoch."""
+        """Treat these payloads as this node's first records, already issued. Simulators use this to start a cluster."""
         self._refresh_at = now + self._refresh_s() * self._rng.random()
         for kind, payloads in issued.items():
             self._local[kind].issued = payloads
@@ -183,18 +197,19 @@ class Origination:
         )
 
     def publish(self, kind: Kind, payloads: Sequence[Payload], now: float, *, calm: bool = False) -> list[str]:
-        """Queue new content for `issue_due`. Return a sentence for each part that does not fit into a record.
+        """Queue new content for this node's records of one kind, to be issued when the rate limit allows.
 
-        `calm` means that the change is not urgent, because the sessions that it withdraws still work.
+        Return a log message for each part that does not fit into a record. `calm` marks a change as not urgent: it
+        removes only sessions that are no longer needed, not ones that have failed.
         """
         fitted = [fit(payload) for payload in payloads]
         local = self._local[kind]
         latest = local.latest()
         wanted = tuple(payload for payload, _ in fitted)
-        if kind is Kind.LINKS:  # a shard that is no longer needed says so, or its links would stay at the peers
+        if kind is Kind.LINKS:  # issue unused shards as empty, or the peers would keep their links
             wanted += (Links(),) * (max(len(latest), len(local.issued)) - len(wanted))
         if wanted == local.issued:
-            local.pending = None  # what waited was taken back
+            local.pending = None  # the pending change was undone before it was issued
         elif wanted != latest:
             if local.pending is None:
                 local.pending_since = now
@@ -233,7 +248,7 @@ class Origination:
         ]
 
     def next_due(self) -> float:
-        """Return the monotonic time at which `issue_due` has the next record."""
+        """Return the monotonic time at which this node's next record is due to be issued."""
         if not self._local[Kind.NODE].latest():
             return float("inf")
         times = [self._due(kind, local) for kind, local in self._local.items() if local.pending is not None]
@@ -260,7 +275,10 @@ class Origination:
         return True, duplicate
 
     def withdraw_shard(self, key: Key) -> None:
-        """Schedule an empty version of an unused LINKS shard that a peer still has from before a restart."""
+        """Schedule an empty version of a LINKS record that this node no longer uses.
+
+        A peer still has the record from before this node's restart, and would otherwise keep its outdated links.
+        """
         local = self._local[Kind.LINKS]
         latest = local.latest()
         if key.kind == Kind.LINKS and latest and key.shard >= len(latest):

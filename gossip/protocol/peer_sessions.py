@@ -25,13 +25,19 @@ from gossip.status import EventKind
 from gossip.wire.frames import Hello
 
 CHECKS_PER_S = 50.0
-"""Most checks of other nodes, and answers to them, that one peer may send in a second."""
+"""Most frames a second that one peer may send to ask whether a silent node is still heard, or to answer that."""
 CONTINUES_S = 2.5
-"""How long a session that follows a broken one may take to show that it is two-way."""
+"""A session that replaces a broken one is assumed to work in both directions for this long.
+
+After that, a hello from the peer must have confirmed it.
+"""
 
 
 class PeerSessions:
-    """Opens, greets and closes the sessions in `by_peer`. The other parts of the machine only read that mapping."""
+    """Opens and closes this node's gossip sessions, and exchanges hellos (heartbeats) on them.
+
+    No other class changes the mapping of sessions, `by_peer`.
+    """
 
     def __init__(
         self,
@@ -79,7 +85,7 @@ class PeerSessions:
         ]
         shown = self.advertised.update(up, self._contacts.lingering(), now)
         withdrawn = self._origination.advertised_sessions() - shown
-        calm = all(peer in self.by_peer for peer in withdrawn)  # superfluous, not lost
+        calm = all(peer in self.by_peer for peer in withdrawn)  # no longer needed, but still working
         self._origination.publish(Kind.SESSIONS, [Sessions(tuple(sorted(shown)))], now, calm=calm)
 
     # -- begin and end -------------------------------------------------------------------------------------------------
@@ -174,7 +180,7 @@ class PeerSessions:
         self.report_lost(peer, reason, effects, now)
 
     def expire_lingering(self, effects: Effects, now: float) -> None:
-        """Report as lost the peers that have not reconnected within `linger_s`."""
+        """Report as lost the peers whose sessions broke and that have not reconnected in time."""
         for peer, reason in self._contacts.take_expired(now):
             self.report_lost(peer, reason, effects, now)
 

@@ -35,7 +35,7 @@ class VerifyBudget:
 
 @dataclass(slots=True)
 class PeerQuarantine:
-    """The quarantine of one peer: each one is twice as long as the last."""
+    """Tracks for how long one peer is refused because it sent bad records. The time doubles with each offence."""
 
     first_s: float
     max_s: float
@@ -57,7 +57,10 @@ Revocation = tuple[bytes, bytes]
 
 
 class ExcludedMembers:
-    """Quarantined and revoked members. Without `check_revocation` every revocation is ignored."""
+    """The members whose sessions are refused: revoked ones, and those in quarantine for sending bad records.
+
+    `check_revocation` verifies the signature of a revocation. If it is not given, all revocations are ignored.
+    """
 
     def __init__(self, settings: GossipSettings, check_revocation: Callable[[bytes, bytes], NodeId] | None) -> None:
         self._settings, self._check = settings, check_revocation

@@ -21,7 +21,7 @@ from gossip.wire.frames import Aged, Announce, Graft, Prune, Push, Record
 
 
 class RecordExchange:
-    """Moves records between `database` and the sessions."""
+    """Stores the records that peers send in the link-state database, and sends new records to the peers."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class RecordExchange:
         self.to_flush: dict[NodeId, None] = {}
         """The sessions that may have something to send when the current event has been handled."""
         self.counts: dict[str, int] = {}
-        """The number of received records for each verdict."""
+        """How many received records were stored, already known, refused and so on, by the name of that result."""
 
     # -- members -------------------------------------------------------------------------------------------------------
 
@@ -117,7 +117,7 @@ class RecordExchange:
                 session.known.pop(record.key, None)
             return
         if not session.budget.take(now):
-            self._count("over-budget")  # repair will bring it
+            self._count("over-budget")  # the next comparison of the databases fetches the record
             return
         old = self._database.get(record.key)
         verdict, reason = self._database.offer(record, now, item.age_s)
@@ -147,7 +147,7 @@ class RecordExchange:
         elif kind == Kind.SESSIONS:
             self._neighbourhood.reach_stale = True
             before = old.payload.peers if old is not None and isinstance(old.payload, Sessions) else ()
-            for node in (*before, origin):  # it may be isolated now, and the overlay steps over it
+            for node in (*before, origin):  # a node that has lost all sessions is replaced as a neighbour
                 if node in self._neighbourhood.neighbours and node not in self._sessions.by_peer:
                     self._neighbourhood.neighbours_stale = True
         if record.urgency < Urgency.REFRESH and kind in (Kind.LINKS, Kind.SESSIONS) and old is not None:
@@ -185,7 +185,11 @@ class RecordExchange:
     def refuse(
         self, peer: NodeId, session: GossipSession, origin: str, reason: str, effects: Effects, now: float
     ) -> None:
-        """Count data that no honest node would send against a peer, and quarantine the peer after `REFUSALS_MAX`."""
+        """Report that a peer sent invalid data, which no honest node would send.
+
+        After `REFUSALS_MAX` such cases in one session, the session is closed and the peer is refused for a while
+        (quarantine).
+        """
         session.refusals += 1
         effects.refusals.append(PeerRefusal(peer, origin, reason))
         effects.event(EventKind.REFUSED, peer, reason)
@@ -234,11 +238,14 @@ class RecordExchange:
         effects.frames += self._dissemination.grafts(now, self._sessions.by_peer)
 
     def next_due(self) -> float:
-        """Return the monotonic time at which `request_missing` should be called next."""
+        """Return the monotonic time at which the next announced but missing record must be requested."""
         return self._dissemination.next_due()
 
     def _is_on_tree(self, record: Record) -> bool:
-        """Return True if a record is sent along the broadcast tree, so that a duplicate reveals a redundant session."""
+        """Return True if a record is spread along the broadcast tree, not sent in full on every session.
+
+        Receiving such a record twice shows that one session is not needed in the tree.
+        """
         if record.urgency <= Urgency.DEGRADE:
             return False
         return record.urgency is Urgency.REFRESH or len(self._neighbourhood.members) > self._settings.tree_above

@@ -19,19 +19,34 @@ from gossip.status import EventKind
 from gossip.wire.frames import Buckets, Chunk, Digest, Fetch, Frame, Held, Hello, Record, Request
 
 MISMATCHES_BEFORE_REPAIR = 2
-"""Hellos with a different root before a repair starts. A single one may just have crossed a record in transit."""
+"""How many hellos of a peer must show a different database checksum before the databases are compared in detail.
+
+A single mismatch may only mean that a record was in transit.
+"""
 REPAIR_FIRST_S = 2.0
 REPAIR_MAX_S = 30.0
-"""Pause between two repairs with one peer; it doubles while the roots stay different."""
+"""The longest pause between two comparisons of the database with one peer.
+
+The pause doubles up to this value while the databases stay different.
+"""
 FETCH_TOKENS = 2000
-"""Signature checks that each fetched chunk may cost in addition to the peer's budget."""
+"""While this node downloads a peer's whole database, each chunk allows this many extra signature checks.
+
+The normal limit on the checks that one peer can cause would be too low for a download.
+"""
 FETCH_TIMEOUT_S = 3.0
-"""If a peer's next chunk takes longer than this, the fetch continues with another peer."""
+"""While this node downloads a peer's whole database, it switches to another peer if a chunk takes longer than this."""
 ROOTS_KEPT = 128
-"""How many recent roots of this node are kept. A peer that has one of them is in sync and only a moment behind."""
+"""How many recent checksums of this node's database are remembered.
+
+A peer that reports one of them is only a moment behind, and counts as in sync.
+"""
 
 LINES_MAX = 4000
-"""Most lines in one digest frame. A bucket is never split."""
+"""Most records that one `Digest` frame lists when two databases are compared.
+
+The records of one bucket (nodes whose ids begin with the same byte) are never split over frames.
+"""
 KEYS_MAX = 4000
 CHUNK_BYTES_MAX = 256 * 1024
 FETCH_ABOVE = 64
@@ -47,22 +62,28 @@ class DatabaseRepair:
         self._roots: deque[int] = deque(maxlen=ROOTS_KEPT)
         self._fetched_to: Key | None = None
         self.synced = False
-        """Whether the root has been equal to a peer's at least once."""
+        """Whether this node's database has been equal to a peer's at least once."""
 
     def record_root(self) -> None:
-        """Remember the current root, after the database has changed."""
+        """Remember the database's current checksum, to recognise peers that are only a moment behind.
+
+        Call this after the database has changed.
+        """
         root = self._database.root()
         if not self._roots or self._roots[-1] != root:
             self._roots.append(root)
 
     def is_recent_root(self, root: int) -> bool:
-        """Return True if the local database has this root, or had it a moment ago."""
+        """Return True if `root` is the checksum of the local database, or was a moment ago."""
         return root == self._database.root() or root in self._roots
 
     def on_hello(
         self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float, *, first: bool
     ) -> None:
-        """Compare roots, and start a repair if they keep differing. `first` marks the first hello of a session."""
+        """Compare the database checksum in a peer's hello with the local one, and synchronise if they keep differing.
+
+        `first` is True for the first hello of a session.
+        """
         if self.is_recent_root(hello.root):
             session.mismatches, session.repair_pause_s = 0, 0.0
             session.fetching = False
@@ -89,12 +110,15 @@ class DatabaseRepair:
             effects.frames.append((peer, Buckets(self._database.sums())))
 
     def on_buckets(self, peer: NodeId, buckets: Buckets, effects: Effects) -> None:
-        """Answer with the contents of the buckets that differ."""
+        """Compare a peer's checksums of the parts (buckets) of its database with the local ones.
+
+        Reply with a list of the local records in the buckets that differ.
+        """
         different = differing(self._database.sums(), buckets.sums)
         effects.frames += [(peer, digest) for digest in digests(self._database, different)]
 
     def on_digest(self, peer: NodeId, session: GossipSession, digest: Digest, effects: Effects) -> None:
-        """Queue what the peer lacks, and request what is missing here."""
+        """Compare a peer's list of records with the local database, send what the peer lacks, and request the rest."""
         newer, missing = compare(self._database, digest)
         for record in newer:
             session.queue(record)
@@ -127,12 +151,15 @@ class DatabaseRepair:
 
 
 def differing(ours: tuple[int, ...], theirs: tuple[int, ...]) -> list[int]:
-    """Return the numbers of the buckets whose sums differ."""
+    """Compare two databases' lists of checksums, one for each bucket of records, and return the indexes that differ."""
     return [bucket for bucket, (one, other) in enumerate(zip(ours, theirs, strict=True)) if one != other]
 
 
 def digests(database: LinkStateDatabase, buckets: Iterable[int]) -> list[Frame]:
-    """Return frames of bounded size that list the contents of some buckets."""
+    """Return frames of bounded size that list the keys and versions of the records in the given buckets.
+
+    A bucket holds the records of all nodes whose ids begin with the same byte.
+    """
     frames: list[Frame] = []
     lines: list[Held] = []
     chosen: set[int] = set()
@@ -151,7 +178,10 @@ def digests(database: LinkStateDatabase, buckets: Iterable[int]) -> list[Frame]:
 
 
 def compare(database: LinkStateDatabase, digest: Digest) -> tuple[list[Record], list[Key]]:
-    """Return the records that the sender of a digest lacks, and the keys of those that this node lacks."""
+    """Compare a peer's list of records with the local database.
+
+    Return the records that the peer lacks, and the keys of the records that this node lacks.
+    """
     theirs = {line.key: line for line in digest.held}
     newer: list[Record] = []
     for line in database.lines(digest.buckets):

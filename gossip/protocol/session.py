@@ -25,7 +25,7 @@ SENT_KEPT = 8
 
 @dataclass(slots=True)
 class GossipSession:
-    """The machine's side of a gossip session."""
+    """The protocol state of the session with one peer: the records queued for it, and the hellos exchanged."""
 
     silence: Silence
     since: float
@@ -36,36 +36,42 @@ class GossipSession:
     blocked: bool = False
     """The peer reads too slowly, so new records stay queued."""
     urgent: dict[Key, Record] = field(default_factory=dict)
-    """Queued withdrawals and degradations."""
+    """The queued records that report a failed or worse link. They are sent before all others."""
     waiting: dict[Key, Record] = field(default_factory=dict)
-    """All other queued records."""
+    """The queued records that are not urgent, such as recoveries and periodic refreshes."""
     announcing: dict[int, None] = field(default_factory=dict)
     flushed_at: float = float("-inf")
     busy: bool = False
     known: dict[Key, int] = field(default_factory=dict)
-    """Marks of records that the peer has sent or was sent since the last hello, by key."""
+    """The hashes of the records that were exchanged with the peer since the last hello, by key.
+
+    These records need not be sent to the peer.
+    """
     known_before: dict[Key, int] = field(default_factory=dict)
     continues: bool = False
-    """The session replaces a two-way session that just broke, and counts as two-way for up to `CONTINUES_S`."""
+    """Whether the session replaces a working one that has just broken.
+
+    It is then briefly assumed to work in both directions, before the peer has confirmed that.
+    """
     hello: Hello | None = None
     """The last hello received."""
     hello_at: float = 0.0
     hellos_sent: int = 0
     sent_at: dict[int, float] = field(default_factory=dict)
-    """When the last few hellos were sent, for the round trip."""
+    """When each of the last few hellos was sent, by sequence number, for measuring the round-trip time."""
     round_trip_s: float | None = None
     heard_back: int = 0
     heard_back_at: float = 0.0
     """When the peer last showed that it hears us."""
     confirmed_at: float = float("-inf")
-    """When the newest hello was sent that the peer is known to have heard."""
+    """The time at which this node sent the latest hello that the peer has acknowledged."""
     unwanted_since: float | None = None
     mismatches: int = 0
     repair_after: float = float("-inf")
     repair_pause_s: float = 0.0
     fetching: bool = False
     fetched_at: float = 0.0
-    """When the last chunk of a fetch arrived, or when the first one was requested."""
+    """When the download of the peer's whole database last made progress: it began, or a chunk arrived."""
     refusals: int = 0
     pruned_at: float = float("-inf")
 
@@ -104,7 +110,7 @@ class GossipSession:
         return self.continues or (self.hello is not None and self.hello.heard > 0)
 
     def age_known(self) -> None:
-        """Forget which records the peer had before the previous hello."""
+        """Forget the records that were exchanged with the peer before the previous hello, to bound memory."""
         self.known_before, self.known = self.known, {}
 
     def queue(self, record: Record) -> None:

@@ -15,7 +15,7 @@ from gossip.settings import GossipSettings
 INTERVALS_KEPT = 64
 DEVIATION_MIN_S = 0.1
 LAG_KEPT_S = 10.0
-"""The worst delay of the local timer counts for this long."""
+"""After this node's gossip timer was late, its peers get longer timeouts for this many seconds."""
 TIMEOUT_FACTOR_MAX = 3.0
 PEER_LAG_MAX_S = 5.0
 
@@ -28,7 +28,10 @@ class Silence:
     heard_at: float
     intervals: deque[float] = field(default_factory=deque)
     limit_s: float = 0.0
-    """Silence after which the peer is suspected, before the timeout factor is applied."""
+    """The seconds of silence after which the peer is suspected.
+
+    While this node is itself running late, it allows a multiple of this time.
+    """
     _total: float = 0.0
     _squares: float = 0.0
 
@@ -67,7 +70,7 @@ class Silence:
 
 @dataclass(slots=True)
 class TimeoutFactor:
-    """Multiplies the silence that peers are allowed while this node's gossip timer is late."""
+    """Lengthens the timeouts for peers while this node's gossip timer is late, since the delay may be its own fault."""
 
     lag_s: float = 0.0
     at: float = float("-inf")

@@ -19,7 +19,11 @@ from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 OUTBOX_MAX = 1000
-"""Most frames queued for one peer. A peer that does not read is dropped then, and repaired when it is back."""
+"""Most frames that are queued for one peer.
+
+Beyond this, the session is closed, because the peer is not reading. The peer gets the missed records when it
+reconnects.
+"""
 OUTBOX_BLOCKED = 32
 """With more frames than this queued for a peer, the machine holds back new records."""
 OUTBOX_OPEN = 4
@@ -39,10 +43,10 @@ class PeerStream:
     not_after: datetime
     """When the peer's certificate expires, which ends the session."""
     instance: int = 0
-    """Identifies the peer's process (`gossip.transport.duplicate_identity`); 0 if the peer does not send one."""
+    """A number that tells the peer's process from others with the same key; 0 if the peer does not send one."""
     outbox: asyncio.Queue[pb.Frame | None] = field(default_factory=lambda: asyncio.Queue(OUTBOX_MAX))
     on_open: Callable[[], None] = lambda: None
-    """Called when a blocked peer reads again."""
+    """Called when sending can resume, because a peer that was reading too slowly has caught up."""
     blocked: bool = False
     closed: str = ""
     """Why this node closed the stream; empty while it is open, or if the peer closed it."""
@@ -117,7 +121,7 @@ async def open_stream(
         try:
             frames = aiter(call)
             async with asyncio.timeout(timeout_s):
-                first = await anext(frames, None)  # a peer that takes the session says hello, another one ends it
+                first = await anext(frames, None)  # the peer accepts with a hello, or refuses by ending the stream
                 stream.instance = read_instance(await call.initial_metadata())
             if first is None:
                 raise ConnectionResetError("the peer ended the session at once")

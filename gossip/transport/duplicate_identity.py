@@ -14,27 +14,39 @@ from typing import Any
 from gossip.linkstate import NodeId
 
 INSTANCE_KEY = "smtpmesh-instance"
-"""The key under which both ends send their instance in the gRPC metadata."""
+"""The gRPC metadata key under which each end of a session sends the number that identifies its process."""
 INSTANCE_DIGITS_MAX = 30
 INSTANCE_BITS = 16
-"""Random bits below the epoch, for two machines that start in the same second."""
+"""How many random bits are appended to a process's start time to form the number that identifies it.
+
+They tell apart two machines with one key that start in the same second.
+"""
 ALIVE_S = 2.5
-"""A session that was heard within this time, two and a half hellos, may belong to a running process."""
+"""The process behind a session is assumed to be running if it was heard within this time (2.5 hello intervals)."""
 MARGIN_S = 0.3
-"""Frames of a killed process may arrive this long after its successor's first connection."""
+"""How long the frames of a killed process may still arrive after the restarted node has connected.
+
+Later frames prove that two machines use the same key.
+"""
 REPORTED_S = 180.0
-"""A member counts as duplicated this long after the last sighting; a refused machine tries again each minute."""
+"""How long a member's key is reported as being in use on two machines after that was last observed.
+
+The refused machine reconnects each minute, which renews the report.
+"""
 REFUSED_S = 600.0
 """How long the later of two machines with one key stays refused, so that it cannot take over while the other restarts.
 """
 UNKNOWN_REPLACED_MAX = 3
 UNKNOWN_WINDOW_S = 10.0
-"""Peers of 0.1.0 send no instance. After `UNKNOWN_REPLACED_MAX` replacements of a live session within this time, the
-live session is kept."""
+"""The period within which repeated reconnections reveal a duplicated key among peers of release 0.1.0.
+
+Such peers do not identify their process. Once a live session has been replaced `UNKNOWN_REPLACED_MAX` times within this
+period, further new sessions are refused.
+"""
 
 
 def read_instance(metadata: Iterable[Any] | None) -> int:
-    """Return the instance in a peer's metadata; 0 if it is missing or not a number."""
+    """Return the number that identifies a peer's process, from its gRPC metadata; 0 if it is missing or malformed."""
     # Not dict(metadata): in grpcio 1.76 the keys() of grpc.aio.Metadata are pairs, so dict() raises KeyError.
     text = next((str(value) for key, value in metadata or () if key == INSTANCE_KEY), "")
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= INSTANCE_DIGITS_MAX else 0
@@ -42,34 +54,41 @@ def read_instance(metadata: Iterable[Any] | None) -> int:
 
 @dataclass(slots=True)
 class Sighting:
-    """An observation that two instances of one member seem to run at the same time."""
+    """An observation that two processes with the key of one member seem to run at the same time."""
 
     first_at: float
     last_at: float
     confirmed: bool = False
-    """One instance was heard after the other had appeared, so this is not a restart."""
+    """Whether the first process was still heard after the second had appeared, which rules out a mere restart."""
 
 
 @dataclass(slots=True)
 class DuplicateIdentities:
-    """Detects members whose key is used on two machines. An instance of 0 means that the peer sent none."""
+    """Detects members whose key is used on two machines.
+
+    The machines are told apart by their instance, a number that identifies a process. It is 0 if the peer sent none.
+    """
 
     _seen: dict[NodeId, Sighting] = field(default_factory=dict)
     _refused: dict[tuple[NodeId, int], float] = field(default_factory=dict)
-    """Until when each losing instance is refused."""
+    """Until when the later of two processes with one key is refused, by node id and process number."""
     _replaced: dict[NodeId, list[float]] = field(default_factory=dict)
 
     def is_refused(self, peer: NodeId, instance: int, now: float) -> bool:
-        """Return True if this instance recently lost against another machine with the same key."""
+        """Return True if a peer's process is refused because an earlier process with the same key was recently seen.
+
+        `instance` is the number that identifies the process.
+        """
         for key in [key for key, until in self._refused.items() if until <= now]:
             del self._refused[key]
         return (peer, instance) in self._refused
 
     def keeps_session(self, peer: NodeId, held: int, offered: int, heard_s: float, now: float) -> bool | None:
-        """Decide whether to keep a session although its peer opens another one; None if both come from one machine.
+        """Decide which session stays when a peer that has one opens another.
 
-        `held` and `offered` are the instances of the old and the new session, and `heard_s` is the time since the old
-        one was last heard.
+        Return True to keep the old session, False to use the new one, and None if nothing suggests that they come from
+        two machines. `held` and `offered` identify the processes behind the old and the new session. `heard_s` is the
+        time since the old one was last heard.
         """
         if heard_s > ALIVE_S or (held == offered and held):
             return None
@@ -91,7 +110,7 @@ class DuplicateIdentities:
         return tuple(sorted(node for node, found in self._seen.items() if found.confirmed))
 
     def _record(self, peer: NodeId, heard_s: float, now: float) -> bool:
-        """Record a sighting. Return True if the member is certainly duplicated."""
+        """Record that two processes seem to use a member's key. Return True if a mere restart is ruled out."""
         found = self._seen.get(peer)
         if found is None or now - found.last_at > REPORTED_S:
             found = self._seen[peer] = Sighting(now, now)

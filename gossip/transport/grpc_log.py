@@ -20,7 +20,7 @@ import structlog
 
 PERIOD_S = 60.0
 KEYS_MAX = 1000
-"""Above this many different keys the oldest is forgotten, and may be logged again."""
+"""Most different log messages that are remembered to suppress their repetition. The oldest is forgotten first."""
 
 
 class Repeats:
@@ -57,7 +57,10 @@ REASONS = {
 
 
 def install_core_log() -> None:
-    """Redirect file descriptor 2 through the filter. Call this once, before logging is configured and gRPC starts."""
+    """Filter what gRPC's C core writes to standard error, so that refused TLS handshakes become log events.
+
+    This redirects file descriptor 2. Call it once, before logging is configured and gRPC starts.
+    """
     real = os.dup(2)
     sys.stderr = os.fdopen(real, "w", buffering=1, encoding="utf-8", errors="backslashreplace")
     reading, writing = os.pipe()

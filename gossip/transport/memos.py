@@ -17,15 +17,24 @@ from gossip.wire.frames import Memo
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 
 SIGNED_BEFORE = b"\0smtpmesh memo v1\n"
-"""The prefix of the signed bytes. No record begins like this, so a record cannot pass for a memo."""
+"""The prefix that is signed together with a memo (facts that a node stores with its peers in case its disk is lost).
+
+No gossip record begins like this, so a record's signature is never valid for a memo.
+"""
 KEPT_MAX = 256
-"""Most authors whose memos are kept. Those that were heard longest ago are dropped first."""
+"""Most members for which this node keeps memos, the facts that they store with peers in case their disk is lost.
+
+The members that were heard longest ago are dropped first.
+"""
 BRANCHES_MAX = 4
-"""Most memos of one author. Each new or restored data folder begins a history of its own, and so adds one."""
+"""Most memos (facts stored with peers in case a disk is lost) that are kept for one member.
+
+A member has several if it has run with a new or restored data folder, because each folder gets its own.
+"""
 
 
 def write_memo(identity: Identity, body: bytes) -> Memo:
-    """Sign a body as a memo of this node."""
+    """Sign `body` and return it as a memo, which peers store for this node in case its disk is lost."""
     return Memo(body, identity.sign(SIGNED_BEFORE + body))
 
 
@@ -39,7 +48,10 @@ def is_written_by(identity: Identity, memo: Memo, at: datetime) -> bool:
 
 
 class KeptMemos:
-    """The memos that members have left here, for each author the oldest first."""
+    """The memos that this node stores for other members, so that they can get them back if their disks are lost.
+
+    The memos of each member are kept oldest first.
+    """
 
     def __init__(self, found: Iterable[tuple[NodeId, Memo]] = ()) -> None:
         self.by_node: dict[NodeId, tuple[Memo, ...]] = {}
@@ -59,7 +71,7 @@ class KeptMemos:
 
 
 def _read_runs(memo: Memo) -> list[int]:
-    """Return the runs of the author that a memo names, the oldest first; [0] if it names none."""
+    """Return the ids of the runs (starts) of its author's queue that a memo lists, oldest first; [0] if it has none."""
     try:
         return list(pb.QueueMemo.FromString(memo.body).runs) or [0]
     except DecodeError:

@@ -81,7 +81,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         self.changed = asyncio.Event()
         """Set when a stream begins or ends."""
         self._memo: Memo | None = None
-        """This node's own memo, which every new peer gets."""
+        """The signed facts that every new peer is asked to store for this node, in case its disk is lost."""
         self.frames_sent: Counter[str] = Counter()
         self.frames_received: Counter[str] = Counter()
         self.bytes_sent = self.bytes_received = 0
@@ -141,7 +141,7 @@ class PeerStreams(pb_grpc.GossipServicer):
     async def Recall(
         self, request: pb.RecallRequest, context: grpc.aio.ServicerContext[pb.RecallRequest, pb.RecallResponse]
     ) -> pb.RecallResponse:
-        """Return the memos that the calling member has stored here."""
+        """Return the memos that the calling member has stored with this node in case its disk is lost."""
         try:
             author = self.member_of(context)
         except IdentityError:
@@ -167,7 +167,10 @@ class PeerStreams(pb_grpc.GossipServicer):
     # -- dialling ------------------------------------------------------------------------------------------------------
 
     def dial_seeds(self, bound: str, now: float) -> None:
-        """Dial the seeds that have not led to a member yet. Members are dialled when the machine asks for it."""
+        """Dial the configured `join` addresses that are due, unless they belong to known members.
+
+        `bound` is this node's own listening address. Known members are dialled with `dial` instead.
+        """
         known = self._view.known_peers()
         addresses = {info.gossip_address for node in known if (info := self._machine.database.info(node)) is not None}
         local = (bound, self._settings.advertise)
@@ -235,7 +238,7 @@ class PeerStreams(pb_grpc.GossipServicer):
         return True
 
     def _note_refusal(self, code: grpc.StatusCode) -> None:
-        """Log once that this node's key is duplicated, if that is why a peer refused the session."""
+        """Log, only once, that another machine uses this node's key, if that is why a peer refused the session."""
         duplicate = code is grpc.StatusCode.FAILED_PRECONDITION
         if duplicate and not self._view.is_duplicate:
             log.error("gossip.duplicate_identity", reason="another machine uses the key of this node; stop one of them")
@@ -302,7 +305,7 @@ class PeerStreams(pb_grpc.GossipServicer):
             self._act(self._machine.on_frame(stream.peer, frame, time.monotonic(), int(time.time())))
 
     def _is_preferred(self, stream: PeerStream) -> bool:
-        """Return True if the stream was opened by the node with the smaller id."""
+        """Return True if the node with the smaller id opened the stream. If both ends dial at once, that one stays."""
         return stream.dialled == (self._identity.node_id < stream.peer)
 
     def _is_current(self, stream: PeerStream) -> bool:
@@ -337,7 +340,7 @@ class PeerStreams(pb_grpc.GossipServicer):
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def show_memo(self, memo: Memo) -> None:
-        """Send this node's memo to all current and future peers."""
+        """Send all current and future peers the signed facts to store in case this node's disk is lost."""
         self._memo = memo
         for peer in list(self.by_peer):
             self.send(peer, memo)

@@ -19,14 +19,17 @@ from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 FIRST_S = 3.0
-"""How long to wait for the first answer."""
+"""How long a node waits for the first answer when it asks its peers for the facts that it has stored with them."""
 OTHERS_S = 1.0
-"""How long to wait for further answers. The neighbours' memos differ by seconds at most."""
+"""After one peer has returned the facts that this node stored with it, the others get this long to answer too.
+
+The wait is short, because their copies are at most seconds newer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Recalled:
-    """One memo of this node, as another node has returned it."""
+    """A peer's answer to the request for this node's memo: the facts that it stored there in case its disk is lost."""
 
     keeper: str
     """The name of the answering node."""
@@ -35,9 +38,10 @@ class Recalled:
 
 
 async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]:
-    """Ask the nodes at these addresses for this node's memos, and return the answers that arrive in time.
+    """Fetch the memos that this node has stored with its peers in case its disk is lost.
 
-    Nodes that are down, or run a release without memos, give no answer.
+    Return the answers that arrive in time from the nodes at `addresses`. Nodes that are down, or run a release without
+    memos, give no answer.
     """
     loop = asyncio.get_running_loop()
     waiting = {asyncio.create_task(_ask(identity, address)) for address in addresses}

@@ -12,7 +12,7 @@ from gossip.settings import GossipSettings
 
 @dataclass(slots=True)
 class SeedDial:
-    """Attempts to reach one seed."""
+    """The state of the attempts to reach one seed, which is an address in the `join` setting."""
 
     pause_s: float
     due: float

@@ -47,7 +47,10 @@ from gossip.wire.sharding import fit_waiting, shard_links
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 SHARE_MAX = 0.1
-"""The largest share of the time that reports of a changed database may take."""
+"""The largest share of the time that may be spent in the callback which reports changes of the gossip database.
+
+Reports are delayed and combined to stay within it.
+"""
 
 
 class ChangeReports:
@@ -87,12 +90,15 @@ log = structlog.get_logger()
 
 SAVE_S = 10.0
 WAITING_PER_CLASS_S = 0.006
-"""How long a count of the waiting mail is reused, for each class: a minute for ten thousand classes."""
+"""The advertised count of undelivered mail is cached for this time multiplied by the number of classes.
+
+That makes a minute for ten thousand classes, which are expensive to count.
+"""
 WAITING_S = 5.0
 """The shortest time for which a count of the waiting mail is reused. With direct delivery, counting is expensive."""
 WARN_AGAIN = timedelta(days=1)
 ASKED_MAX = 100
-"""Most members that are asked for memos."""
+"""Most members that a node asks for the memos that it has stored with its peers in case its disk is lost."""
 STATE_EVENTS = frozenset(
     {
         EventKind.SESSION_UP,
@@ -261,11 +267,14 @@ class GossipService:
         self._act(self._machine.publish(Kind.LOAD, [load], time.monotonic(), int(time.time())))
 
     def leave_memo(self, body: bytes) -> None:
-        """Ask all peers to store a memo for this node, in place of the previous one."""
+        """Ask all peers to store `body` in case this node's disk is lost. It replaces what they stored before."""
         self._streams.show_memo(write_memo(self._identity, body))
 
     async def recall(self) -> list[Recalled]:
-        """Ask the known members and the seeds for this node's memo. This also works before `start`."""
+        """Fetch what this node has stored with its peers by `leave_memo`.
+
+        The known members and the `join` addresses are asked. This also works before `start`.
+        """
         infos = map(self._machine.database.info, self._view.known_peers())
         addresses = {info.gossip_address for info in infos if info is not None} | set(self._seeds.addresses)
         return await recall(self._identity, sorted(addresses - {"", self._settings.advertise})[:ASKED_MAX])
@@ -288,7 +297,7 @@ class GossipService:
         return self._view.members(time.monotonic(), int(time.time()))
 
     def standing(self) -> Standing:
-        """Report which members hear this node and which are away."""
+        """Return which members are known to hear this node and which are away, for decisions that need a majority."""
         return self._view.standing(time.monotonic())
 
     def name_of(self, node: NodeId) -> str:

@@ -31,7 +31,10 @@ class SavedState:
     """NODE records, each as body, signature and expiry in Unix seconds."""
     revocations: tuple[tuple[bytes, bytes], ...] = ()
     forgotten: tuple[tuple[NodeId, tuple[int, int]], ...] = ()
-    """The members that an operator forgot, each with its epoch and the time in Unix seconds."""
+    """The members that an operator has told this node to forget.
+
+    Each comes with the epoch of the member's last run and the time of the order in Unix seconds.
+    """
     lost: tuple[tuple[NodeId, LostMember], ...] = ()
     memos: tuple[tuple[NodeId, Memo], ...] = ()
 

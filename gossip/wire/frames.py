@@ -20,7 +20,7 @@ class Record:
     lifetime_s: int
     payload: Payload
     certificate: bytes
-    """DER, in NODE records; empty in others."""
+    """The issuing node's certificate (DER) if this is a NODE record; otherwise empty."""
     body: bytes
     signature: bytes
     urgency: Urgency = Urgency.REFRESH
@@ -30,7 +30,10 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Aged:
-    """A record as it is sent, with the seconds since its origin issued it, added up by the nodes that held it."""
+    """A record and its age, as they are sent to a peer.
+
+    The age is the seconds since the record was issued. Each node adds the time for which it has held the record.
+    """
 
     record: Record
     age_s: float = 0.0
@@ -38,7 +41,10 @@ class Aged:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The state of a session's sender; gossip.proto describes the fields."""
+    """The heartbeat of a gossip session.
+
+    It acknowledges the peer's last hello and carries the database's checksum. gossip.proto describes the fields.
+    """
 
     sequence: int
     heard: int
@@ -61,14 +67,17 @@ class Push:
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """Identifiers (`Record.mark`, upper 96 bits) of records that the sender holds and does not push."""
+    """Tells a peer which new records the sender has, by their ids (96-bit hashes), without sending the records."""
 
     ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Graft:
-    """Requests announced records that have not arrived, and whole records from now on."""
+    """Requests records that were announced but have not arrived.
+
+    It also asks the receiver to send new records in full from now on, instead of announcing them.
+    """
 
     ids: tuple[int, ...]
 
@@ -80,24 +89,27 @@ class Prune:
 
 @dataclass(frozen=True, slots=True)
 class Buckets:
-    """The sums of the sender's records, for each of the 256 buckets of origins."""
+    """The checksums of the 256 parts of the sender's database, from which the receiver finds the parts that differ.
+
+    Records are assigned to these buckets by the first byte of the issuing node's id.
+    """
 
     sums: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """The version of one record, in a digest."""
+    """An entry in the list of records that a node sends to compare databases: a record's key, version and hash."""
 
     key: Key
     version: Version
     mark: int
-    """Lowest 32 bits of the record's mark."""
+    """The lowest 32 bits of the hash of the record's body."""
 
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """Lists all records that the sender has in some buckets."""
+    """Lists the keys and versions of the sender's records in the parts (buckets) where two databases differ."""
 
     buckets: frozenset[int]
     held: tuple[Held, ...]
@@ -129,7 +141,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Asks the last node of `path` whether it hears `target`."""
+    """Asks whether the silent node `target` is still heard. It is forwarded along `path`, whose last node answers."""
 
     number: int
     target: NodeId

@@ -37,14 +37,21 @@ LATENCY_MAX_US = 3600 * 10**6
 COUNT_MAX = 2**53
 SESSIONS_MAX = 256
 NOTICES_MAX = 64
-"""Most members in each kind of notice."""
+"""Most forgotten members, and most members with a duplicated key, that one NOTICES record may list."""
 EPOCH_MAX = 2**62
-"""Epochs are roughly Unix seconds. This bound ensures that a node can always choose a higher one than it received."""
+"""The largest epoch that is accepted in a record's version.
+
+Epochs are roughly Unix seconds. The bound ensures that a node can always choose a higher epoch than one it has
+received.
+"""
 NODE_ID_BYTES = 16
 UINT32_MAX = 2**32 - 1
 RATE_MAX, CONFIRMED_MAX = 10**6, 100
 FINDING_MAX = 2**31
-"""This bound on `LearnedRate.finding` ensures that a node can always choose a higher number than it received."""
+"""The largest version number that is accepted for an estimate of a host's rate limit (`LearnedRate.finding`).
+
+The bound ensures that a node can always choose a higher number than one it has received.
+"""
 _TAG = re.compile(TAG_PATTERN)
 _HOP = re.compile(r"(?:peer:[0-9a-f]{32}|host:[A-Za-z0-9._-]{1,64}|mx:[^\s,\x00-\x20\x7f]{1,255})")
 

@@ -124,7 +124,10 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
 
 
 def fit_waiting(waiting: Sequence[WaitingMail]) -> tuple[WaitingMail, ...]:
-    """Keep the classes with the most mail and sum up the others, because this is sent several times a second."""
+    """Shorten a list of undelivered mail by class to the largest classes, and one entry that sums up the others.
+
+    The list must be short, because it is advertised several times a second.
+    """
     by_count = sorted(waiting, key=lambda item: (-item.count, item.class_id))
     named = [item for item in by_count if 0 < len(item.class_id) <= TEXT_MAX and item.class_id.isprintable()]
     named = named[: WAITING_MAX if len(named) == len(by_count) <= WAITING_MAX else WAITING_MAX - 1]
