@@ -35,7 +35,10 @@ from smtp_edge.smtp.received import build_received
 log = structlog.get_logger()
 
 BACKLOGS_TOLD_MAX = 9
-"""Most classes whose backlog a reply to a peer names: the message's own, then the largest others."""
+"""Most destination classes whose queue length is reported in a reply to a peer, for the peer's routing.
+
+The message's own classes come first, and then the others with the most mail.
+"""
 DRAINED = Reply(451, "this relay is being drained", "4.3.2")
 LARGEST_KEPT_S = 0.2
 TOLD_KEPT_S = 0.01
@@ -55,11 +58,15 @@ class QueueAcceptor:
         """Called at MAIL with the declared size, to refuse early what could not be stored."""
         self._draining = False
         self._answering: set[asyncio.Task[Reply]] = set()
-        """The event loop holds only weak references to tasks."""
+        """The tasks that are preparing replies.
+
+        They are kept here because the event loop holds only weak references.
+        """
         self._largest: list[str] = []
         self._largest_at = float("-inf")
         self._told: dict[tuple[str, ...], str] = {}
-        """Cached backlog texts for replies to peers, by the classes of the message. Valid until `_told_until`."""
+        """A short-lived cache of the queue lengths that replies to peers report, keyed by the classes of the message.
+        """
         self._told_until = float("-inf")
 
     def set_draining(self, draining: bool) -> None:
@@ -224,7 +231,10 @@ class QueueAcceptor:
         return DRAINED if self._draining else self._refuse(message.data.size_bytes)
 
     async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
-        """Return True if the peer has sent the message before. Confirming that prevents a duplicate elsewhere."""
+        """Return True if a peer has transferred this message before.
+
+        Such a repeat must be confirmed, or the peer would send the message elsewhere and it would arrive twice.
+        """
         return transfer is not None and bool(await self._store.find_accepted(new, _token(transfer)))
 
     async def _put(self, new: NewEntry, transfer: Transfer | None, *, claim: bool) -> Stored:
@@ -301,7 +311,7 @@ class QueueAcceptor:
         return Reply(250, text, "2.0.0")
 
     def _told_backlogs(self, new: NewEntry) -> str:
-        """Return the backlogs that a reply to a peer names. The text is cached for `TOLD_KEPT_S`."""
+        """Return the text with this node's queue lengths for the reply to a peer. It is cached for `TOLD_KEPT_S`."""
         now, own = self._context.now(), tuple([delivery.class_id for delivery in new.deliveries])
         if now >= self._told_until:
             self._told_until, self._told = now + TOLD_KEPT_S, {}
@@ -417,7 +427,10 @@ def build_entry(
 def _build_deliveries(
     message: ReceivedMessage, groups: Groups, entry: QueueEntry, base: str, fresh: DeliveryState, at: datetime
 ) -> tuple[QueuedDelivery, ...]:
-    """Build the deliveries of a message that is split, held or deferred. `base` is its transfer token."""
+    """Build the deliveries of a message that is split, held or deferred.
+
+    `base` is the message's transfer token, from which those of the deliveries are derived.
+    """
     queue_id, deliveries = entry.queue_id, list[QueuedDelivery]()
     state = _state_of(message.transfer, fresh, at, entry.expires_at)
     parts = _part_held(groups, dict(message.held)) if message.held else _parts(groups)
@@ -459,7 +472,7 @@ def _part_held(groups: Groups, held: Mapping[Recipient, str]) -> list[Part]:
 
 
 class _State(TypedDict, total=False):
-    """The state that a delivery keeps from the previous relay, or gets from a quarantine."""
+    """The initial fields of a new delivery that was deferred at the previous relay, or that is quarantined here."""
 
     state: DeliveryState
     last_reply: str

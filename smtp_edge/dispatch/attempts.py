@@ -35,16 +35,19 @@ from smtp_edge.smtp.missing_fields import find_message_id
 log = structlog.get_logger()
 
 MAY_HAVE_IT = frozenset({ACCEPTED, OutcomeKind.IN_DOUBT})
-"""Results after which the hop may have the message."""
+"""The results of an attempt after which the next hop has, or may have, the message."""
 _QUEUE_AND_HOP = attrgetter("waiting.queue_key", "hop.id")
 RECIPIENTS_LOGGED_MAX = 50
 
 
 class Attempts:
-    """Starts attempts and keeps count of their slots."""
+    """Starts delivery attempts, and counts how many are running at each next hop."""
 
     def __init__(self, context: Context, on_end: Callable[[Sequence[Attempt]], None]) -> None:
-        """`on_end` receives ended attempts of one class and hop, after their slots were freed."""
+        """Set up the counts.
+
+        `on_end` is called with finished attempts of one class and hop, once they no longer count.
+        """
         self.inflight: dict[str, int] = {}
         """Number of transactions under way, by hop id."""
         self._context = context
@@ -54,18 +57,24 @@ class Attempts:
         self._idle: asyncio.Event | None = None
         """Exists while shutdown waits for the running attempts."""
         self.ended = Batch(self._end)
-        """Attempts whose results have arrived. They are handled at the end of the turn, or when this is flushed."""
+        """The attempts whose results have arrived.
+
+        They are handled together at the end of the event loop's iteration.
+        """
         self._info = record_writer(log)
 
     def must_yield(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
-        """Return True if this retry has to leave the hop's free connections to other mail."""
+        """Return True if a retry of deferred mail must wait, to leave the hop's free connections to other mail."""
         if target.hop.kind is PEER:
             return False
         inflight, free = self.inflight.get(target.hop.id, 0), self._context.observer.free_slots(target.hop)
         return not self._retries.admits(target.hop.id, inflight=inflight, free=free)
 
     def start(self, deliveries: Sequence[WaitingDelivery], target: DeliveryTarget) -> None:
-        """Take a slot for each delivery and send it. If this raises, no slot was taken and nothing was sent."""
+        """Start an attempt for each delivery, counting it against the limit of the target's simultaneous transactions.
+
+        If this raises, nothing was counted or sent.
+        """
         context, hop = self._context, target.hop
         now = context.now()
         context.observer.began(deliveries, hop)
@@ -112,7 +121,10 @@ class Attempts:
         self.ended.add(attempt)
 
     def _end(self, ended: Sequence[Attempt]) -> None:
-        """Free all slots first, so that the next choice of a hop can use them, and then pass the attempts on."""
+        """Handle finished attempts: free their connection slots, and then pass them to `on_end`.
+
+        All slots are freed first, so that the next choice of a hop can use them.
+        """
         groups = []
         for _, group in groupby(ended, _QUEUE_AND_HOP):
             groups.append(alike := list(group))
@@ -147,7 +159,7 @@ class Attempts:
             log.exception("dispatcher.bug", next_hop=hop.id)
 
     def _note_setback(self, attempt: Attempt) -> None:
-        """Record the result of a retry, or of an attempt that the hop did not accept."""
+        """Update the delivery's count of tries and the hop's retry limit after a failed attempt, or after any retry."""
         waiting, hop, result = attempt.waiting, attempt.hop, attempt.result
         if result.unable and hop.id not in waiting.unable:  # not counted: every exit has to be tried before a bounce
             waiting.unable += (hop.id,)
@@ -200,7 +212,7 @@ class AttemptRecord(Record, frozen=True):
     message_id: str
     sender: str
     to: list[str]
-    """The first `RECIPIENTS_LOGGED_MAX` addresses."""
+    """The addresses of the recipients, cut off after `RECIPIENTS_LOGGED_MAX`."""
     next_hop: str
     remote: str
     tls: str

@@ -37,11 +37,11 @@ class AttemptObserver(Protocol):
     """Follows all attempts and answers questions about next hops. A node uses `RoutingShell`."""
 
     def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> None:
-        """Record that deliveries of one class have each taken a slot of the hop."""
+        """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class."""
         ...
 
     def ended(self, attempts: Sequence[Attempt]) -> None:
-        """Record the results of attempts of one class at one hop. Their slots are free again."""
+        """Record the results of finished attempts, which are all of one class and one next hop."""
         ...
 
     def free_slots(self, hop: Hop) -> int:
@@ -53,14 +53,15 @@ class AttemptObserver(Protocol):
         ...
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        """Return True if the delivery's route has an exit, up or down, that is not in `waiting.unable`.
+        """Return True if the delivery's route has an exit, up or down, that is not known to lack what the message
+        needs.
 
-        With `returned`, the working exits of the relays that the message has visited count as tried.
+        Set `returned` if the message has come back from other relays. Their working exits then count as tried.
         """
         ...
 
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
-        """Return how the hop has treated other mail after it refused the delivery at `since`."""
+        """Return whether `hop` has accepted or refused other mail after it refused this delivery at `since`."""
         ...
 
     def arrived(self, class_id: str) -> None:
@@ -88,7 +89,7 @@ class Configuration:
         self.lifetime = timedelta(seconds=queue.lifetime_s)
 
     def replace_sinks(self, sinks: SinkChain) -> None:
-        """Send further questions to these sinks. The old sinks answer the questions that are under way."""
+        """Use these sinks (plugins) from now on. Calls to the old ones that are running are allowed to finish."""
         self.sinks = sinks
 
 

@@ -27,7 +27,7 @@ log = structlog.get_logger()
 
 BATCH_MAX = 200
 ROOM_S = 0.1
-"""Time between two checks for capacity in memory."""
+"""While a draining node has no room in memory for more deferred mail, it checks again after this time."""
 PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
 
 

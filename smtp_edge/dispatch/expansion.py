@@ -43,7 +43,7 @@ from smtp_edge.sinks.message.message import Content, Headers, rewrite
 RECIPIENTS_MAX = 1_000_000
 """Most recipients of one message after expansion."""
 YIELD_EVERY = 200
-"""Members of a list that are looked up before other tasks may run."""
+"""While a mailing list is expanded, other tasks get to run after each batch of this many members."""
 FAILURES_MAX = 10
 """The message is held for the operator when this many attempts have failed in a sink."""
 
@@ -70,15 +70,15 @@ class ExpansionResult:
     parts: list[ExpandedPart]
     """The first part has the recipients that keep the original reverse-path."""
     also: list[tuple[str, Mail]] = field(default_factory=list)
-    """Additional messages, each with the name of the binding that wrote it."""
+    """Additional messages that sinks have written, each with the configured name of its sink."""
     by: dict[Recipient, Binding] = field(default_factory=dict)
-    """The recipients that are replaced, each with the binding that replaces it."""
+    """The recipients that are replaced, each with the configured sink that replaces it."""
     relisted: list[Recipient] = field(default_factory=list)
-    """Recipients that were lists or commands: the sender may have asked for a report."""
+    """The original recipients that were mailing lists or list commands. They count as delivered for success DSNs."""
 
 
 class Expander:
-    """Asks the sinks about one delivery."""
+    """Asks the sinks (plugins) to replace the recipients of one delivery, as for aliases and mailing lists."""
 
     def __init__(self, chain: SinkChain, claim: Claim, content: Content) -> None:
         self._chain, self._claim, self._content = chain, claim, content

@@ -17,20 +17,28 @@ from smtp_edge.queue.store import StoreError
 log = structlog.get_logger()
 
 BATCH_MAX = 50
-"""Most deliveries in one claim. This many take some milliseconds, during which other changes of the store wait."""
+"""Most deliveries that are loaded from disk in one transaction, which blocks other writes for some milliseconds."""
 IDLE_S = 30.0
-"""The disk is checked this often even without a sign of new mail (there may be a claim that was given back)."""
+"""The store is checked for due mail at least this often, even when nothing has signalled that there is any."""
 DRY_S = 1.0
-"""If due mail only belongs to classes that have used their share, the disk is checked again after this time."""
-LOOKS_APART_S, FEW = 0.5, 0.25
-"""The shortest pause between two claims of deferred mail, because each claim delays other mail.
+"""The shortest pause before the store is checked for due mail again, after a check that could load none.
 
-The fetcher also makes this pause after a claim that fills less than the share `FEW` of the free places in memory.
+That happens when all due mail belongs to classes that have used up their share of memory.
+"""
+LOOKS_APART_S, FEW = 0.5, 0.25
+"""Two limits on how often deferred mail is loaded from disk, because each such transaction delays other mail.
+
+`LOOKS_APART_S` is the shortest pause before the store is checked for deferred mail that has become due. `FEW` is a
+fraction: when a batch has less than this share of the deliveries that were asked for, and no new mail is queued,
+loading stops until the next check.
 """
 SOON = datetime.max.replace(tzinfo=UTC)
-"""Stands for the wake-up time while it is being read from the store, so that any deferral wakes the fetcher."""
+"""A placeholder for the fetcher's wake-up time while that is being read from the store.
+
+It is later than any real time, so that any delivery that is deferred meanwhile wakes the fetcher.
+"""
 RETRY_S = 2.0
-"""Pause after the store has failed."""
+"""The pause before due mail is loaded again after an error of the store."""
 
 
 class ClaimFetcher:
@@ -46,7 +54,7 @@ class ClaimFetcher:
         self._unclaimed = True
         """There may be unclaimed mail on disk."""
         self._dry = False
-        """The last claim found no mail."""
+        """True if the last attempt to load due mail from the store returned none."""
         self._asleep_until = SOON
         """When the fetcher looks at the disk again if nothing wakes it."""
         self._wanted = asyncio.Event()
@@ -86,7 +94,7 @@ class ClaimFetcher:
                 self._wanted.set()
 
     async def _claim_while_room(self) -> None:
-        """Claim mail until memory is full, or only classes that have used their share have any left."""
+        """Load due mail from the store until memory is full, or no class with room in memory has any left."""
         self._dry = True
         while (room := min(BATCH_MAX, self._active.free)) > 0:
             async with self._claiming:

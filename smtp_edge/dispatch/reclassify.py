@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 PAGE_COUNT = 500
 ROUND_S = 1.0
-"""Pause between two rounds, in which attempts can end and a failing disk can recover."""
+"""The pause between two passes that reclassify the queue, in which attempts can end and a disk can recover."""
 FIRST = ("", -1)
 """A key that sorts before that of every delivery."""
 
@@ -67,7 +67,7 @@ class Reclassifier:
             await self._sort()
 
     async def _sort(self) -> None:
-        """Make rounds until all mail has the right class, or until `begin` is called again."""
+        """Reclassify the queue repeatedly until all mail has the right class, or until `begin` is called again."""
         context = self._context
         classifier, began, moved = context.configuration.classifier, context.now(), Counter[str]()
         with self._dispatcher.checking_classes(lambda claim: _plan(context.configuration.classifier, claim, False)):
@@ -83,7 +83,10 @@ class Reclassifier:
             log.info("queue.rerouted", deliveries=moved.total(), classes=dict(moved.most_common(10)))
 
     async def _round(self, classifier: Classifier, moved: Counter[str], *, parts_doubts: bool) -> bool:
-        """Make one round. Returns True if another one is needed."""
+        """Reclassify the deliveries in memory and on disk once.
+
+        Returns True if some may still have an outdated class.
+        """
 
         def is_misplaced(claim: Claim) -> bool:
             return classifier.plan(claim) is not None
@@ -136,7 +139,11 @@ class Reclassifier:
 
 
 def _plan(classifier: Classifier, claim: Claim, parts_doubts: bool) -> Reclassification | None:
-    """Return the change that a delivery needs now, if any. With `parts_doubts`, in-doubt transfers may be split."""
+    """Return the change of class that a delivery needs now, or None.
+
+    A delivery that a peer may already have is split only if `parts_doubts` is set, because the peer would not recognise
+    the parts as repeats.
+    """
     plan = classifier.plan(claim)
     if plan is not None and len(plan.groups) > 1 and claim.delivery.in_doubt_hop and not parts_doubts:
         return None

@@ -20,11 +20,11 @@ from smtp_edge.dispatch.class_queues import ClassQueue
 from smtp_edge.dispatch.tasks import Tasks
 
 WIDTH_MAX = 64
-"""The limit of a host is dropped when it has grown beyond this."""
+"""The limit on simultaneous retries at a host is removed once successful retries have raised it beyond this."""
 TURN_S = 0.1
 YIELDS = "a host has deferred it: other mail comes first"
 HOPS_MAX = 10_000
-"""Most hosts whose limit is tracked. The table is cleared when full."""
+"""Most hosts for which a limit on simultaneous retries is tracked. The table is cleared when full."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,9 @@ class RetryLanes:
             del self._open[hop_id]
 
     def learn(self, hop_id: str, result: AttemptResult, *, retry: bool) -> None:
-        """Adjust the limit of a hop to the result of an attempt."""
+        """Adjust a hop's limit on simultaneous retries: halve it after a 4yz reply, and add one after an accepted
+        retry.
+        """
         lane = self._lanes.get(hop_id)
         if is_deferral(result):
             if lane is None:
@@ -78,16 +80,16 @@ def is_deferral(result: AttemptResult) -> bool:
 
 
 class RetryTurns:
-    """Serves the queues of retries in turn, one every `TURN_S`."""
+    """Pauses queues of deferred mail in favour of other mail, and resumes them in rotation, one every `TURN_S`."""
 
     def __init__(self, tasks: Tasks, serve: Callable[[ClassQueue], None]) -> None:
-        """Set up the turns. `serve` is called with a queue when its turn has come."""
+        """Create an empty rotation. `serve` is called with each queue when it is resumed."""
         self._tasks, self._serve = tasks, serve
         self._waiting: deque[ClassQueue] = deque()
         self._running = False
 
     def wait(self, queue: ClassQueue) -> None:
-        """Keep a queue from being served until its turn comes."""
+        """Pause a queue of retries, and put it at the end of the rotation. Does nothing if it is paused already."""
         if queue.yields:
             return
         queue.yields, queue.held_because = True, YIELDS

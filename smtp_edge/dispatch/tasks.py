@@ -18,9 +18,9 @@ class Tasks:
 
     def __init__(self) -> None:
         self.stopping = False
-        """No new attempts may begin."""
+        """True once the dispatcher is shutting down, so that no new attempts may begin."""
         self.background = BackgroundTasks()
-        """Work that goes on until the stop."""
+        """The long-lived tasks, such as timer loops, that run until the dispatcher stops."""
         self._stopped = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 

@@ -101,9 +101,7 @@ class GossipWorld:
         self.nodes: list[NodeId] = []
         self.events: list[tuple[float, NodeId, GossipEvent]] = []
         self.losses: list[tuple[float, NodeId, NodeId, str]] = []
-        """A log of the sessions that nodes gave up and the peers that they reported as lost: (time, node, peer,
-        reason).
-        """
+        """The sessions that nodes gave up and the peers that they reported as lost: (time, node, peer, reason)."""
         self.on_stored: Callable[[NodeId, Record], None] | None = None
         self.keeps_events = True
         self._heap: list[tuple[float, int, Callable[..., None], tuple[object, ...]]] = []

@@ -67,9 +67,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self.call_at(self._now_s + delay, callback, *args, context=context)
 
     def add_ready(self, handles: Sequence[asyncio.Handle], *, first: bool = False) -> None:
-        """Schedule callbacks of a `Process` for the next iteration: after those already scheduled, or before if
-        `first`.
-        """
+        """Schedule callbacks of a `Process` for the next iteration, ahead of all others if `first` is set."""
         if first:
             self._ready.extendleft(reversed(handles))
         else:
