@@ -198,8 +198,7 @@ class AdvertisedSessions:
         self._damping = Damping()
         self._lost_once: frozenset[NodeId] = frozenset()
         self.listed: frozenset[NodeId] = frozenset()
-        """The peers that count as connected, including those left out of the advertisement because they are flapping.
-        """
+        """The peers that count as connected, including those that are not advertised because they are flapping."""
 
     def update(self, two_way: Iterable[NodeId], lingering: Iterable[NodeId], now: float) -> frozenset[NodeId]:
         """Store which gossip sessions are up now, and return the peers to advertise.
