@@ -32,7 +32,7 @@ class DeliveryTarget:
     socket: Path | None = None
     """The path of a Unix socket to connect to instead of `host` and `port`."""
     sink: str = ""
-    """The name of a sink on `deliver` that receives the mail instead of an SMTP server."""
+    """The name of a sink (plug-in) that delivers the mail in place of an SMTP server; empty for SMTP."""
     tls_ca: Path | None = None
     user: str = ""
     password_file: Path | None = None
@@ -58,13 +58,19 @@ class DeliveryJob:
     prefix: bytes = b""
     """Trace fields to send before the mail data, CRLF-terminated, dot-stuffed."""
     transfer: Transfer | None = None
-    """The token, trace and age that a peer gets with the message. None for other hops."""
+    """What another relay gets besides the envelope; None if the next hop is not a relay of the cluster.
+
+    That is a token for recognising repeated transfers, the relays visited, and the message's age.
+    """
     last_resort: bool = False
-    """No other hop takes the message unchanged, so it may be converted for this one."""
+    """Whether the message may be converted (to 7-bit, for example), because no other hop takes it unchanged."""
     converted: str = ""
     """For a converted message, a note that names the signatures that the conversion breaks. Otherwise empty."""
     is_own: Callable[[], bool] = lambda: True
-    """Called right before the final dot is sent. Returns False if another relay may have taken the message over."""
+    """Returns whether this node is still responsible for the message.
+
+    It is called right before the final dot, which is withheld if another relay may have taken the message over.
+    """
 
 
 @value
@@ -101,13 +107,16 @@ class AttemptResult:
     delivered: bool = False
     """The hop is a mail store (LMTP), so acceptance means final delivery."""
     own_reply: bool = False
-    """`reply` and `replies` are from this node, not from a remote."""
+    """Whether this node generated the SMTP replies in this result itself, instead of receiving them from a server."""
     held: tuple[tuple[Recipient, str], ...] = ()
     """Recipients whose mail is now held for the operator, and why."""
     converted: str = ""
     """How the message was converted for this hop. Empty if it was sent unchanged."""
     unable: bool = False
-    """Nothing was sent: this hop does not offer what the message needs. Another one may."""
+    """Whether nothing was sent because the hop lacks an extension or capacity that the message needs.
+
+    Another hop may be able to take the message.
+    """
     unclear: bool = False
     """No recipient was accepted, and a reply leaves open whether it is about the message, its sender or this node."""
     after_dot: bool = False
@@ -129,9 +138,9 @@ class AttemptHandle(Protocol):
 
 
 class AttemptTask:
-    """Runs an attempt that has to wait in a task, and passes the outcome to `on_result`. An `AttemptHandle`.
+    """An `AttemptHandle` that runs a delivery attempt in an asyncio task, and passes the outcome to `on_result`.
 
-    The caller keeps the handle until then, because the event loop holds only a weak reference to a task.
+    The caller must keep the handle until then, because the event loop holds only a weak reference to a task.
     """
 
     def __init__(self, attempt: Coroutine[None, None, AttemptResult], on_result: OnResult) -> None:

@@ -54,7 +54,10 @@ ROUNDS_MAX = 1000
 """Most transactions for one message in one attempt. Each of them takes at least one recipient."""
 REASON_MAX = 1000
 TICK_S = 0.1
-"""Interval of the one timer that checks all timeouts. A timer for each message would cost more than its dialogue."""
+"""The interval of the single timer that checks the timeouts of all transactions.
+
+A timer for each message would take more processor time than sending the message.
+"""
 Fault = tuple[ServerAddress | Unresolved, AttemptResult]
 NEXT_EXCHANGER = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.TIMEOUT})
 """The results of a transaction after which the next MX host is tried."""
@@ -67,14 +70,16 @@ class _Attempt(msgspec.Struct, eq=False):
     target: DeliveryTarget
     job: DeliveryJob
     on_result: OnResult | None
-    """None after `cancel`."""
+    """The callback that receives the result of the attempt; None once the attempt is cancelled."""
     running: AttemptHandle | None = None
-    """The first transaction, or the task that follows it."""
+    """What must be cancelled to stop the attempt: its transaction on a pooled connection, or its task."""
 
     def proceed(self, first: AttemptResult | Exception | None) -> None:
-        """Report the outcome on an open connection if it is a full acceptance. Otherwise continue in a task.
+        """Handle the outcome of the first try, which used a connection that was already open.
 
-        `first` is None if there was no open connection, or if a peer declined the frame.
+        If `first` is an acceptance that leaves no recipient for another transaction, report it. Otherwise continue the
+        attempt in a task. `first` is None if there was no open connection, or if a peer asked for an ordinary SMTP
+        transaction instead.
         """
         self.running = None
         if self.on_result is None:
@@ -232,10 +237,10 @@ class DeliveryClient:
         return _sum_up(faults)
 
     def forget(self, hop: Hop) -> None:
-        """Close the idle connections to a hop that is down, and end its transactions that are not in doubt.
+        """Close the idle connections to a hop that is down, and abort its transactions that can safely be retried.
 
-        Transactions in doubt keep waiting for their reply, because sending the message elsewhere could duplicate it.
-        Transactions with a peer always end: the peer recognises a repeated transfer by its token.
+        A transaction that has sent the final dot keeps waiting for its reply, because sending the message elsewhere
+        could duplicate it. Transactions with a peer are always aborted, because a peer recognises a repeated transfer.
         """
         self._pool.drop(hop)
         self._streams.break_off("the next hop is down", hop)
@@ -249,7 +254,10 @@ class DeliveryClient:
         return self._streams.awaits_replies or any(transaction.progress.dot_sent for transaction in self._transactions)
 
     def give_up_verdicts(self, reason: str) -> None:
-        """End the transactions that are waiting for a final reply. Their messages are then in doubt."""
+        """Abort the transactions that are waiting for the reply to the final dot.
+
+        It is then unknown whether their messages were delivered.
+        """
         self._streams.break_off(reason)
         for transaction in [item for item in self._transactions if item.progress.dot_sent]:
             transaction.break_off(reason)
@@ -264,7 +272,10 @@ class DeliveryClient:
     async def _attempt(
         self, target: DeliveryTarget, job: DeliveryJob, pooled: AttemptResult | Exception | None = None
     ) -> AttemptResult:
-        """Try a pooled connection, and then new ones. Pass `pooled` if a pooled connection has already been tried."""
+        """Try to deliver a message on a pooled connection, and on new connections if that one turns out to be unusable.
+
+        If a pooled connection has been tried already, `pooled` is the outcome.
+        """
         if pooled is None and (connection := self._pool.take(target, job)) is not None:
             pooled = await self._transact(connection, job)
         if isinstance(pooled, AttemptResult):
@@ -345,7 +356,10 @@ class DeliveryClient:
         return transaction
 
     def _release(self, transaction: OutboundTransaction, accepted: bool) -> None:
-        """Return the connection of a finished transaction to the pool, or turn it into a stream to its peer."""
+        """Return the connection of a finished transaction to the pool.
+
+        A busy connection to a peer may instead be switched to the streaming protocol between relays.
+        """
         del self._transactions[transaction]
         if not (
             accepted

@@ -53,7 +53,10 @@ class Outbound:
         )
 
     async def prepare(self, settings: Settings) -> MtaStsCache | None:
-        """Load the stored MTA-STS policies if `settings` enable MTA-STS. Pass the result to `configure`."""
+        """Return the cache of MTA-STS policies to pass to `configure`, and create it if `settings` first need one.
+
+        Return None if no cache exists or is needed.
+        """
         if self._mta_sts_cache is not None or not _heeds_policies(settings):
             return self._mta_sts_cache
         await import_late("aiohttp")

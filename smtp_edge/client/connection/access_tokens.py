@@ -35,11 +35,11 @@ RESPONSE_BYTES_MAX = 64 * 1024
 TOKEN_CHARACTERS_MAX = 8000
 """Longest token. Encoded as an AUTH response, it fits into the 12288 octets of RFC 4954 section 4."""
 LIFETIME_S = 300.0
-"""Assumed lifetime of a token that comes without one."""
+"""The lifetime that is assumed for an access token if its source does not state one."""
 RENEW_AHEAD = 0.2
 """The fraction of a token's lifetime that is left when a new one is fetched."""
 RETRY_S = 10.0
-"""Shortest pause after a failure: some providers lock accounts that ask more often."""
+"""The shortest pause after a failed request for a token. Some providers lock accounts that ask more often."""
 
 
 class TokenFault(Exception):

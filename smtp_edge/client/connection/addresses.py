@@ -121,7 +121,8 @@ class AddressFinder:
     ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
         """Yield the target's addresses and unusable hosts as they are found, best first.
 
-        Raises NoExchanger if a domain has no MX host, or at the end if none of its hosts can ever have an address.
+        `wish` is what the message requests about TLS (RFC 8689). Raises NoExchanger if a domain has no MX host, or at
+        the end if none of its hosts can ever have an address.
         """
         if target.hop.kind is HopKind.MX:
             async for found in self._find_exchangers(target, wish):
@@ -239,7 +240,10 @@ class AddressFinder:
     # -- DANE ----------------------------------------------------------------------------------------------------------
 
     async def _judge(self, host: str, found: ResolvedAddresses, port: int, *, list_secure: bool) -> DanePlan:
-        """Look up the host's TLSA records if DANE can apply, and return what they require."""
+        """Look up a host's TLSA records if DANE can apply, and return what they require of a TLS session.
+
+        `list_secure` says whether DNSSEC authenticated the MX records that named the host.
+        """
         if not list_secure:
             return NOT_APPLICABLE
         bases = [found.canonical, host] if found.secure else []
@@ -270,7 +274,7 @@ class AddressFinder:
 
 
 class FloorTable:
-    """The lowest TLS levels of `[[tls]]`: the first table that names a domain applies."""
+    """Finds the minimum TLS level of a domain in the `[[tls]]` sections. The first that names the domain applies."""
 
     def __init__(self, tables: Sequence[TlsSettings]) -> None:
         self._tables = [(table.domains, RequiredTls(LEVELS[table.level], table.names, table.ca)) for table in tables]

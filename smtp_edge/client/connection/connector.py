@@ -47,9 +47,13 @@ The count is so high that the timeouts of the transaction expire first.
 ALLOWED_MIN_S = 1.0
 USUAL_FACTOR = 4.0
 USUAL_WEIGHT = 0.2
-"""The weight of a faster connection setup in a host's usual setup time. A slower one replaces that time at once."""
+"""The weight of a new measurement in the moving average of the time that a host needs to open a session.
+
+It applies only to faster measurements; a slower one replaces the average. The connect timeout is derived from the
+average.
+"""
 ENDPOINTS_MAX = 10_000
-"""Most addresses whose usual duration is tracked. The table is cleared when full."""
+"""Most addresses for which the usual time to open a session is remembered. The table is cleared when full."""
 
 Endpoint = tuple[str, int]
 
@@ -85,7 +89,7 @@ class SmtpConnection:
     remote: str
     tls: str
     verified: bool = False
-    """The server's certificate was verified by an authority, by DANE, or as that of a peer."""
+    """Whether the server's certificate was verified: by a certificate authority, by DANE, or as a cluster member's."""
     pooled: bool = True
     """The connection may be used for further messages."""
     limits: PeerLimits = NO_LIMITS
@@ -210,10 +214,10 @@ class Connector:
         return connection
 
     def _most_s(self, target: DeliveryTarget) -> float:
-        """Return the longest time allowed for one step.
+        """Return the longest timeout for one step of opening a session with the target, in seconds.
 
-        It is short for smart hosts and peers, because a probe that hangs would delay the probe that finds them working
-        again.
+        It is shorter for smart hosts and peers than for MX hosts. They are probed while they are down, and a probe that
+        hangs would delay noticing that they are back.
         """
         match target.hop.kind:
             case HopKind.MX:

@@ -41,10 +41,16 @@ class HandshakeRefused(Exception):
 
 
 class Handshake(aiosmtplib.SMTP):
-    """An SMTP client up to the first MAIL command. After the greeting, its replies are read by `stream`."""
+    """An SMTP client for the steps before the first MAIL command: greeting, EHLO, STARTTLS and AUTH.
+
+    After the greeting, replies are read by a `ReplyStream` instead of aiosmtplib's own protocol.
+    """
 
     AUTH_METHODS = ("plain", "login", "cram-md5")
-    """In order of preference. The session is under TLS, and many servers cannot check CRAM-MD5 for every account."""
+    """The AUTH mechanisms for passwords, in order of preference.
+
+    CRAM-MD5 comes last: TLS protects the password anyway, and many servers cannot check CRAM-MD5 for every account.
+    """
     stream: ReplyStream
     _last_reply: Reply
 
@@ -78,12 +84,18 @@ class Handshake(aiosmtplib.SMTP):
         return dict(islice(self.esmtp_extensions.items(), EXTENSIONS_MAX))
 
     async def ask_for_tls(self) -> None:
-        """Send STARTTLS and read its reply. `stream.secure` must follow. Raises HandshakeRefused."""
+        """Send STARTTLS and read its reply.
+
+        Raises HandshakeRefused. The caller must then start the TLS handshake with `ReplyStream.secure`.
+        """
         await self._command("STARTTLS", 220, b"STARTTLS")
 
     @property
     def supported_auth_methods(self) -> list[str]:
-        """The one mechanism that `login` tries, or none."""
+        """A list of the best AUTH mechanism that both sides support; empty if there is none.
+
+        It never has more than one item, so that aiosmtplib does not repeat a refused login with other mechanisms.
+        """
         return super().supported_auth_methods[:1]
 
     async def log_in(self, user: str, password: str) -> None:

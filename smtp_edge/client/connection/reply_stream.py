@@ -21,12 +21,12 @@ from smtp_edge.runtime.end_of_turn import end_of_turn
 
 LINE_MAX = 4096
 SHORT_BYTES_MAX = 512
-"""The parsed replies of segments up to this size are cached."""
+"""Received data up to this size is parsed through a cache, because servers repeat the same few short replies."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_WAITING_MAX = 2000
-"""Most unread replies. This is more than the largest pipelined group."""
+"""Most replies that may have arrived without being read. No group of pipelined commands causes so many."""
 HELLO_TEXT_MAX = 16 * 1024
-"""Limit for the reply to EHLO, which is parsed and not shown to people."""
+"""Most characters that are kept of the reply to EHLO. Other replies are cut shorter, but this one must be parsed."""
 WITHHELD = "another relay may have taken over the message"
 OUT_OF_TURN = "the remote answered what was not asked yet"
 
@@ -61,7 +61,10 @@ class ReplyStream(asyncio.Protocol):
         """The replies that have arrived and have not been read."""
         self._waiter: asyncio.Future[None] | None = None
         self.follower: Callable[[], None] | None = None
-        """If set, this is called when data arrives or the connection is lost, and `read_reply` is not woken."""
+        """A callback that consumes the replies, as an alternative to awaiting `read_reply`.
+
+        If set, it is called when data arrives or the connection is lost.
+        """
         self.lost: str | None = None
         """Why the connection can no longer be used, or None while it can."""
         self._moved_at, self._unsent = self._loop.time(), 0
@@ -71,9 +74,9 @@ class ReplyStream(asyncio.Protocol):
         self._writable = asyncio.Event()
         self._soon: list[bytes] = []
         self._may_send: list[Callable[[], bool]] = []
-        """The checks that `write_soon` was given for the pending data."""
+        """Callbacks that must all return True just before pending data is written, or the connection is aborted."""
         self.writes_first = False
-        """Data from `write_soon` is sent before that of other connections."""
+        """Whether this connection goes first when the writes collected in an event loop iteration are sent."""
         transport.set_protocol(self)
 
     # -- protocol ------------------------------------------------------------------------------------------------------
@@ -161,7 +164,7 @@ class ReplyStream(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        """True if `write` would send."""
+        """Whether the connection is still open for writing."""
         return self.lost is None and not self._transport.is_closing()
 
     def moved_at(self) -> float:
@@ -271,9 +274,9 @@ class ReplyStream(asyncio.Protocol):
 
 @lru_cache(maxsize=256)
 def _parse_segment(data: bytes) -> tuple[Reply, ...]:
-    """Parse a segment that consists of plain one-line replies, or return no replies if it has anything else.
+    """Parse received data that consists only of complete one-line replies in printable ASCII.
 
-    The result is cached, because remotes repeat a few replies.
+    Return an empty tuple for any other data. The result is cached, because servers repeat the same few replies.
     """
     *lines, rest = data.split(b"\n")
     replies = tuple(filter(None, map(_parse_plain, lines)))

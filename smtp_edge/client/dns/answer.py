@@ -32,7 +32,7 @@ class DnsAnswer:
     exists: bool = True
     """False if the answer was NXDOMAIN."""
     certain: bool = True
-    """For NXDOMAIN: the resolver is working, so the name really does not exist."""
+    """Whether an NXDOMAIN answer can be trusted. It cannot if the resolver may be broken and deny every name."""
 
 
 @dataclass(frozen=True, slots=True)

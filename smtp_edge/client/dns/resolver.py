@@ -34,7 +34,7 @@ class ResolvedAddresses:
     refused: int = 0
     """How many addresses were left out because of `refuse_networks`."""
     certain: bool = True
-    """If there are no addresses, DNS is certain of that."""
+    """Whether an empty list of addresses can be trusted, because the resolver is known to work."""
 
 
 class Resolver:

@@ -62,7 +62,7 @@ class TlsaLookup(enum.Enum):
 
 
 class DaneVerdict(enum.Enum):
-    """The requirement of DANE for a session, as in the module's table."""
+    """What DANE requires for a host: nothing, not using the host at all, encryption, or a matching certificate."""
 
     NOT_APPLICABLE = "not applicable"
     SKIP = "skip"
@@ -78,7 +78,10 @@ class DanePlan:
     records: tuple[Tlsa, ...] = ()
     """The usable TLSA records."""
     base: str = ""
-    """The TLSA base domain, which is the first reference name and is sent as SNI."""
+    """The host name under which the TLSA records were found (the TLSA base domain of RFC 7672).
+
+    It is sent as SNI, and is one of the names that the certificate may have.
+    """
     reason: str = ""
 
 
@@ -88,9 +91,10 @@ NOT_APPLICABLE = DanePlan(DaneVerdict.NOT_APPLICABLE)
 def judge(
     *, list_secure: bool, addresses_secure: bool, lookup: TlsaLookup, records: Sequence[Tlsa] = (), base: str = ""
 ) -> DanePlan:
-    """Decide what DANE requires for a host, by the first table of this module.
+    """Decide what DANE (RFC 7672) requires for a host, given the result of looking up its TLSA records.
 
-    `addresses_secure` is also true for a CNAME in a secure zone.
+    DANE applies only if DNSSEC authenticated both the MX records (`list_secure`) and the host's addresses or its CNAME
+    (`addresses_secure`). `base` is the host name under which the records were looked up.
     """
     if not (list_secure and addresses_secure):
         return NOT_APPLICABLE

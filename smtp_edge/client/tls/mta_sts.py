@@ -46,7 +46,7 @@ class PolicyError(ValueError):
 
 
 class Mode(enum.StrEnum):
-    """Mode of a policy."""
+    """The `mode` field of an MTA-STS policy, which says whether the policy is enforced."""
 
     ENFORCE = "enforce"
     TESTING = "testing"

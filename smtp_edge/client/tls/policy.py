@@ -83,7 +83,10 @@ class TlsDemand:
     host: str = ""
     """The name that is sent as SNI and that the certificate must have."""
     names: tuple[str, ...] = ()
-    """If not empty, the certificate must have one of these names instead. For DANE, the reference names."""
+    """If not empty, the certificate must have one of these names instead of `host`.
+
+    With DANE, they are the names that RFC 7672 accepts for the host.
+    """
     ca: Path | None = None
     tlsa: tuple[Tlsa, ...] = ()
     source: str = ""
@@ -117,10 +120,12 @@ def plan_tls(
     name_trusted: bool = False,
     wish: RequestedTls = RequestedTls.NOTHING,
 ) -> tuple[TlsDemand, ...] | LeftOut:
-    """Return the TLS requirements to try with a host, in order, or why the host is excluded.
+    """Return the TLS requirements to try with a host, in order, or why the host must not be used.
 
-    The next requirement is tried only after TLS has failed. `name_trusted` is true if DNSSEC or the operator confirms
-    the host's name. `reference_names` are for DANE-TA.
+    Each later requirement is tried only if TLS failed with the previous one. `floor` is the operator's minimum, `dane`
+    and `policy` (MTA-STS) are what the domain publishes, and `wish` is what the message requests. `name_trusted` is
+    true if DNSSEC or the operator confirms the host's name. `reference_names` are the names that the certificate may
+    have under DANE-TA.
     """
     if floor.level is Level.NONE or (wish is RequestedTls.RELAX and floor.level is not Level.DANE):
         dane, policy = NOT_APPLICABLE, None

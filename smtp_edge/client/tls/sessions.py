@@ -19,7 +19,10 @@ from smtp_edge.client.tls.policy import Level, TlsDemand
 LIFETIME_S = 3600.0
 SESSIONS_MAX = 1000
 SUPPORTED = sys.version_info >= (3, 12, 7)
-"""Older versions leak 5 kB for each session that is read (https://github.com/python/cpython/issues/116810)."""
+"""Whether TLS sessions are resumed on this version of Python.
+
+Older versions leak 5 kB for each session that is read (https://github.com/python/cpython/issues/116810).
+"""
 
 _offered: ContextVar[ssl.SSLSession | None] = ContextVar("offered_tls_session", default=None)
 
@@ -33,7 +36,10 @@ class TlsEndpoint(NamedTuple):
 
 
 class ResumingTls(ssl.SSLObject):
-    """Offers the session that `offering` has set, because neither asyncio nor uvloop has an argument for that."""
+    """An SSL object that tries to resume the TLS session given to the context manager `offering`.
+
+    It is needed because neither asyncio nor uvloop has an argument for the session to resume.
+    """
 
     _begun = False
 

@@ -35,7 +35,7 @@ from smtp_edge.smtp.dot_stuffing import unstuff
 GROUP_COMMANDS_MAX = 500
 """Most MAIL and RCPT commands in a pipelined group. The replies to more could fill the buffers of both ends."""
 NOTHING = b""
-"""Yielded to receive the reply to a command that has been sent already."""
+"""What the `dialogue` generator yields to get the next reply without sending anything, as after pipelined commands."""
 
 
 class MessageEnd(msgspec.Struct):
@@ -58,11 +58,12 @@ Dialogue = Generator[Step, Reply, Reply]
 
 
 def dialogue(connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, *, eager: bool) -> Dialogue:
-    """Conduct one transaction, record it in `progress`, and return the reply that ends it.
+    """Run the client's side of one SMTP transaction, as a generator that yields what to send and is sent the replies.
 
-    With `eager`, a small message is sent in one write with its envelope if the remote allows that (RFC 3030 section
-    4.2). This saves a round trip, but the message is in doubt from the start.
-    Raises ConnectionLost if the remote violates the protocol.
+    Record the state in `progress`, and return the reply that ends the transaction. With `eager`, a small message is
+    sent in one write with its envelope if the remote allows that (RFC 3030 section 4.2). This saves a round trip, but
+    if the connection is then lost, it is unknown whether the message arrived. Raises ConnectionLost if the remote
+    violates the protocol.
     """
     if connection.needs_reset:
         yield from _reset(connection, progress)
@@ -134,7 +135,7 @@ def dialogue(connection: SmtpConnection, job: DeliveryJob, progress: Transaction
         progress.out_of_step = True
         return reply
 
-    # The verdict.
+    # The final reply.
     if connection.target.protocol == "lmtp":
         reply = yield from _read_lmtp_replies(progress, reply)
     if 300 <= reply.code < 400:
@@ -154,10 +155,11 @@ def _reset(connection: SmtpConnection, progress: TransactionProgress) -> Generat
 def _give_up(
     connection: SmtpConnection, progress: TransactionProgress, data_asked: bool
 ) -> Generator[Step, Reply, Reply | None]:
-    """End a transaction that has no recipient left, and return the refusal. Return None if a recipient was accepted.
+    """End the transaction and return the refusal if MAIL or all recipients were refused. Otherwise return None.
 
-    A pipelined DATA that gets 354 all the same is answered with a lone dot (RFC 2920 section 3.1). But a remote that
-    refused MAIL and then accepted recipients would deliver that empty message, so its connection is closed instead.
+    `data_asked` says that DATA was already sent in the pipelined group. If it gets 354 despite the refusal, a lone dot
+    is sent (RFC 2920 section 3.1). But a remote that refused MAIL and then accepted recipients would deliver that empty
+    message, so its connection is closed instead.
     """
     if (farewell := find_closing(progress.replies)) is not None:
         return farewell

@@ -41,10 +41,11 @@ class StaleConnection(Exception):
 
 
 class OutboundTransaction(msgspec.Struct, eq=False):
-    """One message on one connection.
+    """Sends one message on an open connection, and passes the outcome to `on_result`.
 
-    Failures of the remote are results, except for StaleConnection. Any other exception that `on_result` receives is a
-    local fault, such as MailDataLost. A connection that is left in an unknown state is aborted.
+    Refusals and network errors are passed as an `AttemptResult`. StaleConnection is passed if a pooled connection turns
+    out to be closed. Any other exception is a local fault, such as MailDataLost. A connection that is left in an
+    unknown state is aborted.
     """
 
     connection: SmtpConnection
@@ -57,7 +58,7 @@ class OutboundTransaction(msgspec.Struct, eq=False):
     release: Callable[[OutboundTransaction, bool], None]
     """Called before `on_result`, when the connection is free. The flag is true if the message was accepted."""
     on_result: OnResult | None
-    """Called once, unless the transaction is cancelled. None when the transaction has ended."""
+    """The callback that receives the outcome, unless the transaction is cancelled. It is set to None afterwards."""
     deadline: float = math.inf
     """The transaction cannot time out before this monotonic time. Call `check_timeout` from then on."""
     _dialogue: Dialogue | None = None
@@ -65,7 +66,11 @@ class OutboundTransaction(msgspec.Struct, eq=False):
     _chunk_wanted: asyncio.Event | None = None
 
     def start(self, eager: bool = False, scanned: bool = False) -> None:
-        """Send the first commands, or end at once if the remote cannot take the message. See `dialogue` for `eager`."""
+        """Send the first commands, or end at once if the remote cannot take the message.
+
+        With `eager`, a small message may be sent in one write with its envelope. `scanned` says that the mail data has
+        already been checked against what the remote supports.
+        """
         connection, job, progress = self.connection, self.job, self.progress
         try:
             obstacle = find_obstacle(connection, job)
@@ -110,7 +115,7 @@ class OutboundTransaction(msgspec.Struct, eq=False):
             self.break_off("the attempt was cancelled")
 
     def _advance(self, step: Step = NOTHING) -> None:
-        """Carry out `step`, then feed the dialogue with the replies that have arrived and carry out what it yields."""
+        """Send `step`, then pass each reply that has arrived to the SMTP state machine, and send what that yields."""
         stream, steps = self.connection.stream, self._dialogue
         assert steps is not None
         cause: Reply | Exception
@@ -134,7 +139,10 @@ class OutboundTransaction(msgspec.Struct, eq=False):
         self._end(cause)
 
     def _may_complete(self) -> bool:
-        """Check the lease right before the end of the message is written. From then on the message is in doubt."""
+        """Return True if the end of the message may be written now, and record that the remote may then have it.
+
+        If another relay may have taken the message over, end the transaction and return False.
+        """
         progress = self.progress
         try:
             if not self.job.is_own():

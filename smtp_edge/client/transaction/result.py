@@ -35,10 +35,10 @@ from smtp_edge.reply import Reply
 from smtp_edge.smtp.peer_extension import NOTHING, parse_backlogs
 
 TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
-"""The RCPT replies that mean "too many recipients" and ask for another transaction.
+"""The replies to RCPT that mean "too many recipients", as pairs of code and enhanced status.
 
-552 comes from RFC 821 and counts as temporary (RFC 5321 section 4.5.3.1.10). Without a status it may also mean a full
-mailbox, which is then refused again in a transaction of its own.
+Such recipients are sent in another transaction. 552 comes from RFC 821 and counts as temporary (RFC 5321 section
+4.5.3.1.10). Without a status it may also mean a full mailbox; that recipient is then simply refused again.
 """
 ADDRESS, MAILBOX, SYSTEM, NETWORK, CONTENT, POLICY = "1", "2", "3", "4", "6", "7"
 UNNAMED = ""
@@ -56,7 +56,11 @@ class Subject(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """How a refusal is judged. The fields have the same meaning as in `AttemptResult`."""
+    """The interpretation of a refused transaction.
+
+    `kind` says whether the hop or the message failed. `unclear` means that the replies do not show whether the message,
+    its sender or this node was refused. `own_trouble` means that the host reported a problem of its own.
+    """
 
     kind: OutcomeKind
     unclear: bool
@@ -71,7 +75,7 @@ class TransactionProgress(msgspec.Struct):
     began: float
     stage: str = "MAIL"
     chosen: list[int] | None = None
-    """The indexes of `recipients` in the job's envelope, or None if they are all of its recipients."""
+    """The positions in the envelope of the recipients of this transaction; None if it includes all of them."""
     refusal: Reply | None = None
     """The negative reply to MAIL, if there was one."""
     replies: list[Reply] = msgspec.field(default_factory=list)
@@ -236,10 +240,11 @@ def _final_answers(progress: TransactionProgress) -> list[Reply | None]:
 def _spread(
     job: DeliveryJob, progress: TransactionProgress, answers: Sequence[Reply | None]
 ) -> tuple[tuple[Reply | None, ...], tuple[int, ...]]:
-    """Return the replies in the order of the envelope, and the indexes of recipients for another transaction.
+    """Return each recipient's reply in envelope order, and the indexes of the recipients that need another transaction.
 
-    Those are the recipients beyond the remote's limits, and those refused as "too many" (RFC 5321 section 4.5.3.1.10)
-    if others were accepted. If none was accepted, a second try would change nothing.
+    A recipient needs one if the remote's announced limits left no room for it. So does one that was refused as "too
+    many" (RFC 5321 section 4.5.3.1.10), provided that others were accepted; otherwise a second try would change
+    nothing.
     """
     count = len(job.envelope.recipients)
     if progress.chosen is None and len(answers) == count:
@@ -273,7 +278,10 @@ def _is_too_many(reply: Reply) -> bool:
 
 
 def find_fault(hop: HopKind, reply: Reply, replies: Sequence[Reply | None], stage: str) -> Fault:
-    """Judge a refused transaction. `reply` is the one that ended it, and `replies` are those of its recipients."""
+    """Decide whether the hop or the message is to blame for a refused transaction.
+
+    `reply` ended the transaction at the command `stage`, and `replies` are those for its recipients.
+    """
     own_trouble = blames_itself(reply, stage)
     if reply.code == 421 or (own_trouble and hop is HopKind.PEER):
         return Fault(OutcomeKind.HOP_TEMPFAIL, False, own_trouble)

@@ -26,16 +26,25 @@ from smtp_edge.smtp.peer_extension import parse_backlogs
 from smtp_edge.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
 
 LIFETIME_S = 30.0
-"""A stream of this age gets no more frames, because certificates are checked only when a connection opens."""
+"""A stream of messages to another relay is replaced by a new connection after this time.
+
+Certificates are checked only when a connection opens.
+"""
 JUST_ANSWERED_S = 0.02
-"""A peer that accepted a message less than this long ago is assumed to be alive."""
+"""A peer that accepted a message less than this long ago is assumed to be alive.
+
+It is then sent the next message whole, without first waiting for its reply to the envelope.
+"""
 
 OnEnd = Callable[[AttemptResult | None], None]
-"""Receives the result for a frame, or None if the peer did not take the message and a transaction must send it."""
+"""A callback for the result of a message that was sent on a stream to another relay.
+
+It gets None if the relay declined the message, which must then be sent in an ordinary SMTP transaction.
+"""
 
 
 class StreamedJob(msgspec.Struct, eq=False):
-    """A message whose frame is waiting for its reply."""
+    """A message that was sent on a stream to another relay, and is waiting for its reply."""
 
     job: DeliveryJob
     on_end: OnEnd
@@ -43,7 +52,10 @@ class StreamedJob(msgspec.Struct, eq=False):
 
 
 class StreamSender:
-    """Sends frames on one connection. `on_closed` is called when the stream has ended."""
+    """Sends messages to another relay over one connection, each as a binary frame and without waiting for replies.
+
+    `on_closed` is called when the stream has ended.
+    """
 
     def __init__(self, connection: SmtpConnection, timeout_s: float, on_closed: Callable[[StreamSender], None]) -> None:
         connection.stream.write(COMMAND)
@@ -78,7 +90,7 @@ class StreamSender:
             self._close(None)
 
     def break_off(self, reason: str) -> None:
-        """End the stream now. Messages without a reply are in doubt."""
+        """Close the stream at once. For messages without a reply, it stays unknown whether the peer has them."""
         remote, tls = self.connection.remote, self.connection.tls
         self._close(AttemptResult(OutcomeKind.IN_DOUBT, reason=f"stream: {reason}", remote=remote, tls=tls))
 
@@ -122,7 +134,10 @@ class StreamSender:
         )
 
     def check_timeout(self, now: float) -> None:
-        """Break the stream off if its oldest frame has timed out. Retire it if it has reached `LIFETIME_S`."""
+        """Abort the stream if its oldest message has waited too long for a reply.
+
+        A stream that is older than `LIFETIME_S` takes no more messages, and closes when all have their replies.
+        """
         oldest = next(iter(self.open.values()), None)
         if oldest is not None and now - oldest.began >= self._timeout_s:
             self.break_off("timeout")
@@ -147,13 +162,13 @@ class StreamSender:
 
 
 class PeerStreams:
-    """The streams to all peers."""
+    """The connections on which this node streams messages to other relays, without an SMTP transaction for each."""
 
     def __init__(self) -> None:
         self._current: dict[str, StreamSender] = {}
         """The stream that takes new frames, by hop id."""
         self.senders: set[StreamSender] = set()
-        """All open streams, including retired ones that are waiting for replies."""
+        """All open streams, including those that take no more messages and only wait for their last replies."""
         self._closed = False
 
     def send(self, target: DeliveryTarget, job: DeliveryJob, on_end: OnEnd) -> bool:
@@ -166,7 +181,11 @@ class PeerStreams:
         return sender.send(job, on_end)
 
     def adopt(self, connection: SmtpConnection, *, busy: bool, timeout_s: float) -> bool:
-        """Record that a peer accepted a message on this connection. Return True if the connection became a stream."""
+        """Record that a peer accepted a message on `connection`, and switch that to streaming if it is worthwhile.
+
+        Return True if it was switched; the caller must then not return it to the pool. That happens if the peer offers
+        streaming, has no stream yet, and is `busy`: it got two messages in quick succession.
+        """
         hop_id = connection.target.hop.id
         sender = self._current.get(hop_id)
         if sender is not None and not sender.retired:
@@ -185,7 +204,7 @@ class PeerStreams:
         return any(sender.open for sender in self.senders)
 
     def check_timeouts(self, now: float) -> None:
-        """Break off the streams whose peers are silent, and retire the old ones."""
+        """Abort the streams whose peers do not reply, and begin to close those that have reached their maximum age."""
         for sender in list(self.senders):
             sender.check_timeout(now)
 
