@@ -26,7 +26,7 @@ MESH_SIZE_BYTES = 50 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class ListenerChange:
-    """A change that `prepare` has made ready for `switch`."""
+    """New listener settings whose files are read and addresses bound, but which are not in effect yet."""
 
     settings: Settings
     hostname: str
@@ -36,7 +36,11 @@ class ListenerChange:
 
 
 class Inbound:
-    """All listeners of a node. Make one change at a time."""
+    """All listeners of a node, for clients and for peers.
+
+    A change of the settings goes through `prepare`, `switch` and `finish`. Only one change may be in progress at a
+    time.
+    """
 
     def __init__(
         self,
@@ -79,7 +83,10 @@ class Inbound:
     async def prepare(
         self, settings: Settings, table: RouteTable, *, hostname: str, sinks: SinkChain | None = None
     ) -> ListenerChange:
-        """Do the parts of a change that can fail. Raises ListenerError or AuthError, and then nothing has changed."""
+        """Read the files, start the authenticators and bind the addresses for new settings, without using them yet.
+
+        Pass the result to `switch` or `discard`. Raises ListenerError or AuthError, and then nothing has changed.
+        """
         authenticators = await start_authenticators(settings.auth)
         shared = SharedListenerOptions(
             hostname=hostname,
@@ -129,7 +136,7 @@ class Inbound:
                 await stop_authenticators(authenticators)
 
     def drain(self, draining: bool) -> None:
-        """Refuse new clients with 421 and end sessions after their transactions; False revokes the request."""
+        """Refuse new clients with 421, and end each session after its transaction. With False, serve normally again."""
         self._listener_set.drain(draining)
 
     async def stop(self, grace_s: float) -> None:
@@ -154,7 +161,7 @@ class Inbound:
 
     @property
     def stale_count(self) -> int:
-        """Number of sessions that began before the last change."""
+        """The number of sessions that still use the settings from before the last reload."""
         return self._listener_set.stale_count
 
 

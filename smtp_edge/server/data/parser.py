@@ -18,7 +18,7 @@ from smtp_edge.smtp.dot_stuffing import DOT_LINE, DotStuffing
 
 END = LONE_DOT = b"\r\n.\r\n"
 HELD_MAX = len(END) - 1
-"""Bytes kept back, because they may be the beginning of the final dot line."""
+"""Most bytes at the end of received data that are held back, because they may begin the final CRLF.CRLF."""
 _BARE = re.compile(rb"(?:(?<!\r)\n|\r(?!\n))(\.?)")
 _BARE_RAW = re.compile(rb"(?:(?<!\r)\n|\r(?!\n))")
 
@@ -60,7 +60,7 @@ class LineEnds:
     bare: bool = False
     _carry: bytes = b""
     _tail: bytes = b"\r\n"
-    """The last bytes returned. A repaired line end must not complete a lone dot that began in an earlier chunk."""
+    """The last bytes of the previous output, kept to detect a lone dot whose line spans two chunks."""
 
     def feed(self, chunk: bytes) -> bytes:
         """Return the chunk as it may be stored. A trailing CR or LF is held back until the next byte is known."""
@@ -86,7 +86,7 @@ class LineEnds:
         return self._stuff(b"\r\n") if self.stuffed else b"\r\n"
 
     def _stuff(self, chunk: bytes) -> bytes:
-        """Double a dot that a repair has left alone on its line."""
+        """Double a dot that the repair of bare line ends has left alone on a line, so that it cannot end the data."""
         joined = self._tail + chunk
         while LONE_DOT in joined:
             joined = joined.replace(LONE_DOT, b"\r\n..\r\n")

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 HIGH_SHARE = 0.9
 LARGE_SHARE = 0.25
-"""Part of the budget for large messages, which could be in a file as well."""
+"""The share of the memory for incoming mail that large messages may use. Beyond it, they go to spool files."""
 
 
 class ReceiveMemory:
@@ -24,7 +24,7 @@ class ReceiveMemory:
         self.kept_bytes = 0
         """Size of the mail data in memory."""
         self.large_bytes = 0
-        """Part of `kept_bytes` that belongs to large messages."""
+        """How many of the bytes of mail data in memory belong to large messages, which have a limit of their own."""
         self.unread_bytes: dict[int, int] = {}
         """Unread bytes in the sessions' buffers, by id of the listener; updated periodically."""
 

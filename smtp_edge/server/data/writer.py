@@ -33,7 +33,7 @@ HEADER_TOO_LARGE = Reply(552, "the header is too large", "5.3.4")
 TOO_MANY_FIELDS = Reply(552, "the header has too many fields", "5.3.4")
 LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6")
 PARTS_MAX = 64
-"""Pieces of a message in memory are joined beyond this number, so that tiny segments do not waste memory."""
+"""When a message in memory consists of more pieces than this, they are joined, since tiny pieces waste memory."""
 _FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
 
 
@@ -69,7 +69,10 @@ class MailDataOptions:
     header_fields_max: int = 1_000_000
     hops_max: int = 50
     kept_bytes_max: int = 0
-    """Messages up to this size become a spool file only when they have to be stored; 0 = `inline_bytes_max`."""
+    """Large messages up to this size stay in memory, in case they can be passed on without being stored.
+
+    With 0, every message above `inline_bytes_max` is written to a spool file as it arrives.
+    """
 
 
 def find_header_end(data: bytes | bytearray, start: int = 0) -> int:
@@ -117,7 +120,7 @@ class MailDataWriter:
         self._parts: list[bytes] = []
         self._taken_bytes = 0
         self._large = False
-        """The memory was taken from the share for large messages."""
+        """Whether this message's memory counts against the separate limit for large messages."""
         self.size_bytes = 0
         """Bytes received so far, including those after a refusal."""
         self._dot_count: DotCount | None = None

@@ -48,8 +48,11 @@ MESH_LIMITS = LimitsSettings(
     refused_recipients_max=100_000,
     session_s_max=0,
 )
-"""Limits for peers. They are generous, because the first relay has checked the message, and peers detect loops by the
-trace."""
+"""The limits for sessions with other relays of the cluster.
+
+They are generous, because the first relay has checked the message already, and loops between relays are detected from
+the list of relays that it has visited.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +64,12 @@ class SharedListenerOptions:
     limits: LimitsSettings = field(default_factory=LimitsSettings)
     access: Sequence[AccessSettings] = ()
     authenticators: Mapping[str, Authenticator] = field(default_factory=dict)
-    """By name of the [[auth]] section."""
+    """The password checkers, by the name of their `[[auth]]` section."""
     auth_timeouts: Mapping[str, float] = field(default_factory=dict)
     memory: ReceiveMemory = field(default_factory=lambda: ReceiveMemory(256 * 1024 * 1024))
     sinks: SinkChain | None = None
     reuse_port: bool = False
-    """Other workers listen on the same addresses."""
+    """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +87,7 @@ class Listener:
     def __init__(self, settings: ListenerSettings, acceptor: Acceptor, shared: SharedListenerOptions) -> None:
         self.settings = settings
         self.bound = ""
-        """host:port; empty until `bind`."""
+        """The address on which the listener is bound, as host:port; empty before `bind` is called."""
         self._guard: Guard | None = None
         self._shared_options = shared
         self._socket = ListenerSocket(
@@ -183,7 +186,7 @@ class Listener:
         await self._socket.release()
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421 and end sessions after their transactions; False revokes the request."""
+        """Refuse new connections with 421, and end sessions after their transactions. With False, serve again."""
         self._socket.drain(drained)
 
     async def close(self) -> None:
@@ -201,12 +204,12 @@ class Listener:
 
     @property
     def present_count(self) -> int:
-        """Number of open sessions and of connections that will become sessions."""
+        """The number of open sessions, plus the connections that are still in their TLS or PROXY handshake."""
         return self._socket.present_count
 
     @property
     def stale_count(self) -> int:
-        """Number of sessions and connections whose options have been replaced since they began."""
+        """The number of sessions and connections that still use the options from before the last reload."""
         return self._socket.stale_count
 
 
@@ -303,7 +306,7 @@ class MeshListener:
         return bound
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections and end sessions after their transactions; False revokes the request."""
+        """Refuse new connections, and end sessions after their transactions. With False, serve normally again."""
         self._socket.drain(drained)
 
     @property

@@ -36,11 +36,15 @@ class ListenerPlan:
     fresh: list[tuple[Listener, PreparedListener]] = field(default_factory=list)
     leaving: list[Listener] = field(default_factory=list)
     released: list[Listener] = field(default_factory=list)
-    """The listeners in `leaving` that have released their address already."""
+    """The listeners to be removed that have already given up their address, because a new listener needs it."""
 
 
 class ListenerSet:
-    """The client listeners of a node. Make one change at a time."""
+    """The client listeners of a node.
+
+    A change of the settings goes through `prepare`, `switch` and `finish`. Only one change may be in progress at a
+    time.
+    """
 
     def __init__(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
@@ -123,7 +127,7 @@ class ListenerSet:
         await self.tidy()
 
     async def discard(self, plan: ListenerPlan) -> None:
-        """Undo `prepare`: release the new addresses and bind the released ones again."""
+        """Cancel a prepared change: close the new listeners, and let the old ones bind their addresses again."""
         for listener, _ in plan.fresh:
             await listener.release()
         for listener in plan.released:
@@ -147,11 +151,11 @@ class ListenerSet:
 
     @property
     def stale_count(self) -> int:
-        """Number of sessions that began before the last change."""
+        """The number of sessions that still use the settings from before the last reload."""
         return sum(item.stale_count for item in self._open) + sum(item.present_count for item in self._closing)
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421 and end sessions after their transactions; False revokes the request."""
+        """Refuse new connections with 421, and end sessions after their transactions. With False, serve again."""
         self._drained = drained
         for listener in (*self._open, *self._closing):
             listener.drain(drained)
@@ -179,7 +183,10 @@ def _naming(section: ListenerSettings) -> Iterator[None]:
 
 
 def _match(listeners: Sequence[Listener], sections: Sequence[ListenerSettings]) -> dict[int, Listener]:
-    """Return the open listener that each section continues, by the index of the section."""
+    """Find the open listeners that can be kept for new settings, because their address is unchanged.
+
+    The result maps the index of each such section to its listener.
+    """
     found: dict[int, Listener] = {}
     for same_name in (True, False):
         for number, section in enumerate(sections):

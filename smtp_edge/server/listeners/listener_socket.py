@@ -43,7 +43,7 @@ HANDSHAKES_CHECK_S = 0.02
 ACCEPT_PAUSE_S = 0.5
 ACCEPTS_PER_TURN_MAX = 16
 CHECKS_PER_TURN_MAX = 1000
-"""Sessions checked in a row before other tasks run."""
+"""Most sessions whose timeouts are checked in a row before other tasks get to run."""
 REFUSALS_LOGGED_S = 1.0
 """Shortest time between two log lines about refused connections; each has the number refused since the last."""
 DRAINED = Reply(421, "this relay is being drained, try another", "4.3.2")
@@ -52,7 +52,7 @@ REASONS = {
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not of this cluster's authority",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
 }
-"""Explanations of OpenSSL's reasons."""
+"""Plain explanations for the log of OpenSSL's reason codes for a failed TLS handshake."""
 
 
 class TooManyConnections(ConnectionError):
@@ -78,7 +78,7 @@ class SocketOptions:
 
 @dataclass(slots=True)
 class CountedConnection:
-    """A connection that is included in the client's counts."""
+    """A connection that counts against its client's limit on open connections until it is closed."""
 
     key: str
     refusal: Reply | None
@@ -175,7 +175,7 @@ class ListenerSocket:
             self._admit(accepted, address[0])
 
     def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421 and end sessions after their transactions; False revokes the request."""
+        """Refuse new connections with 421, and end sessions after their transactions. With False, serve again."""
         self._drained = drained
         for session in list(self._sessions):
             session.drain(drained)
@@ -203,12 +203,12 @@ class ListenerSocket:
 
     @property
     def present_count(self) -> int:
-        """Number of open sessions and of connections that will become sessions."""
+        """The number of open sessions, plus the connections that are still in their TLS or PROXY handshake."""
         return len(self._sessions) + len(self._pending)
 
     @property
     def stale_count(self) -> int:
-        """Number of sessions and connections whose options have been replaced since they began."""
+        """The number of sessions and connections that still use the options from before the last reload."""
         current = self._options.session
         stale = sum(session.options is not current for session in self._sessions)
         return stale + sum(options is not self._options for _, options in self._pending.values())

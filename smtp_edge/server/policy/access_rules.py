@@ -30,7 +30,7 @@ TEXT = "access denied"
 
 
 class AccessStage(enum.IntEnum):
-    """How much of a transaction is known."""
+    """The points in a session at which access rules are checked. More about the client is known at each."""
 
     CONNECT = 0
     HELO = 1
@@ -56,14 +56,14 @@ class AccessRule:
     number: int
     """Position of the rule in the file, from 0, for the log."""
     stage: AccessStage
-    """The first stage at which everything that the rule names is known."""
+    """The earliest point in a session at which all conditions of the rule can be checked."""
     clients: Networks
     helo: re.Pattern[str] | None
     user: re.Pattern[str] | None
     sender: re.Pattern[str] | None
     recipient: re.Pattern[str] | None
     refusal: Reply | None
-    """None if the rule permits."""
+    """The reply that a matching client gets; None if the rule permits."""
 
     def may_fit(self, facts: ClientFacts, stage: AccessStage) -> bool:
         """Return False if a fact that is known at this stage contradicts the rule."""

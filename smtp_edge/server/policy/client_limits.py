@@ -32,7 +32,7 @@ class ClientEvent(enum.Enum):
 
 
 class ClientRates:
-    """Token buckets of one size, by client."""
+    """Limits how often each client may do something in a minute, with a token bucket for each client."""
 
     def __init__(self, size: int, period_s: float) -> None:
         self.size, self._period_s = size, period_s

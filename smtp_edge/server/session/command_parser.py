@@ -78,7 +78,11 @@ class PathArgument:
 
 
 def parse_path_argument(argument: str, keyword: str, *, null_allowed: bool, lenient: bool = False) -> PathArgument:
-    """Parse `FROM:<path> params` or `TO:<path> params`. Raises SyntaxFault. For `lenient`, see `parse_mailbox`."""
+    """Parse `FROM:<path> params` or `TO:<path> params`. Raises SyntaxFault.
+
+    `null_allowed` permits the empty path `<>`. `lenient` permits dots anywhere in the local part, as old devices send
+    them.
+    """
     plain = PLAIN_PATH.match(argument)
     if plain is not None and plain[1].upper() == keyword and len(plain[2]) <= ADDRESS_BYTES_MAX:
         if len(argument) == plain.end():

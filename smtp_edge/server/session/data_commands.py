@@ -31,12 +31,19 @@ from smtp_edge.sinks.engine.session_hooks import SessionHooks
 log = structlog.get_logger()
 
 DRAIN_FACTOR = 2
-"""Mail data is read up to this multiple of SIZE, so that the client gets its 552; then the connection is closed."""
+"""A message that is too large is still read, up to this multiple of the size limit, so that the client gets its 552.
+
+Beyond that, the connection is closed.
+"""
 GO_AHEAD = Reply(354, "end data with <CR><LF>.<CR><LF>")
 _CHUNK = re.compile(r"(\d{1,19})( +LAST)?", re.IGNORECASE | re.ASCII)
 
 Answer: TypeAlias = "Reply | ReceivedMessage | Coroutine[None, None, Answer] | None"
-"""What a handler returns to the command loop; `smtp_edge.server.session.session` explains each case."""
+"""What the handler of an SMTP command returns to the session's command loop.
+
+A `Reply` is sent to the client. A `ReceivedMessage` is passed on to be queued. A coroutine is run, and returns another
+such value. None means that more input is needed first.
+"""
 
 
 class IncomingMessage(msgspec.Struct, eq=False):
@@ -45,7 +52,7 @@ class IncomingMessage(msgspec.Struct, eq=False):
     transaction: InboundTransaction
     writer: MailDataWriter
     began: float
-    """Monotonic seconds."""
+    """When the mail data began, in monotonic seconds."""
     size_bytes: int = 0
     """Size of the complete mail data, for the log. It stays 0 if the data is refused."""
 
@@ -56,7 +63,7 @@ class Chunk(msgspec.Struct):
     missing_bytes: int
     last: bool
     refusal: Reply | None
-    """Set if the chunk belongs to no transaction."""
+    """The reply to give after reading and discarding the chunk, if BDAT was not allowed; otherwise None."""
 
 
 class DataReceiver:
@@ -70,9 +77,12 @@ class DataReceiver:
         self.message: IncomingMessage | None = None
         self._source: DataReader | Chunk | None = None
         self.in_data = False
-        """The next bytes go to `read`, or the message is `complete`."""
+        """Whether a message is being received or awaits its final reply, so that input must not be read as commands."""
         self.complete = False
-        """All mail data has arrived. The next reply is the final one, and has to be passed to `end_message`."""
+        """Whether all mail data has arrived.
+
+        The next reply is then the final one, and must be passed to `end_message`.
+        """
 
     def data(self, argument: str) -> Reply:
         """Answer DATA. Raises SyntaxFault if the command is not allowed now."""
@@ -83,7 +93,10 @@ class DataReceiver:
         return GO_AHEAD
 
     def bdat(self, argument: str) -> Answer:
-        """Begin a chunk. Raises Goodbye if its size is unknown or far too large."""
+        """Handle a BDAT command, and prepare to read its chunk.
+
+        Raises Goodbye, which ends the session, if the chunk's size is malformed or far too large.
+        """
         match = _CHUNK.fullmatch(argument)
         if match is None:
             raise Goodbye(Reply(501, "syntax: BDAT size [LAST]", "5.5.4"))

@@ -64,7 +64,7 @@ class Login(Protocol):
 
 
 def allow_any_rate(_event: ClientEvent, _address: str) -> Reply | None:
-    """Allow every event, as a `check_rate` without limits."""
+    """Return None, which allows the event. This is the rate check of sessions that have no rate limits."""
     return None
 
 
@@ -91,7 +91,7 @@ class SessionOptions:
     add_missing_headers: bool = False
     """Add Date and Message-ID to mail from clients that may relay."""
     hide_clients: bool = False
-    """Leave clients that may relay out of Received."""
+    """Whether the Received field omits the name and address of clients that are allowed to relay."""
     trusted: Networks = field(default_factory=lambda: Networks(()))
     """Clients that may relay; their EHLO names do not matter."""
     legacy_networks: Networks = field(default_factory=lambda: Networks(()))
@@ -103,7 +103,10 @@ class SessionOptions:
     peer_of: Callable[[bytes], str] | None = None
     """Returns the node id in a peer's certificate (DER), and raises ValueError for any other. Set with `mesh`."""
     sinks: SinkChain | None = None
-    """Sinks that may refuse commands and answer commands of their own; with `mesh` only the latter."""
+    """The sinks (plug-ins) that may refuse SMTP commands, or add commands of their own.
+
+    In sessions with other relays of the cluster, they can only add commands.
+    """
     check_rate: Callable[[ClientEvent, str], Reply | None] = allow_any_rate
     """Counts an event of a client, and returns the refusal if there were too many within a minute."""
 

@@ -96,14 +96,17 @@ class ProtocolState:
         self.options, self.client = options, client
         self._acceptor = acceptor
         self.origin = client.address
-        """Address of the connection. XCLIENT changes `client`, not this, so the same client may send XCLIENT again."""
+        """The client's address before any XCLIENT command.
+
+        Permission to use XCLIENT depends on this address, so that a proxy can send the command more than once.
+        """
         self.sink_keywords: Callable[[], Iterable[str]] = tuple
         """Lines of the EHLO reply for commands that sinks answer."""
         self._extended = False
         self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
         self.transaction: InboundTransaction | None = None
         self.verbs = VERBS
-        """Commands that are answered at once, without DATA."""
+        """The handlers of the commands that can be answered without I/O, by verb. DATA is not among them."""
 
     @property
     def extended(self) -> bool:
@@ -391,13 +394,13 @@ class ProtocolState:
     # -- commands of sinks ---------------------------------------------------------------------------------------------
 
     def refuse_trust(self, argument: str) -> Reply:
-        """Refuse XCLIENT or XFORWARD from a client for which no sink answers these commands."""
+        """Refuse XCLIENT or XFORWARD, because no sink (plug-in) lets this client use these commands."""
         return Reply(550, "not for this client", "5.7.0")
 
     def refuse_command(self, verb: Verb, argument: str) -> Reply | None:
-        """Return the refusal if a sink's command may not be used now, else None.
+        """Return the refusal if a command that a sink (plug-in) has added may not be used now, otherwise None.
 
-        Raises Goodbye after too many commands.
+        Raises Goodbye, which ends the session, after too many commands.
         """
         if len(argument.encode()) > verb.argument_max:
             return ARGUMENT_TOO_LONG
@@ -410,15 +413,16 @@ class ProtocolState:
 
     @property
     def described_client(self) -> Client:
-        """The client, with the protocol word for its current session."""
+        """The client, with `protocol` set to the name for the Received field, such as ESMTPSA (RFC 3848)."""
         client = self.client
         word = protocol_word(extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=False)
         return replace(client, protocol=word)
 
     def replace_client(self, client: Client, *, anew: bool) -> Reply | None:
-        """Continue as another client over the same connection; with `anew`, from the greeting on.
+        """Treat the session as coming from another client, as XCLIENT and XFORWARD request.
 
-        Returns the refusal if the new client connects too often. Raises Goodbye if the access rules refuse it.
+        With `anew`, the session starts again as if that client had just connected. In that case, return the refusal if
+        it connects too often, and raise Goodbye if the access rules refuse it. Otherwise return None.
         """
         before = self.client
         self.client = replace(client, listener=before.listener, tls=before.tls, peer_id=before.peer_id)

@@ -61,12 +61,18 @@ PAUSE_BYTES = 128 * 1024
 OVERLONG_BYTES_MAX = 16 * 1024
 """A line that exceeds its limit by less than this gets 500. A longer line also ends the session."""
 LINGER_S, LINGER_BYTES_MAX = 1.0, 4 * 1024 * 1024
-"""How long, and how much, a client may go on sending after the last reply; see `_linger`."""
+"""For how many seconds, and up to how many bytes, a client's input is read and discarded after the last reply.
+
+Closing a socket with unread data would reset the connection, and the client could lose that reply.
+"""
 LAST_IN_GROUP = frozenset({b"HELO", b"EHLO", b"DATA", b"AUTH"})
 """Commands after which a client has to wait for the reply (RFC 2920 3.1, RFC 4954). STARTTLS has a stricter check."""
 HELLO_VERBS = frozenset({b"HELO", b"EHLO"})
 HTTP_VERBS = frozenset({b"GET", b"POST", b"PUT", b"HEAD", b"CONNECT", b"OPTIONS", b"DELETE"})
-"""A web page can make a browser connect to this port; the session ends before the request can contain SMTP commands."""
+"""The HTTP methods, which end a session at once.
+
+A web page can make a browser connect to this port, and the rest of its request could contain SMTP commands.
+"""
 BAD_CODES = frozenset({500, 501, 502, 503, 504, 555})
 LINE_TOO_LONG = Reply(500, "line too long", "5.5.2")
 BARE_LF = Reply(500, "lines end in CRLF", "5.5.2")
@@ -89,9 +95,9 @@ class SessionRegistry(Protocol):
 
 
 class SmtpSession(SMTP):
-    """A session with one client.
+    """An inbound SMTP session with one client.
 
-    `connection` is the registry's own record of the client, which it has counted already.
+    `connection` is the listener's record of the connection, which already counts against the client's limits.
     """
 
     # aiosmtpd has so many attributes that the instance dictionary is slow; the command loop uses these all the time.
@@ -145,22 +151,22 @@ class SmtpSession(SMTP):
         self._turn_bytes = 0
         self._reading_paused = self._eof = False
         self._data_waiter: asyncio.Future[None] | None = None
-        """Wakes a task that reads from the client itself."""
+        """A future that completes when data arrives, for a task that reads from the client directly, as AUTH does."""
         self._task: asyncio.Task[Answer] | None = None
         self._waiting = False
         """The command loop is paused until `_resume` is called, or for good once the session is over."""
         self._client_has_turn = False
-        """The client's timeout is running."""
+        """Whether the server is waiting for the client, so that the timeout for idle clients is running."""
         self._greeted = self._ending = self._draining = self._over = False
         self._last_reply: Reply | None = None
-        """The reply that ends the session once its cancelled task has stopped."""
+        """The reply with which to end the session, kept while a cancelled command is still finishing."""
         self._sinks: SessionSinks | None = None
         self._stream_receiver: StreamReceiver | None = None
 
     def __dir__(self) -> list[str]:
-        """List no names.
+        """Return no attribute names, to make aiosmtpd's constructor fast.
 
-        aiosmtpd's constructor inspects all that `dir` returns, to build tables for its own command loop. That would
+        It inspects everything that `dir` returns, to build tables for a command loop that is not used here. That would
         take longer than the rest of a session with one message.
         """
         return []
@@ -247,7 +253,7 @@ class SmtpSession(SMTP):
             self._hang_up(self._build_closing_reply())
 
     def drain(self, draining: bool) -> None:
-        """End the session as soon as no transaction is open; False revokes the request."""
+        """End the session as soon as no transaction is open. With False, cancel an earlier request to do so."""
         self._draining = draining
         if draining and self._is_idle() and self.state.transaction is None:
             self._hang_up(self._build_closing_reply())
@@ -379,7 +385,11 @@ class SmtpSession(SMTP):
         self.loop.call_soon(self._resume, None)
 
     def _resume_soon(self, reply: Reply) -> None:
-        """Continue with the acceptor's reply. Pipelined input waits a turn, so that the acceptor is not re-entered."""
+        """Send the final reply to a message, and continue the command loop.
+
+        If pipelined input is waiting, both are put off to the next event loop iteration, so that the code which queues
+        messages is not re-entered.
+        """
         if self.read_buffer:
             self.loop.call_soon(self._resume, reply)
         else:
@@ -392,14 +402,17 @@ class SmtpSession(SMTP):
             self._serve(answer)
 
     def _proceed(self) -> None:
-        """Run the command loop, or wake the task that reads in its place."""
+        """Process received input: run the command loop or, if that is paused, wake the task that waits for data."""
         if self._waiting:
             self._wake_reader()
         else:
             self._serve()
 
     def _demand_turn(self, verb: str) -> None:
-        """Raise Goodbye if the client has not waited for the reply to `verb` and `pipelining` is strict."""
+        """End the session by raising Goodbye if the client has sent more without waiting for the reply to `verb`.
+
+        This is enforced only if the setting `pipelining` is `strict`.
+        """
         if self.read_buffer and self.options.pipelining == "strict":
             log.info("session.out_of_turn", client=self.address, verb=verb)
             raise Goodbye(OUT_OF_TURN)
@@ -522,7 +535,11 @@ class SmtpSession(SMTP):
             self._close()
 
     async def _wind_up(self, reply: Reply | None, *, linger: bool) -> None:
-        """Do the parts of `_end` that have to wait."""
+        """Finish ending the session: send the last replies, close the connection, and clean up.
+
+        An incomplete message is discarded, and the sinks are told. With `linger`, the client's input is read for a
+        moment before closing, so that it does not lose the reply.
+        """
         async with contextlib.AsyncExitStack() as stack:
             if self._sinks is not None:
                 stack.push_async_callback(self._sinks.close)

@@ -26,7 +26,7 @@ class SessionSinks:
     def __init__(self, chain: SinkChain, state: ProtocolState, demand_turn: Callable[[str], None]) -> None:
         mesh = state.options.mesh
         self.hooks = SessionHooks(chain) if chain.has_session_hooks and not mesh else None
-        """None if no sink wants to be asked about this session."""
+        """The object through which the sinks are asked about each SMTP command; None if no sink wants to be asked."""
         self._commands = Commands(chain, peers=mesh) if chain.verbs else None
         self._state, self._demand_turn = state, demand_turn
 
@@ -48,7 +48,7 @@ class SessionSinks:
             raise Goodbye(at_greeting(refusal))
 
     def may_refuse(self, verb: bytes, reply: Reply) -> bool:
-        """Return True if the reply to a command has to pass `review` before the client gets it."""
+        """Return True if a sink could still refuse this command, so that `review` must be called before the reply."""
         if self.hooks is None or verb not in self.hooks.asked or reply.code >= 300:
             return False
         return verb != b"RCPT" or self.hooks.wants_recipient(self._state.last_recipient)
@@ -94,7 +94,10 @@ class SessionSinks:
         return found
 
     async def _answer(self, commands: Commands, verb: Verb, otherwise: Callable[[str], Reply], argument: str) -> Reply:
-        """Return the reply of the verb's sink. Clients that may not use the verb get the reply of `otherwise`."""
+        """Return the reply to a command that a sink has added.
+
+        If the client is not allowed to use the command, the handler `otherwise` replies instead.
+        """
         state = self._state
         if not commands.knows(verb, state.client, state.origin):
             return otherwise(argument)
@@ -107,7 +110,10 @@ class SessionSinks:
         return answer or otherwise(argument)
 
     async def _replace_client(self, verb: Verb, answer: Become) -> Reply:
-        """Continue as another client. With `anew` the session starts again, as if that client had just connected."""
+        """Treat the session as coming from the client that a sink names, as after XCLIENT, and return the reply.
+
+        If `answer.anew` is set, the session starts again, as if that client had just connected.
+        """
         if answer.anew:
             self._demand_turn(verb.name)
         refusal = self._state.replace_client(answer.client, anew=answer.anew)

@@ -28,12 +28,15 @@ from smtp_edge.smtp.peer_stream import DECLINED, FrameFault, build_numbered, par
 log = structlog.get_logger()
 
 OPEN_COUNT_MAX = 1000
-"""Most frames that may wait for a reply; further ones are declined."""
+"""Most messages of one stream from another relay that may wait for a reply. Further ones are declined."""
 NO_FRAME = Reply(421, "that is no frame, closing", "4.5.0")
 
 
 class StreamReceiver:
-    """Receives the frames of one session. `send` writes replies to the peer."""
+    """Receives the messages that another relay streams over one session, each as a binary frame.
+
+    `send` writes replies to that relay.
+    """
 
     def __init__(
         self,
@@ -46,11 +49,14 @@ class StreamReceiver:
         self._client, self._options, self._acceptor, self._memory, self._send = client, options, acceptor, memory, send
         self._loop, self._info = asyncio.get_running_loop(), record_writer(log)
         self._unread = bytearray()
-        """The beginning of a frame."""
+        """The bytes of a frame that has not arrived completely."""
         self._count = self._open_count = 0
         self._replies: list[str] = []
         self._answered: asyncio.Event | None = None
-        """Set when the last open frame has its reply, once the stream is ending."""
+        """An event that is set when all received messages have their replies.
+
+        It exists only while the stream is ending.
+        """
 
     async def finish(self) -> None:
         """Wait until every frame that was taken has its reply, and send the replies."""
@@ -79,7 +85,11 @@ class StreamReceiver:
                 self._receive(number, message)
 
     def _build_message(self, parsed: tuple[Envelope, Transfer, bytes] | None) -> ReceivedMessage | None:
-        """Return the message of a frame, or None if an SMTP transaction might refuse or change any part of it."""
+        """Build the message from a decoded frame, or return None to decline the frame.
+
+        It is declined if an ordinary SMTP transaction might refuse or change any part of it. The peer then sends it in
+        such a transaction.
+        """
         if parsed is None:
             return None
         envelope, transfer, text = parsed

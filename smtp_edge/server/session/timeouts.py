@@ -33,7 +33,10 @@ class TimeoutLimits:
 
 
 class SlowClientWatch:
-    """The clock of one session. The session adds the size of each segment to `received_count`."""
+    """Detects that the client of a session is idle or sends too slowly.
+
+    The session must add the size of all data that it receives to `received_count`.
+    """
 
     __slots__ = (
         "_began",
