@@ -11,7 +11,7 @@ from __future__ import annotations
 
 HOUR_S = 3600.0
 REMEMBERED_S = 30 * 86400.0
-"""How long a client from which a user has logged in is remembered."""
+"""For this long after a user's login from a client, that client is exempt if the user is blocked for failed logins."""
 LOGINS_MAX = 50_000
 NAMES_MAX = 50_000
 
@@ -42,7 +42,10 @@ class Failures:
 
 
 class Guard:
-    """Counts failed logins. `client` is the key of a client (`ClientKeys`)."""
+    """Counts failed logins by user and by client, and blocks those with too many.
+
+    A `client` argument is an IP address, or a network whose addresses count as one client.
+    """
 
     def __init__(self, *, per_client: int, per_user: int) -> None:
         self.bounds = per_client, per_user
@@ -65,7 +68,7 @@ class Guard:
             self._users.add(user, now)
 
     def record_success(self, user: str, client: str, now: float) -> None:
-        """Remember where the user has logged in."""
+        """Remember a user's login from this client, so that strangers' failures cannot lock the user out there."""
         self._logins.pop((user, client), None)
         if len(self._logins) >= LOGINS_MAX:
             del self._logins[next(iter(self._logins))]

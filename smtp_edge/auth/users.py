@@ -21,7 +21,7 @@ from smtp_edge.config.text_files import TextFileError, read_text
 from smtp_edge.envelope import Client
 
 COST_LOG2, BLOCK, PARALLEL = 14, 8, 1
-"""scrypt's N = 2^14, r, p: 16 MiB and some 50 ms for each guess."""
+"""The scrypt parameters for new password hashes: log2(N), r and p. One hash takes 16 MiB and about 50 ms."""
 COST_LOG2_MAX = 18
 SALT_BYTES, KEY_BYTES = 16, 32
 SCHEME = "scrypt"
@@ -71,7 +71,8 @@ class UsersFile(Authenticator):
     def _find_decoy(self, user: str) -> str:
         """Return a real user's hash to check for an unknown user, so that the delay does not reveal who exists.
 
-        A name always gets the same hash, because kinds of hashes differ in the time that they take.
+        The same unknown name always gets the same hash. Hashes differ in cost, and a varying delay would give the name
+        away.
         """
         digest = hashlib.blake2b(user.encode("utf-8", "replace"), key=self._seed).digest()
         return self._decoys[int.from_bytes(digest[:8]) % len(self._decoys)]

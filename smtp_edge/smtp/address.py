@@ -14,7 +14,7 @@ from functools import lru_cache
 import idna
 
 ADDRESS_BYTES_MAX = 900
-"""With this limit, an address and the name of a header field fit in a line of 998 octets."""
+"""The longest address that is accepted. With the name of a header field, it still fits in a line of 998 octets."""
 DOMAIN_BYTES_MAX = 253
 LABEL_BYTES_MAX = 63
 ENVID_MAX, ORCPT_MAX = 100, 500
@@ -41,7 +41,7 @@ _END = beyond_ascii(_ALPHANUMERIC)
 LABEL = f"{_END}(?:{beyond_ascii(f'{_ALPHANUMERIC}_-')}*{_END})?"
 _DOMAIN = re.compile(rf"{LABEL}(?:\.{LABEL})*\.?")
 _LOOSE_DOTS = re.compile(f"{beyond_ascii(f'{_ATEXT}.')}+")
-"""Atoms with dots anywhere."""
+"""Matches an unquoted local part with dots in any position, such as `ups.` or `a..b`, which RFC 5321 forbids."""
 _ASCII_ATOM, _ASCII_LABEL = f"[{re.escape(_ATEXT)}]++", "[A-Za-z0-9][A-Za-z0-9-]*+(?<!-)"
 # The groups are not possessive: in Python 3.11.2, `(?:\.a++)*+` also consumes a dot that no `a` follows.
 ASCII_MAILBOX = rf"{_ASCII_ATOM}(?:\.{_ASCII_ATOM})*@(?=.{{1,255}}+\Z){_ASCII_LABEL}(?:\.{_ASCII_LABEL})*"

@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 PARTS_DEPTH_MAX = 50
-"""Bounds the recursion, and how often each byte is scanned."""
+"""The deepest nesting of MIME parts that is converted. It bounds the recursion, and how often a byte is scanned."""
 PARTS_COUNT_MAX = 10_000
 
 _FIELD_NAME = re.compile(rb"([!-9;-~]+)[ \t]*:")
@@ -61,7 +61,7 @@ class Capabilities:
     eight_bit: bool = False
     utf8_header: bool = False
     line_bytes_max: int = LINE_BYTES_MAX
-    """0 means any length."""
+    """The longest line that the server accepts, without its CRLF; 0 for no limit."""
 
     def take(self, data: bytes) -> bool:
         """Return True if these body lines can be sent unchanged."""
@@ -87,7 +87,7 @@ class Conversion:
 
     content: bytes
     breaks: tuple[str, ...] = ()
-    """The kinds of signature that no longer match."""
+    """The kinds of signature, such as DKIM, that the conversion has made invalid."""
 
 
 def convert_message(content: bytes, server: Capabilities) -> Conversion:

@@ -22,15 +22,15 @@ from urllib.parse import quote, unquote
 import idna
 
 LINE_BYTES_MAX = 998
-"""RFC 5322 section 2.1.1, without CRLF."""
+"""The longest line that a message may have, without its CRLF (RFC 5322 section 2.1.1)."""
 FOLD_AT = 76
 """The longest line that may contain an encoded word (RFC 2047 section 2)."""
 WORD_CHARACTERS_MAX = 900
 """A longer word is encoded or cut, so that it fits in a line."""
 ENCODED_BYTES_MAX = 39
-"""Bytes in one encoded word, which then fits beside a field name such as Subject."""
+"""Most bytes of text in one encoded word (RFC 2047), so that it fits on a line with a field name such as Subject."""
 SECTION_CHARACTERS_MAX = 40
-"""Characters in one section of an extended parameter."""
+"""Most characters in each of the numbered sections into which a long MIME parameter is split (RFC 2231)."""
 DOMAIN_CHARACTERS_MAX = 255
 
 _ADDRESS_FIELDS = frozenset(

@@ -10,9 +10,10 @@ MESSAGE_ID_BYTES_MAX = 1000
 _DATE = re.compile(rb"\nDate[ \t]*:", re.IGNORECASE)
 _MESSAGE_ID = re.compile(rb"\nMessage-ID[ \t]*+:\s*+(<\S{0,%d}+|)" % (MESSAGE_ID_BYTES_MAX - 1), re.IGNORECASE)
 _EMPTY_ID = re.compile(rb"\n(Message-ID[ \t]*:[ \t]*(?:<[ \t]*>[ \t]*)?\r\n)(?![ \t])", re.IGNORECASE)
-"""Matches an empty Message-ID field. Put an LF before the header, as for `_DATE` and `_MESSAGE_ID`.
+"""Matches an empty Message-ID field, with the LF before it.
 
-The patterns begin with LF because one that begins with `^` would be tried at every byte.
+The caller must put an LF before the header, so that the first field can match too. A pattern that began with `^` would
+be slower, because it is tried at every byte.
 """
 
 

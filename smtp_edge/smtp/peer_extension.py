@@ -21,7 +21,7 @@ from smtp_edge.envelope import Transfer
 
 KEYWORD, STATE = "XSMTPMESH", "STATE"
 TRACE_MAX = 100
-"""Most relays in a trace. The router stops passing a message on long before this limit."""
+"""Most entries in the list of relays that a message has visited. Routing stops forwarding it long before that."""
 TOKEN_MAX = 200
 NUMBER_MAX = 999_999_999
 BACKLOGS_MAX = 16
@@ -43,17 +43,17 @@ class TransferFault(ValueError):
 
 
 def mark_token(transfer: Transfer) -> str:
-    """Return the transfer token to send. From the second transfer on, it ends in `.h` and the length of the trace.
+    """Return the token by which a peer recognises a repeated transfer of a message, as it is sent in XTOKEN.
 
-    The suffix is for peers of earlier releases, which treat every token that they have seen as a repeat, even if they
-    have since passed the message on to this relay. With the suffix they recognise only true repeats (see
-    `smtp_edge.queue.sql.custody`).
+    From the message's second transfer between relays on, `.h` and the number of visited relays are appended. This is
+    for peers of earlier releases, which take every token that they have seen for a repeat. Without the suffix, they
+    would drop a message that they passed on and now get back (see `smtp_edge.queue.sql.custody`).
     """
     return transfer.token if len(transfer.trace) < 2 else f"{transfer.token}.h{len(transfer.trace)}"
 
 
 def unmark_token(token: str) -> str:
-    """Return a received token without the marks of `mark_token`."""
+    """Return a received XTOKEN value without the suffix (`.h` and a number) that is added for older peers."""
     return _MARK.sub("", token) if ".h" in token else token
 
 

@@ -48,7 +48,7 @@ DATA_BYTES_MAX = 100 * 1024
 RECIPIENTS_MAX = 50
 LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 256 * 1024
-"""More than the largest mail data with the largest envelope."""
+"""The largest frame that is accepted in a stream between relays. It has room for the largest message and envelope."""
 
 _OFFER = re.compile(rf"\b{STREAM}=([0-9]{{1,9}})\b", re.IGNORECASE)
 _NUMBERED = re.compile(r"#([0-9]{1,12}) ")
@@ -58,11 +58,15 @@ Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 Mailbox = Annotated[str, Meta(max_length=ADDRESS_BYTES_MAX, pattern=rf"\A{ASCII_MAILBOX}\Z")]
 Orcpt = Annotated[str, Meta(max_length=ORCPT_MAX, pattern=rf"\A[A-Za-z0-9-]{{1,40}};{XTEXT}\Z")]
 ForwardPath = tuple[Mailbox, Orcpt | None, Annotated[int, Meta(ge=0, lt=len(_NOTIFY))] | None]
-"""Address, ORCPT and NOTIFY; None = the parameter is absent."""
+"""A recipient in a frame, as (address, ORCPT, NOTIFY). A parameter that was not given is None."""
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
-    """One message in a stream. Decoding checks the envelope as the command parser does. None means absent or null."""
+    """A message with its envelope, as it is sent in a stream between relays.
+
+    Decoding checks the envelope as strictly as MAIL and RCPT are checked. None stands for an absent parameter or the
+    null reverse-path.
+    """
 
     sender: Mailbox | None
     recipients: Annotated[list[ForwardPath], Meta(min_length=1, max_length=RECIPIENTS_MAX)]
@@ -76,7 +80,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     due_s: Count
     delay_notified: bool
     data: bytes
-    """Dot-stuffed, and not checked."""
+    """The mail data, dot-stuffed. Decoding the frame does not check it."""
 
 
 class FrameFault(ValueError):
@@ -100,13 +104,19 @@ def parse_offer(features: str) -> int:
 
 
 def fits(envelope: Envelope) -> bool:
-    """Return True if a frame can carry the whole envelope. The receiver may still decline an unusual address."""
+    """Return True if a message with this envelope can be sent in a stream between relays, instead of by MAIL and RCPT.
+
+    The receiver may still decline an unusual address.
+    """
     plain = not (envelope.smtputf8 or envelope.requiretls) and len(envelope.recipients) <= RECIPIENTS_MAX
     return plain and (envelope.body_type is SEVEN_BIT or envelope.body_type is BodyType.EIGHT_BIT_MIME)
 
 
 def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
-    """Encode a message as a frame with its length. `fits` must be true for the envelope."""
+    """Encode a message for a stream between relays, as a frame preceded by its length.
+
+    The caller must have checked the envelope with `fits`.
+    """
     paths: list[ForwardPath] = [
         (item.address, item.orcpt or None, None if item.notify is NOTIFY_DEFAULT else item.notify.value)
         for item in envelope.recipients
@@ -171,6 +181,9 @@ def build_numbered(number: int, reply: Reply) -> str:
 
 
 def parse_number(reply: Reply) -> int | None:
-    """Return the number of the frame that a reply is about, or None for the last reply of a stream."""
+    """Return the number of the streamed message that a peer's reply is about.
+
+    Return None for a reply without a number, which ends the stream.
+    """
     found = _NUMBERED.match(reply.text)
     return int(found[1]) if found else None
