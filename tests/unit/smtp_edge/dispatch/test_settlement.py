@@ -330,3 +330,17 @@ def test_a_permanent_refusal_by_a_host_that_refuses_all_mail_defers_and_bounces_
     )
     assert done is not None
     assert (done.state, done.recipients, done.reports) == (DeliveryState.DEFERRED, None, ())
+
+
+def test_a_recipient_that_was_accepted_before_the_connection_broke_is_not_sent_again() -> None:
+    done = settle(claim(ANN, BOB), AttemptResult(OutcomeKind.DISCONNECTED, (OK, None), None, "connection lost"))
+    assert done is not None, "the next hop would get both recipients"
+    assert (done.state, done.recipients) == (DeliveryState.DEFERRED, (BOB,))
+
+
+def test_a_recipient_that_is_only_deferred_is_not_held_with_another_one() -> None:
+    later = Reply(450, "later", "4.2.0")
+    result = AttemptResult(OutcomeKind.MESSAGE_REFUSED, (later, later), later, held=((ANN, "a sink fails"),))
+    done = settle(claim(ANN, BOB), result)
+    assert done is not None
+    assert done.state is DeliveryState.DEFERRED
