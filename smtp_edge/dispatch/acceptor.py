@@ -65,8 +65,7 @@ class QueueAcceptor:
         self._largest: list[str] = []
         self._largest_at = float("-inf")
         self._told: dict[tuple[str, ...], str] = {}
-        """A short-lived cache of the queue lengths that replies to peers report, keyed by the classes of the message.
-        """
+        """A short-lived cache of the queue lengths that replies to peers report, by the classes of the message."""
         self._told_until = float("-inf")
 
     def set_draining(self, draining: bool) -> None:

@@ -53,8 +53,7 @@ class AttemptObserver(Protocol):
         ...
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        """Return True if the delivery's route has an exit, up or down, that is not known to lack what the message
-        needs.
+        """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
 
         Set `returned` if the message has come back from other relays. Their working exits then count as tried.
         """

@@ -58,9 +58,7 @@ class RetryLanes:
             del self._open[hop_id]
 
     def learn(self, hop_id: str, result: AttemptResult, *, retry: bool) -> None:
-        """Adjust a hop's limit on simultaneous retries: halve it after a 4yz reply, and add one after an accepted
-        retry.
-        """
+        """Adjust a hop's limit on simultaneous retries: halve it after a 4yz, and add one after an accepted retry."""
         lane = self._lanes.get(hop_id)
         if is_deferral(result):
             if lane is None:

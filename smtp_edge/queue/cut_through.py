@@ -40,11 +40,17 @@ from smtp_edge.queue.errors import NextHopRefusal, StoreDoubt, StoreError
 log = structlog.get_logger()
 
 PASS_S, PASS_BYTES_PER_S, PASS_MAX_S = 0.05, 2 * 1024 * 1024, 1.0
-"""How long a client waits for the next hop: the minimum, the rate that adds time for large mail, and the maximum."""
+"""Limits on how long a client waits for the next hop's reply before its message is stored instead.
+
+The wait is `PASS_S`, plus one second for each `PASS_BYTES_PER_S` bytes of the message, and at most `PASS_MAX_S`.
+"""
 PEER_S = 0.1
-"""More time if the next hop is a peer, which waits as long for its own next hop, and then stores the message."""
+"""Extra time to wait before storing a cut-through message whose next hop is a peer.
+
+The peer first waits for its own next hop, and may then have to store the message before it replies.
+"""
 EXTENDED_COUNT_MAX = 32
-"""If more messages in a row than this need `PEER_S`, the peer is far away or slow, and the class is paused."""
+"""Cut-through is suspended for a class when more messages in a row than this needed extra time for a slow peer."""
 PASS_BYTES_MAX = 1024 * 1024
 """Cut-through sends mail up to this size from memory, and larger mail from its spool file."""
 LARGE_BYTES = 64 * 1024
@@ -53,7 +59,7 @@ LARGE_BYTES = 64 * 1024
 Smaller data stays until its history is written.
 """
 LOOK_S = 0.005
-"""Shortest time between two checks for messages whose time is up."""
+"""Shortest time between two checks for cut-through messages that have waited too long and must be stored."""
 PAUSE_COUNT_MAX = 64
 PAUSED_CLASSES_MAX = 10_000
 HISTORY_S = 0.5
@@ -63,13 +69,16 @@ HISTORY_COUNT_MAX = 256
 UNWRITTEN_COUNT_MAX = 4096
 """Most unwritten histories. Beyond that, messages are stored first until the disk has caught up."""
 KEPT_S = 8.0
-"""`RecentTransfers` remembers each transfer for at least this time, and at most for twice as long."""
+"""Transfers from peers are remembered in memory for at least this time, and at most twice as long.
+
+This spares most messages a check on disk for whether they are repeats.
+"""
 INACCURATE_S = 2.0
 """A message may be this much older than its peer says, because ages are sent in whole seconds."""
 
 
 class CutThroughStage(enum.Enum):
-    """The stages in the diagram of this module's docstring."""
+    """The stage of a cut-through message: being sent from memory, being stored, or past that."""
 
     PASSING = enum.auto()
     STORING = enum.auto()
@@ -87,25 +96,27 @@ class CutThroughMessage(msgspec.Struct, eq=False):
     new: NewEntry
     claims: tuple[Claim, ...]
     accept_token: str
-    """The transfer token of a peer, by which a repeat is recognised; empty if a client sent it."""
+    """The token by which a repeated transfer from a peer is recognised; empty if the message is from a client."""
     ends_at: float
     """Loop time at which the message is stored if the next hop has not answered."""
     on_answer: Callable[[bool | StoreError], None] | None = None
-    """Gets the `outcome` as soon as there is one."""
+    """Called with `outcome` as soon as it is known what reply the client is to get."""
     stage: CutThroughStage = _PASSING
     kept: asyncio.Future[None] | None = None
     """Set when storing begins; done when the message is stored or the disk has refused it."""
     error: StoreError | None = None
     answers_refusals: bool = False
-    """The client gets a refusal of the next hop, because its sender may be forged and must get no bounce."""
+    """True if a refusal by the next hop is passed to the waiting client, so that a forged sender gets no bounce."""
     offered_to: str = ""
     """The peer to which the message is being sent. This is written to disk only if the message is stored."""
     extended: bool = False
-    """The message has been given the extra `PEER_S`."""
+    """True if the deadline has already been extended once because the next hop is a peer."""
     outcome: bool | StoreError | None = None
-    """Set when responsibility has passed from the client: True = to the next hop, False = to the store.
+    """True if the next hop has accepted the message, False if it was stored, and None until then.
 
-    StoreError: the client stays responsible. NextHopRefusal if the next hop refuses the message."""
+    An error means that the client remains responsible for the message. It is a NextHopRefusal if the next hop refused
+    the message.
+    """
 
     def tell(self, outcome: bool | StoreError) -> None:
         """Set the outcome and pass it to `on_answer`. Only the first call counts."""
@@ -137,7 +148,7 @@ class CutThroughResult:
 
 @dataclass(slots=True)
 class _Pause:
-    """How many messages of a class are stored at once before the next one may pass."""
+    """A suspension of cut-through for one slow class: the next `left` messages, out of `size`, are stored at once."""
 
     size: int = 0
     left: int = 0
@@ -146,7 +157,7 @@ class _Pause:
 
 @dataclass(slots=True)
 class _Pauses:
-    """Pauses of the classes that were too slow."""
+    """Tracks the destination classes for which cut-through is suspended because their next hop was too slow."""
 
     of: dict[str, _Pause] = field(default_factory=dict)
 
@@ -155,7 +166,7 @@ class _Pauses:
         pause.size = pause.left = min(PAUSE_COUNT_MAX, pause.size * 2 or 1)
 
     def note_extended(self, class_id: str) -> None:
-        """Count a message that a peer accepted only within the extra `PEER_S`."""
+        """Count a message for which a peer needed extra time. Too many in a row suspend cut-through for the class."""
         pause = self._find(class_id)
         pause.extended_count += 1
         if pause.extended_count > EXTENDED_COUNT_MAX:
@@ -189,8 +200,9 @@ class CutThrough:
         """Set up cut-through for one store.
 
         `put` stores an entry as claimed, and `record` writes the history of relayed messages; both may raise
-        StoreError. `count` is called with a class id and the change of its number in `count_classes`. `note_offer` is
-        called with a delivery that is about to be stored and the peer that may already have it.
+        StoreError. `count` is called with a class id and the amount by which that class's result of `count_classes` has
+        changed. `note_offer` is called with a delivery that is about to be stored and the peer that may already have
+        it.
         """
         self._put, self._record, self._clock, self._count = put, record, clock, count
         self._note_offer = note_offer
@@ -198,7 +210,7 @@ class CutThrough:
         self._open: dict[str, CutThroughMessage] = {}
         self._timer: asyncio.Handle | None = None
         self._looks_at = math.inf
-        """Loop time for which the timer is set."""
+        """Loop time of the next check for messages that have waited too long; infinite if none is scheduled."""
         self._pauses = _Pauses()
         self._unwritten: list[CutThroughResult] = []
         self._being_written = 0
@@ -214,7 +226,10 @@ class CutThrough:
         return queue_id in self._open
 
     def count_classes(self) -> Counter[str]:
-        """Count the passing messages of clients by class. Mail of peers counts as the backlog of its sender."""
+        """Count the clients' messages that are in cut-through, by class.
+
+        Messages from peers are left out, because they count towards the backlog of the peer that sent them.
+        """
         return Counter(item.new.deliveries[0].class_id for item in self._open.values() if not item.accept_token)
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
@@ -234,7 +249,10 @@ class CutThrough:
         return message
 
     def offer(self, queue_id: str, hop: str) -> bool:
-        """Record the peer that may have a message (empty if none). Returns False if the message is not passing."""
+        """Record the peer to which a cut-through message is being sent, or an empty string for none.
+
+        Returns False if the message is not, or no longer, only in memory.
+        """
         message = self._open.get(queue_id)
         if message is None or message.stage is not _PASSING:
             return False
@@ -242,7 +260,10 @@ class CutThrough:
         return True
 
     def settle_relayed(self, settlement: Settlement) -> bool:
-        """Settle a passing message that was relayed and needs no DSN. Returns False otherwise: call `settle`."""
+        """Finish a cut-through message that the next hop has accepted and that needs no DSN.
+
+        In any other case return False, and the caller must use `settle`.
+        """
         message = self._open.get(settlement.queue_id)
         if message is None or message.stage is not _PASSING or settlement.state is not IS_RELAYED or settlement.reports:
             return False
@@ -250,7 +271,7 @@ class CutThrough:
         return True
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Apply the settlements of passing messages, and return those that concern stored mail."""
+        """Apply the outcomes of attempts to the messages that are only in memory, and return those for stored mail."""
         left = []
         for settlement in settlements:
             if not await self._settle(settlement):
@@ -258,7 +279,7 @@ class CutThrough:
         return left
 
     async def store(self, queue_ids: Iterable[str]) -> None:
-        """Store those of these messages that are passing. Raises StoreError."""
+        """Write those of the given messages that are still only in memory to the store. Raises StoreError."""
         for queue_id in queue_ids:
             message = self._store_if_passing(queue_id)
             if message is not None:
@@ -268,7 +289,7 @@ class CutThrough:
                     raise message.error
 
     async def write_down(self, accept_token: str) -> None:
-        """Write everything about this transfer to disk, so that a repeat of it can be recognised there."""
+        """Store the message or history of the transfer with this token, so that SQL can recognise a repeat of it."""
         await self.store([key for key, message in self._open.items() if message.accept_token == accept_token])
         await self.write_history()
 
@@ -278,7 +299,7 @@ class CutThrough:
         await asyncio.gather(*self._tasks)
 
     async def close(self) -> None:
-        """Store all passing messages and write all history."""
+        """Store all messages that are still only in memory, and write all pending history."""
         if self._timer is not None:
             self._timer.cancel()
         for message in list(self._open.values()):
@@ -339,7 +360,7 @@ class CutThrough:
             self._count(message.new.deliveries[0].class_id, -1)
 
     def _on_time(self) -> None:
-        """Store the messages whose time is up, in one commit."""
+        """Store, in one commit, the messages whose next hop has not replied by their deadline."""
         now, late = self._loop.time(), set[str]()
         for message in self._list_passing():
             if message.ends_at > now:
@@ -427,7 +448,10 @@ class RecentTransfers:
         """Hashes of tokens. A collision only costs a lookup on disk."""
 
     def add(self, token: str, age_s: float, now: float) -> bool:
-        """Remember a transfer of a message of this age. Returns True if it is certainly the first one."""
+        """Remember a transfer from a peer, whose message is `age_s` old.
+
+        Returns True if it is certainly not a repeat.
+        """
         if now - self._turned_at >= KEPT_S:
             self._old = self._young if now - self._turned_at < 2 * KEPT_S else set()
             self._young, self._turned_at = set(), now

@@ -36,7 +36,7 @@ from smtp_edge.simulation.topology import RelayPlan
 T = TypeVar("T")
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
 SLOW_COMMIT_S = 0.05
-"""A disk whose commits take this long counts as faulty."""
+"""A simulated disk whose commits take at least this long is not expected to record deliveries in time."""
 RESTART_S = 1.0
 """The time after which a service manager repeats a start that has failed."""
 SESSIONS_GRACE_S = 5.0
@@ -68,15 +68,16 @@ class SimulatedRelay:
         """One for each start, if the mesh keeps recordings."""
         self.server = PeerListener(self)
         self.alive = False
-        """True from the end of a start to the beginning of a stop."""
+        """True while the relay's process has finished starting and has not begun to stop."""
         self.silent = False
         """True while the machine is off."""
         self.had_keeper = False
         """True if another relay had copies of all waiting mail when the last process ended or began to stop."""
         self.memo = b""
-        """The last memo about its queue that the relay has written."""
+        """The last summary of its waiting mail that the relay has written for its neighbours to keep."""
         self.can_leave_memos = True
-        """False if the last process ended with a disk on which it could not write its memos in time."""
+        """False if the relay was too unwell, when its last process ended, to keep the summaries of its queue current.
+        """
         self.node: SimulatedNode
         """The parts of the current process, or of the last one."""
         self._process: Process | None = None
@@ -202,7 +203,7 @@ class SimulatedRelay:
             process.end(clean_up)
 
     def find_keeper(self) -> tuple[Process, Keeper] | None:
-        """Return the process that listens for calls of other relays, and its keeper."""
+        """Return the relay's running process, and its `Keeper`, which stores second copies for other relays."""
         return (self._process, self.node.copies.keeper) if self._process is not None and self._gossips else None
 
     def _create_process(self) -> Process:
@@ -316,7 +317,7 @@ class SimulatedRelay:
 
     @property
     def has_keeper(self) -> bool:
-        """True if `health` says that another relay has copies of all waiting mail, or said so last."""
+        """True if another relay has copies of all waiting mail. For a stopped relay, this is its last known state."""
         if self._process is None or self._stopping or not self._gossips:
             return self.had_keeper
         feed = self.node.copies.feed
@@ -329,7 +330,7 @@ class SimulatedRelay:
 
     @property
     def can_record(self) -> bool:
-        """True if the end of a delivery would soon be on the relay's disk, and on those of all its keepers."""
+        """True if the relay could promptly store that a delivery has ended, on its disk and in all second copies."""
         if not self.running or not self._is_well() or self.node.store.trouble is not None:
             return False
         if self.node.copies.feed is None:

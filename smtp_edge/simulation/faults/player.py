@@ -35,16 +35,16 @@ CHECK_S = 2.0
 """The time between two checks of the invariants. They are also checked before and after each fault."""
 POLL_S = 0.05
 PATIENCE_S = 90.0
-"""Mail is stuck if none has left for so long after the faults have ended."""
+"""After all faults have ended, mail counts as stuck if none has left the queues for this long."""
 LOST_REPLIES_SHARE = 0.5
 RESET_S = 1.0
-"""The time between two resets of a relay's connections to keepers, during a fault that makes it lose replies."""
+"""During a fault that makes a relay lose replies, its connections for second copies are reset at this interval."""
 RELEASE_S = 10.0
-"""How long an operator lets a relay run with `copies = 1` before an export."""
+"""The longest time for which a relay runs with `copies = 1` before an export, so that its copies are discarded."""
 
 
 class FaultPlayer:
-    """Plays one schedule. `note` gets a line for the timeline when a fault begins."""
+    """Injects the faults of one schedule into a running mesh. `note` gets a line for the timeline when one begins."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class FaultPlayer:
         self._topology, self._relays, self._injector, self._audit = topology, relays, injector, audit
         self._now, self._note = now, note
         self._active = Counter[tuple[object, ...]]()
-        """How many faults hold each condition, such as a relay that is down."""
+        """For each condition, such as a certain relay being down, the number of overlapping faults that cause it."""
         self._originals: dict[tuple[object, ...], Callable[[], None]] = {}
         self._disk_users = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._clock_was_set = False
@@ -262,7 +262,10 @@ class FaultPlayer:
     async def _order(
         self, relay: SimulatedRelay, action: OrderAction, queue_ids: tuple[str, ...] = (), hop: str = ""
     ) -> set[tuple[str, int]]:
-        """Give an order for some deliveries, or for all. Returns those that the relay reports as changed."""
+        """Run an operator's queue command at a relay, for some messages or all.
+
+        Returns the deliveries that it changed.
+        """
         order = QueueOrder(action, Selection(queue_ids=queue_ids), "simulation", hop=hop, all=not queue_ids)
 
         async def carry_out(node: SimulatedNode) -> set[tuple[str, int]]:
@@ -274,7 +277,10 @@ class FaultPlayer:
         return await relay.call(carry_out) or set()
 
     async def _remove(self, relay: SimulatedRelay) -> None:
-        """Remove every third message. Without an answer the operator cannot know whether they are gone."""
+        """Remove every third message from a relay's queue, as an operator would, and tell the audit.
+
+        If the relay does not answer, the messages may or may not be gone.
+        """
         stored = relay.read_queue()
         queue_ids = tuple(sorted({item.queue_id for item in stored})[::3])
         if queue_ids and relay.alive:
@@ -313,7 +319,7 @@ class FaultPlayer:
 
     @contextlib.asynccontextmanager
     async def _one_copy(self, relay: SimulatedRelay) -> AsyncIterator[None]:
-        """Restart a relay with `copies = 1`, so that its keepers let go of its mail."""
+        """Restart a relay with `copies = 1`, so that other relays discard their copies of its mail."""
         queue = relay.configuration.queue
 
         def configure(copies: int) -> None:

@@ -14,17 +14,23 @@ from dataclasses import dataclass, replace
 from smtp_edge.simulation.topology import MeshError
 
 KINDS_MIN, KINDS_MAX = 1, 3
-"""Kinds of faults in one schedule."""
+"""The least and the greatest number of different kinds of faults that are drawn for one random schedule."""
 DURATIONS_S = ((0.02, 1.0), (1.0, 4.0), (4.0, 6.0), (4.0, 6.0), (6.0, 12.0))
 """Ranges for the duration of a fault, from too short for the relays to notice to long enough for a takeover."""
 LONG_SHARE, LONG_S = 0.01, (30.0, 40.0)
-"""A few faults outlast the half minute for which relays wait for one that was stopped, or for a lost reply."""
+"""The share of random faults that last unusually long, and the range of their durations.
+
+They outlast the half minute for which relays wait for a relay that was stopped, or for a lost reply.
+"""
 RECOVERY_SHARE, RECOVERY_EXPONENTS = 0.5, (-1.7, 0.2)
-"""This share of the faults begins 20 ms to 1.6 s after the end of another one, evenly on a logarithmic scale."""
+"""The share of random faults that begin just after another has ended, and the range of that delay.
+
+The delay is 10 to the power of a uniformly drawn exponent, which gives 20 ms to 1.6 s.
+"""
 
 
 class FaultKind(enum.StrEnum):
-    """What happens. Every fault ends by itself; docs/testing-failover.md describes each kind."""
+    """The kinds of random faults. Every fault ends by itself; docs/testing-failover.md describes each kind."""
 
     KILL = "kill"
     POWER_CUT = "power_cut"
@@ -52,7 +58,7 @@ class FaultKind(enum.StrEnum):
 
 
 BETWEEN_RELAYS = frozenset({FaultKind.CUT, FaultKind.ONE_WAY_CUT, FaultKind.FIREWALL, FaultKind.MOVE})
-"""Kinds that need two relays."""
+"""The kinds of faults that involve two relays."""
 USUAL = tuple(kind for kind in FaultKind if kind is not FaultKind.FIREWALL)
 """The kinds that a seed chooses from. A firewall matters only beside repeated deaths, so it has to be named."""
 OFTEN = (
@@ -72,16 +78,16 @@ class Fault:
     """One fault of a schedule."""
 
     number: int
-    """Its place in the whole schedule, from 1."""
+    """The position of the fault in its schedule, counted from 1."""
     kind: FaultKind
     at: float
     for_s: float
     target: str
-    """A relay, or the host that is down."""
+    """The name of the relay or smart host that the fault affects."""
     other: str = ""
-    """The other end of a cut or a move, or the relay that imports what was exported."""
+    """The second relay of a fault that involves two: the far end of a network cut, or the receiver of moved mail."""
     amount_s: float = 0.0
-    """The step of a clock, the age of a backup, or the duration of a commit on a slow disk."""
+    """The size of the fault, depending on its kind: a clock's jump, a backup's age, or a slow disk's commit time."""
 
     def __str__(self) -> str:
         other = f" -> {self.other}" if self.other else ""
@@ -133,7 +139,7 @@ def draw_faults(
 
 
 def _draw_time(rng: random.Random, span: tuple[float, float], earlier: Sequence[Fault]) -> float:
-    """Return any time, or one at which the relays are just recovering from an earlier fault."""
+    """Return a random start time for a fault: anywhere in `span`, or just after an `earlier` fault has ended."""
     ends = [fault.at + fault.for_s for fault in earlier if fault.at + fault.for_s < span[1]]
     if not ends or rng.random() >= RECOVERY_SHARE:
         return rng.uniform(*span)

@@ -39,7 +39,7 @@ class Host(Protocol):
         """True if the machine neither sends nor receives packets."""
 
     def find_keeper(self) -> tuple[Process, Keeper] | None:
-        """Return the process that listens for calls, and its keeper."""
+        """Return the machine's running process, and its `Keeper`, which stores second copies for other relays."""
 
 
 class _Wire:
@@ -198,7 +198,7 @@ class SimulatedConnection:
             self._back.send(arrive)
 
     def keep(self) -> _Call:
-        """Start a session with the keeper."""
+        """Start a session in which the called relay keeps copies of the caller's mail."""
 
         async def serve(keeper: Keeper, call: _Call) -> None:
             async with aclosing(keeper.keep(self._here.node_id, call.read_parts())) as receipts:
@@ -261,7 +261,7 @@ class SimulatedCluster:
         self._connections: dict[SimulatedConnection, None] = {}
 
     def standing(self) -> Standing:
-        """Return which relays hear this one, and which are away."""
+        """Return which other relays are reachable and which are away."""
         return self._gossip.standing()
 
     def name_of(self, node: NodeId) -> str:
