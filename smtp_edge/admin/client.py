@@ -6,6 +6,7 @@ HOST:PORT elsewhere         mutual TLS with the certificates of a configuration 
 
 from __future__ import annotations
 
+import contextlib
 import getpass
 import socket
 import ssl
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import grpc
 from google.protobuf import json_format
 
+from smtp_edge.admin.grpc_target import open_target
 from smtp_edge.config.endpoints import Endpoint, needs_certificates
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
@@ -69,8 +71,9 @@ class AdminClient:
 
     def __init__(self, address: str, cluster: ClusterFiles | None) -> None:
         self._address = address
+        self._target = contextlib.ExitStack()
         if cluster is None:
-            self._channel = grpc.insecure_channel(address, options=OPTIONS)
+            self._channel = grpc.insecure_channel(self._target.enter_context(open_target(address)), options=OPTIONS)
         else:
             self._channel = _open_secure(address, cluster)
         self._stub = admin_pb2_grpc.AdminStub(self._channel)
@@ -80,6 +83,7 @@ class AdminClient:
 
     def __exit__(self, *_: object) -> None:
         self._channel.close()
+        self._target.close()
 
     def call(self, method: str, request: dict[str, Any], *, timeout_s: float = TIMEOUT_S) -> Any:
         """Make a call and return its answer. Raises UnreachableError, or CallError with the node's explanation."""

@@ -20,6 +20,7 @@ from grpc_reflection.v1alpha import reflection
 
 from gossip.pki.identity import Identity
 from gossip.transport.server_certificates import ServerCertificates
+from smtp_edge.admin.grpc_target import encode_socket
 from smtp_edge.admin.member_check import MembersOnly
 from smtp_edge.admin.node_view import NodeView
 from smtp_edge.admin.roles import Roles
@@ -116,7 +117,7 @@ class AdminServer:
         before = os.umask(0o177)  # the socket is never open to others, not even for a moment
         try:
             path.unlink(missing_ok=True)  # the store's lock says that no other process lives here
-            bound = server.add_insecure_port(f"unix:{path}")
+            bound = server.add_insecure_port(encode_socket(path))
         except OSError as error:
             raise AdminError(f"cannot listen on {path}: {error.strerror}") from error
         except RuntimeError:

@@ -29,6 +29,7 @@ from pathlib import Path
 from types import TracebackType
 
 from gossip.pki.identity import Authority
+from smtp_edge.admin.grpc_target import open_target
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.demo.ledger import Arrival, Kill, read_arrivals
 
@@ -390,7 +391,7 @@ def is_serving(admin: str, timeout_s: float = 1.0) -> bool:
     import grpc
     from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-    with grpc.insecure_channel(admin) as channel:
+    with open_target(admin) as target, grpc.insecure_channel(target) as channel:
         try:
             request = health_pb2.HealthCheckRequest(service="smtpmesh.smtp")
             answer = health_pb2_grpc.HealthStub(channel).Check(request, timeout=timeout_s)

@@ -6,6 +6,7 @@ to decide whether mail arrived.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import threading
 import time
@@ -15,6 +16,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.admin.grpc_target import open_target
 from smtp_edge.demo.ledger import Doubt, Reroute
 
 CALL_TIMEOUT_S = 1.0
@@ -68,11 +70,11 @@ class AdminCalls:
         self._grpc, self._messages, self._service = grpc, admin_pb2, admin_pb2_grpc
         self._addresses = dict(addresses)
         self._stubs: dict[str, Any] = {}
-        self._channels: list[Any] = []
+        self._channels = contextlib.ExitStack()
         options = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
         for relay, address in self._addresses.items():
-            channel = grpc.insecure_channel(address, options=options)
-            self._channels.append(channel)
+            target = self._channels.enter_context(open_target(address))
+            channel = self._channels.enter_context(grpc.insecure_channel(target, options=options))
             self._stubs[relay] = admin_pb2_grpc.AdminStub(channel)
 
     def call(self, relay: str, method: str, **fields: object) -> Any | None:
@@ -120,8 +122,7 @@ class AdminCalls:
 
     def close(self) -> None:
         """Close all channels."""
-        for channel in self._channels:
-            channel.close()
+        self._channels.close()
 
 
 def _hop_view(hop: Any) -> HopView:

@@ -97,6 +97,17 @@ def test_a_path_too_long_for_a_socket_says_so(folder: Path) -> None:
     assert text.endswith("is too long for a socket (107 bytes at most); set admin.listen")
 
 
+@pytest.mark.parametrize("name", ["a,b", "a%41", "a?b", "a#b", "a é"])
+def test_a_socket_is_reached_whatever_characters_its_path_has(folder: Path, name: str) -> None:
+    served = Served(FakeView(folder, make_identity(folder)), f"unix:{name}")
+    try:
+        assert (folder / name).is_socket()
+        result = ask("status", "--admin", served.address)
+        assert result.exit_code == 0, result.output
+    finally:
+        served.close()
+
+
 def test_a_port_in_use_says_so(folder: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
