@@ -27,6 +27,7 @@ from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.next_hop import find_constraints, make_request
 from smtp_edge.dispatch.scheduler import Scheduler
 from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX
+from smtp_edge.dispatch.stuck_mail import watch_stuck_mail
 from smtp_edge.queue.entry import Claim, HistoryNote, Reclassification
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.end_of_turn import Batch
@@ -63,6 +64,7 @@ class Dispatcher:
         background.start("sweep", self._scheduler.sweep)
         background.start("outcome sinks", self.reports.run)
         background.start("held mail", self._committer.held_mail.run)
+        background.start("stuck mail", lambda: watch_stuck_mail(self._context))
 
     async def finish(self, grace_s: float) -> None:
         """Start no more attempts, and wait up to `grace_s` for the running ones. May be called again before `stop`."""

@@ -8,10 +8,8 @@ from router.choice.forwarding import EVERY_WAY_BACK
 from router.decision import HopKind, MailFacts
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.class_queues import WaitingDelivery
+from smtp_edge.dispatch.wait_reasons import WAITS_FOR_EXIT
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Unreachable
-
-WAITS_FOR_EXIT = "waits for an exit that can take it"
-"""Begins the last reply of a delivery whose exits so far all lacked an extension that the message needs."""
 
 Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
 """What distinguishes the deliveries of a class for the router: `trace`, `avoid`, `refused_by` and `prefer`."""

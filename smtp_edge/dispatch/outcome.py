@@ -26,8 +26,8 @@ from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.context import Context
-from smtp_edge.dispatch.next_hop import WAITS_FOR_EXIT
 from smtp_edge.dispatch.settlement import MEMORY_ATTEMPTS_MAX, keep_schedule, note_of_attempt, plan_settlement
+from smtp_edge.dispatch.wait_reasons import WAITS_FOR_EXIT
 from smtp_edge.queue.entry import DeliveryState, Settlement
 from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.runtime.breadcrumbs import call_for

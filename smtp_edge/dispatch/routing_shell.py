@@ -437,7 +437,8 @@ class RoutingShell:
 def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:
     """Describe an attempt that failed, or that may show which mail a hop refuses."""
     crowded = result.kind is OutcomeKind.HOP_TEMPFAIL and not result.replies and _is_busy(result.reply)
-    telling = result.unclear or crowded or result.recipients_max or result.kind is ACCEPTED
+    unclear = result.unclear and not result.own_reply  # the failure of a sink reveals no limit or policy of a host
+    telling = unclear or crowded or result.recipients_max or result.kind is ACCEPTED
     return AttemptOutcome(
         hop,
         result.kind,
@@ -447,7 +448,7 @@ def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult,
         message=_name_cause(hop, waiting.claim.delivery, result),
         reason=result.reason,
         mail=build_facts(waiting) if telling else None,
-        unclear=result.unclear,
+        unclear=unclear,
         for_now=result.reply is not None and result.reply.transient,
         session_refused=crowded,
         recipients_max=result.recipients_max,

@@ -20,6 +20,7 @@ from datetime import datetime, timedelta
 
 from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
+from smtp_edge.dispatch.wait_reasons import carry_over
 from smtp_edge.dsn import Reporter, build_dsn, is_report
 from smtp_edge.envelope import NOTIFY_DEFAULT, Recipient
 from smtp_edge.queue.entry import (
@@ -199,7 +200,7 @@ def plan_parking(
         token=claim.token,
         state=state,
         next_attempt_at=next_attempt_at if state is DeliveryState.DEFERRED else None,
-        reply=reason,
+        reply=carry_over(claim.delivery.last_reply, reason) if state is DeliveryState.DEFERRED else reason,
         attempted=False,
         in_doubt_hop=claim.delivery.in_doubt_hop,
         delay_notified=claim.delivery.delay_notified or delayed,
@@ -315,7 +316,7 @@ def _next_state(
     left = None if len(remaining) == len(claim.delivery.recipients) else remaining
     if result.held and {recipient for recipient, _ in result.held} >= set(remaining):
         return DeliveryState.HELD, left, None, False
-    if result.kind is OutcomeKind.IN_DOUBT:
+    if result.kind is OutcomeKind.IN_DOUBT and not result.own_reply:  # a sink that timed out follows the schedule
         return DeliveryState.DEFERRED, left, at + timedelta(seconds=IN_DOUBT_RETRY_S), False
     next_at = reporting.policy.next_attempt_at(claim.delivery.attempts + 1, at, rng)
     return DeliveryState.DEFERRED, left, next_at, _delay_due(claim, reporting, at)

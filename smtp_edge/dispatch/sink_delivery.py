@@ -4,8 +4,10 @@ answer                                    kind
 2yz for any recipient                     accepted: delivered
 4yz for all, not about a mailbox (4.2.x)  hop-tempfail: the sink's peer is at fault, as with a smart host
 other 4yz, 5yz, quarantine                message-refused: says nothing against the sink
-an exception, or an invalid answer        hop-tempfail; after `FAILURES_MAX` attempts the message is HELD
+an exception, or an invalid answer        message-refused, unclear: the message may be the cause, so the sink stays open
 no answer in time                         in-doubt: it may have delivered, and recognises the message by `Delivery.key`
+
+After `FAILURES_MAX` attempts in a row that end in one of the last two ways, the message is held.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import structlog
 
 from router.decision import OutcomeKind
 from smtp_edge.client.attempt import AttemptResult
+from smtp_edge.dispatch.wait_reasons import add_sink_failures, read_sink_failures
 from smtp_edge.envelope import Recipient
 from smtp_edge.queue.entry import Claim
 from smtp_edge.reply import Reply
@@ -30,7 +33,7 @@ from smtp_edge.sinks.message.message import Content
 log = structlog.get_logger()
 
 FAILURES_MAX = 10
-"""The message is held for the operator when this many attempts have ended in an exception of the sink."""
+"""The message is held for the operator when the sink has failed in this many attempts in a row."""
 ABSENT = "no such sink is bound to deliver"
 LEFT_OUT = Reply(451, "the rule of the sink leaves this recipient out", "4.3.5")
 
@@ -75,8 +78,6 @@ async def _deliver(binding: Binding, claim: Claim, began: float) -> AttemptResul
         try:
             answer = await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence))
             answers.said.update(_spread(binding, recipients, answer))
-        except SinkTimeout as failure:
-            return AttemptResult(OutcomeKind.IN_DOUBT, reason=str(failure), remote=binding.name)
         except SinkFailure as failure:
             return _failed(binding, claim, failure)
     return _sum_up(binding, answers, time.monotonic() - began)
@@ -114,21 +115,18 @@ def _spread(
 
 
 def _failed(binding: Binding, claim: Claim, failure: SinkFailure) -> AttemptResult:
-    reply = Reply(451, str(failure), "4.3.0")
-    if claim.delivery.attempts + 1 < FAILURES_MAX:
-        return AttemptResult(
-            OutcomeKind.HOP_TEMPFAIL, reply=reply, reason=str(failure), remote=binding.name, own_reply=True
-        )
-    reason = f"{failure}, in {claim.delivery.attempts + 1} attempts"
-    held = tuple((recipient, reason) for recipient in claim.delivery.recipients)
+    """Count a failure of the sink, and return the result that defers or holds the delivery."""
+    count = read_sink_failures(claim.delivery.last_reply) + 1
+    timed_out, last = isinstance(failure, SinkTimeout), count >= FAILURES_MAX
+    reason = f"{failure}, in {count} attempts" if last else add_sink_failures(str(failure), count, FAILURES_MAX)
     return AttemptResult(
-        OutcomeKind.MESSAGE_REFUSED,
-        (None,) * len(held),
-        reply=reply,
+        OutcomeKind.IN_DOUBT if timed_out else OutcomeKind.MESSAGE_REFUSED,
+        reply=Reply(451, reason, "4.3.0"),
         reason=reason,
         remote=binding.name,
         own_reply=True,
-        held=held,
+        held=tuple((recipient, reason) for recipient in claim.delivery.recipients) if last else (),
+        unclear=not (timed_out or last),
     )
 
 

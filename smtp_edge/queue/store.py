@@ -164,6 +164,13 @@ class MessageStore(Protocol):
         """Carry out an operator's orders. The result is False for each delivery that has changed since it was found."""
         ...
 
+    async def count_by_reply(self, patterns: Sequence[str]) -> tuple[int, str]:
+        """Count the deferred and claimed deliveries whose last reply matches one of these patterns for SQL's LIKE.
+
+        Also return one of them as `QUEUE_ID: REPLY`, or an empty string if there is none.
+        """
+        ...
+
     async def damaged(self, limit: int) -> tuple[Damaged, ...]:
         """Return the deliveries that cannot be read, oldest first."""
         ...

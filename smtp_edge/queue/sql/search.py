@@ -13,7 +13,9 @@ from smtp_edge.queue.sql.connection import Connection
 from smtp_edge.queue.sql.rows import (
     BODY_COLUMNS,
     BODY_WIDTH,
+    CLAIMED,
     CORRUPT,
+    DEFERRED,
     DELIVERY_COLUMNS,
     DELIVERY_WIDTH,
     ENTRY_COLUMNS,
@@ -65,6 +67,20 @@ def find(
             found.append(claim)
     last = SearchPosition(rows[-1][ENTRY_WIDTH], rows[-1][ENTRY_WIDTH + 1]) if len(rows) == limit else None
     return SearchPage(tuple(found), last)
+
+
+def count_by_reply(connection: Connection, patterns: Sequence[str]) -> tuple[int, str]:
+    """Count the deferred and claimed deliveries whose last reply matches a pattern, and describe one of them."""
+    like = " OR ".join("last_reply LIKE ?" for _ in patterns)
+    parts = (  # one for each state, so that its index is used and finished deliveries are not read
+        f"SELECT queue_id, last_reply FROM delivery WHERE state = '{state}' AND ({like})"
+        for state in (DEFERRED, CLAIMED)
+    )
+    ((count, example),) = connection.execute(
+        f"SELECT count(*), min(queue_id || ': ' || last_reply) FROM ({' UNION ALL '.join(parts)}) AS found",
+        (*patterns, *patterns),
+    ).fetchall()
+    return count, example or ""
 
 
 def find_damaged(connection: Connection, limit: int) -> tuple[Damaged, ...]:

@@ -471,6 +471,9 @@ class DatabaseStore(MessageStore):
             )
         )
 
+    async def count_by_reply(self, patterns: Sequence[str]) -> tuple[int, str]:
+        return await self._ask(lambda connection: sql_search.count_by_reply(connection, patterns))
+
     async def damaged(self, limit: int) -> tuple[Damaged, ...]:
         return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))
 

@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 
 from router.decision import Hop, OutcomeKind
-from smtp_edge.client.attempt import DeliveryTarget
+from smtp_edge.client.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.dispatch import sink_delivery
 from smtp_edge.envelope import MailData
-from smtp_edge.queue.entry import DeliveryState
+from smtp_edge.queue.entry import EPOCH_AT, Claim, DeliveryState, QueuedDelivery, QueueEntry
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import Delivery, Quarantine, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.smtp.client import ModelledClient
+from smtp_edge.sinks.api import Delivery, Quarantine, Sink, Unreachable
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.delivery_answers import DELIVERED
 from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, parse_rule
 from tests.unit.smtp_edge.dispatch.fakes import BODY, Bench, Ordered, message, until
@@ -37,6 +39,13 @@ class Box(Sink):
         recipients = tuple(recipient.address for recipient in delivery.envelope.recipients)
         self.got.append((delivery.key, recipients, await delivery.read()))
         return self.answer(delivery)
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("commit.GATHER_S", "fetch.DRY_S", "fetch.LOOKS_APART_S", "retry_lanes.TURN_S", "stuck_mail.CHECK_S"):
+        monkeypatch.setattr(f"smtp_edge.dispatch.{name}", 0.002)
+    monkeypatch.setattr("smtp_edge.dispatch.stuck_mail.PAUSE_FACTOR", 0)
 
 
 def bench_of(directory: Path, box: Sink, *, rule: BindingRule = ALWAYS, timeout_s: float | None = None) -> Bench:
@@ -142,12 +151,128 @@ async def test_a_failure_is_the_sinks_and_parks_the_message_in_the_end(
         assert reply.endswith("in 1 attempts")
 
 
-async def test_a_failure_before_that_is_as_if_a_host_did_not_answer(tmp_path: Path) -> None:
-    async with bench_of(tmp_path, Box(fail)) as bench:
+class Scripted(Sink):
+    """Takes one step of a script for each attempt, and then delivers. A step is a reply, or an exception to raise."""
+
+    def __init__(self, *steps: Reply | type[Exception]) -> None:
+        self.steps = list(steps)
+
+    async def deliver(self, delivery: Delivery) -> Answer:
+        step = self.steps.pop(0) if self.steps else DELIVERED
+        if isinstance(step, Reply):
+            return step
+        raise step
+
+
+async def retry(bench: Bench) -> None:
+    """Make the deferred mail due, and wait until it has left memory again."""
+    counters = bench.counters
+    before = len(bench.observer.ends), counters.deferred
+    await bench.dispatcher.wake(["default"])
+    await until(lambda: (len(bench.observer.ends), counters.deferred) != before and not bench.dispatcher.active_count)
+
+
+@pytest.mark.parametrize(
+    ("steps", "state"),
+    [
+        ([OSError] * 9, DeliveryState.DEFERRED),
+        ([OSError] * 10, DeliveryState.HELD),
+        ([TimeoutError] * 10, DeliveryState.HELD),
+        ([OSError, TimeoutError] * 5, DeliveryState.HELD),
+        ([*[FULL] * 9, OSError], DeliveryState.DEFERRED),
+        ([*[OSError] * 9, FULL, OSError], DeliveryState.DEFERRED),
+    ],
+    ids=["nine exceptions", "ten exceptions", "ten timeouts", "both", "replies do not count", "a reply ends the row"],
+)
+async def test_mail_is_held_after_ten_failures_in_a_row(
+    tmp_path: Path, steps: list[Reply | type[Exception]], state: DeliveryState
+) -> None:
+    async with bench_of(tmp_path, Scripted(*steps)) as bench:
         await bench.acceptor.accept(message(ANN))
-        await until(lambda: bool(bench.observer.ends))
-        assert bench.observer.ends[0] == ("host:box", OutcomeKind.HOP_TEMPFAIL)
-        assert bench.counters.failed == 0
+        await until(lambda: bench.counters.deferred == 1)
+        for _ in steps[1:]:
+            await retry(bench)
+        assert len(bench.observer.ends) == len(steps)
+        assert (await state_of(bench))[0] is state
+
+
+async def test_failures_stay_counted_while_the_mail_has_no_next_hop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def closed(_request: object) -> Unreachable:
+        return Unreachable("closed", retry_in_s=60)
+
+    monkeypatch.setattr(sink_delivery, "FAILURES_MAX", 2)
+    async with bench_of(tmp_path, Scripted(TimeoutError, TimeoutError)) as bench:
+        await bench.acceptor.accept(message(ANN))
+        await until(lambda: bench.counters.deferred == 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(bench.sink, "route", closed)
+            await retry(bench)
+            await retry(bench)
+        assert (await state_of(bench))[2] == "closed (delivery failure 1 of 2)"
+        await retry(bench)
+        assert await state_of(bench) == (DeliveryState.HELD, (ANN,), "sink box gave no answer in time, in 2 attempts")
+
+
+@pytest.mark.parametrize("error", [OSError, TimeoutError])
+async def test_mail_whose_sink_failed_follows_the_retry_schedule_and_shows_in_health(
+    tmp_path: Path, error: type[Exception]
+) -> None:
+    async with bench_of(tmp_path, Scripted(error)) as bench:
+        await bench.acceptor.accept(message(ANN))
+        await until(lambda: bool(bench.problems.current()))
+        (problem,), (claim,) = bench.problems.current(), await bench.store.list()
+        assert problem.text.startswith("1 wait because a sink failed, such as Q00000000001: 451 4.3.0 sink box ")
+        assert not problem.critical
+        assert claim.delivery.next_attempt_at is not None
+        assert (claim.delivery.next_attempt_at - claim.entry.received_at).total_seconds() > 5
+        await retry(bench)
+        await until(lambda: not bench.problems.current())
+
+
+async def test_mail_whose_sink_raises_goes_to_another_exit_at_once(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, Box(fail)) as bench:
+        assert isinstance(bench.sink, Ordered)
+        bench.sink.hops.append("host:other")
+        bench.observer.alternative = True
+        await bench.acceptor.accept(message(ANN))
+        await until(lambda: bench.counters.relayed == 1)
+        assert bench.observer.ends == [("host:box", OutcomeKind.MESSAGE_REFUSED), ("host:other", OutcomeKind.ACCEPTED)]
+
+
+@pytest.mark.parametrize("bad_count", [1, 20])
+def test_messages_for_which_a_sink_raises_do_not_stop_the_others(
+    monkeypatch: pytest.MonkeyPatch, bad_count: int
+) -> None:
+    """Run the real router. The simulator has no sinks on `deliver`, so its client asks the sink."""
+
+    def fail_silently(delivery: Delivery) -> Answer:
+        raise SinkFailure("sink box failed")  # any other exception is logged, which ends a simulation
+
+    attempt, bad = ModelledClient.attempt, set[str]()
+    chain = SinkChain([Binding("box", Box(fail_silently))])
+
+    async def ask_sink(client: ModelledClient, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
+        if len(bad) < bad_count:
+            bad.add(job.queue_id)
+        if job.queue_id not in bad:
+            return await attempt(client, target, job)
+        entry = QueueEntry(job.queue_id, EPOCH_AT, EPOCH_AT, job.envelope, MailData(len(BODY), inline=BODY))
+        claim = Claim(entry, QueuedDelivery(job.queue_id, 0, "default", job.envelope.recipients), 1)
+        return await sink_delivery.deliver(chain, "box", claim)
+
+    monkeypatch.setattr(ModelledClient, "attempt", ask_sink)
+    monkeypatch.setattr("smtp_edge.dispatch.stuck_mail.CHECK_S", 2.0)
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("box")
+        mesh.relay("a", exits=["box"])
+        for _ in range(bad_count):
+            mesh.send("a", [ANN])
+        mesh.run(5)
+        mesh.send("a", [ANN])
+        mesh.run(0.5)
+        assert (len(mesh.ledger.accepted), mesh.delivered) == (bad_count + 1, 1)
 
 
 async def test_one_that_gives_no_answer_may_have_done_it_and_is_asked_again(tmp_path: Path) -> None:

@@ -49,6 +49,28 @@ def test_mail_waits_while_the_only_able_exit_is_down(exits: dict[str, list[str]]
         assert mesh.delivered > 0
 
 
+def critical_problems(mesh: Mesh, relay: str) -> list[str]:
+    problems = mesh.relays[relay].node.dispatcher._context.problems
+    return [problem.text for problem in problems.current() if problem.critical]
+
+
+def test_the_relay_at_which_mail_waits_for_an_able_exit_says_so_until_the_mail_has_left() -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build(mesh, {"a": ["plain"], "b": ["able"]})
+        mesh.kill("able")
+        mesh.run(15)
+        expected = f"{len(mesh.ledger.accepted)} cannot reach an exit that takes them, such as "
+        for _ in range(20):
+            assert [text[: len(expected)] for text in critical_problems(mesh, "a")] == [expected]
+            mesh.run(2)
+        mesh.kill("a")
+        mesh.restart("a")
+        assert mesh.run_until(lambda: bool(critical_problems(mesh, "a")), 3)
+        mesh.restart("able")
+        assert mesh.run_until(lambda: mesh.queued == 0, 120)
+        assert mesh.run_until(lambda: not critical_problems(mesh, "a"), 3)
+
+
 @pytest.mark.parametrize(
     ("exits", "limit_s"),
     [

@@ -96,6 +96,14 @@ class StoreContract:
         )
         assert await store.next_due_at() is None
 
+    async def test_deferred_and_claimed_mail_is_counted_by_its_last_reply(self, store: MessageStore) -> None:
+        first, second, held = (await store.put(build_new("a", "b", "c"))).claims
+        await store.settle([build_deferral(first, 1), build_deferral(second, 9)])
+        await store.settle([build_end(held, DeliveryState.HELD, reply="451 later")])
+        assert len(await store.claim(10, AT + timedelta(minutes=1))) == 1
+        assert await store.count_by_reply(["550 %", "%later"]) == (2, f"{first.entry.queue_id}: 451 later")
+        assert await store.count_by_reply(["later%"]) == (0, "")
+
     async def test_repeated_transfer_stores_nothing(self, store: MessageStore) -> None:
         first = build_new()
         await store.put(first, accept_token="n/q/0")

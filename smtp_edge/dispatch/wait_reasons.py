@@ -1,0 +1,30 @@
+"""What the last reply of a deferred delivery records about earlier attempts. It is stored, so it survives a restart."""
+
+from __future__ import annotations
+
+import re
+
+WAITS_FOR_EXIT = "waits for an exit that can take it"
+"""Begins the last reply of a delivery whose exits so far all lacked an extension that the message needs."""
+SINK_FAILURE = "delivery failure"
+"""Precedes the number of attempts in a row in which a `deliver` sink has failed."""
+_SINK_FAILURES = re.compile(rf" \({SINK_FAILURE} (\d{{1,9}}) of \d+\)")
+
+
+def add_sink_failures(reason: str, count: int, count_max: int) -> str:
+    """Append the number of failures in a row to the reason why a `deliver` sink has failed."""
+    return f"{reason} ({SINK_FAILURE} {count} of {count_max})"
+
+
+def read_sink_failures(last_reply: str) -> int:
+    """Return the number that `add_sink_failures` has put into a reply, or 0."""
+    found = _SINK_FAILURES.search(last_reply)
+    return int(found[1]) if found else 0
+
+
+def carry_over(last_reply: str, reason: str) -> str:
+    """Return the new last reply of a delivery that is deferred for `reason` without an attempt."""
+    if last_reply.startswith(WAITS_FOR_EXIT):
+        reason = f"{WAITS_FOR_EXIT}: {reason}"
+    failures = _SINK_FAILURES.search(last_reply)
+    return reason + failures[0] if failures else reason
