@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -121,12 +122,26 @@ def _follow(queue_id: str, config: Path, admin: str | None, timeout_s: float) ->
                 done = all(state in ("relayed", "failed", "expired") for state, _ in ends)
                 if done or time.monotonic() >= deadline:
                     lost = any(state in ("failed", "expired") for state, _ in ends)
-                    return {"done": done, "failed": lost, "deliveries": [text for _, text in ends]}
+                    texts = [text for _, text in ends]
+                    if not lost and _records_failure(client.call("GetMessage", {"queue_id": queue_id}).history):
+                        lost = True
+                        texts.append(f"failed for some recipients: see `smtpmesh queue show {queue_id}`")
+                    return {"done": done, "failed": lost, "deliveries": texts}
                 time.sleep(POLL_S)
     except UnreachableError as error:
         fail(str(error), EXIT_UNREACHABLE)
     except CallError as error:
         fail(str(error), EXIT_NOT_DONE)
+
+
+def _records_failure(history: Iterable[Any]) -> bool:
+    """Return True if a message's history shows that a recipient has failed.
+
+    The state of a delivery does not show this: it is `relayed` if the next hop has accepted any of its recipients.
+    """
+    return any(
+        note.event == "dropped" or (note.event == "bounced" and "failed" in note.detail.split()) for note in history
+    )
 
 
 def _finish(done: TestMail, outcome: dict[str, Any] | None, *, as_json: bool) -> None:

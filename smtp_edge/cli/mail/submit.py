@@ -21,6 +21,7 @@ from smtp_edge.config.endpoints import Endpoint
 
 TIMEOUT_S = 30.0
 BODY = "This is a test message from `smtpmesh send`."
+_PADDING_LINE = b"x" * 70 + b"\r\n"
 _LINE_END = re.compile(rb"\r?\n")
 _QUEUED = re.compile(r"queued as (\S+)")
 
@@ -164,9 +165,7 @@ def build_message(
     message["Message-ID"] = message_id = make_msgid(domain=hostname)
     message.set_content(BODY)
     content = message.as_bytes(policy=SMTP)
-    while len(content) + 72 <= size:
-        content += b"x" * 70 + b"\r\n"
-    return content, message_id
+    return content + _PADDING_LINE * ((size - len(content)) // len(_PADDING_LINE)), message_id
 
 
 def _explain(error: Exception) -> str:

@@ -8,13 +8,16 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
-from smtp_edge.queue.entry import DeliveryState
+from smtp_edge.cli.mail.submit import build_message
+from smtp_edge.queue.entry import DeliveryState, HistoryNote
 from tests.unit.smtp_edge.admin.views import Served
 from tests.unit.smtp_edge.client.servers import Script, SmtpServer, smtp_server
 from tests.unit.smtp_edge.queue.builders import build_end, build_new
@@ -72,6 +75,13 @@ def test_a_null_reverse_path_a_size_and_a_file_are_possible(tmp_path: Path) -> N
         assert server.seen.said("MAIL")[0].upper().startswith("MAIL FROM:<>")
         assert 4900 < len(server.seen.bodies[0]) <= 5000
         assert server.seen.bodies[1] == b"Subject: mine\r\n\r\nmine\r\n"
+
+
+def test_a_message_is_padded_to_the_default_size_limit_of_a_listener() -> None:
+    size = 50 << 20  # appending line by line would copy terabytes
+    content, _ = build_message(b"", "sue@example.net", ["ann@example.org"], "large", size, "n.example")
+    assert size - 72 < len(content) <= size
+    assert content.endswith(b"\r\n" + b"x" * 70 + b"\r\n")
 
 
 @pytest.mark.parametrize(
@@ -199,3 +209,25 @@ def test_waiting_says_what_became_of_it(served: Served, end: DeliveryState | Non
         result = send(server, "ann@example.org", "--wait", "--timeout", "0.1s", "--admin", served.address)
         assert result.exit_code == code
         assert text in result.stdout.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("event", "detail", "code"),
+    [
+        ("bounced", "DSN Q2 failed", 1),
+        ("bounced", "DSN Q2 failed relayed", 1),
+        ("dropped", "the reverse-path is null: nobody is told", 1),
+        ("bounced", "DSN Q2 delayed", 0),
+    ],
+)
+def test_waiting_tells_of_recipients_that_the_next_hop_refused_while_it_took_others(
+    served: Served, event: str, detail: str, code: int
+) -> None:
+    stored = served.run(served.view.store.put(build_new(queue_id="Q1"), claim=True))
+    ended = build_end(stored.claims[0], DeliveryState.RELAYED, hop="host:a", reply="250 ok")
+    note = HistoryNote(datetime.now(UTC), event, detail=detail)
+    served.run(served.view.store.settle([replace(ended, notes=(note,))]))
+    with serving(Script(final="250 2.0.0 Ok: queued as Q1")) as server:
+        result = send(server, "ann@example.org", "bob@example.org", "--wait", "--admin", served.address)
+        assert result.exit_code == code
+        assert ("failed for some recipients: see `smtpmesh queue show Q1`" in result.stdout) == bool(code)
