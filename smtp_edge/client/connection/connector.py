@@ -429,6 +429,10 @@ def _insecure(stage: str, reason: str) -> ConnectFailed:
 
 def _describe(error: BaseException) -> str:
     """Describe an error in the operating system's words (`Connection refused`) if possible, else in the library's."""
+    if isinstance(error, aiosmtplib.SMTPConnectError) and error.__cause__ is not None:
+        return _describe(error.__cause__)  # aiosmtplib is given a connected socket, so its own text says "port None"
+    if isinstance(error, aiosmtplib.SMTPServerDisconnected) and error.__cause__ is None:
+        return "the remote closed the connection"
     for cause in (error, error.__cause__):
         if isinstance(cause, ssl.SSLCertVerificationError):
             return clean_text(f"certificate: {cause.verify_message or cause.reason}")

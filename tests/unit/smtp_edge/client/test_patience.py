@@ -144,3 +144,13 @@ async def test_the_kernel_asks_a_silent_host_but_does_not_hang_up_within_the_ten
         assert max(idle_s, between_s) < 60
         assert idle_s + count * between_s > 600
         connection.close()
+
+
+async def test_a_host_that_hangs_up_before_its_greeting_is_described_in_plain_words() -> None:
+    server = await asyncio.start_server(lambda _reader, writer: writer.close(), "127.0.0.1", 0)
+    async with server, client_of() as client:
+        sink = SmtpServer(Script())
+        sink.port = server.sockets[0].getsockname()[1]
+        result = await send_and_wait(client, target(sink), job())
+        assert result.kind is OutcomeKind.CONNECT_FAILED
+        assert result.reason == "greeting: the remote closed the connection"
