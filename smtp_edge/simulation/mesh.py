@@ -630,7 +630,10 @@ class Mesh:
         if class_id and class_id not in known:
             raise MeshError(f"there is no class {class_id!r}; {relay} has {', '.join(known)}")
         names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
-        return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
+        graph = running.engine.graph(class_id, running.now()).copy()
+        for hop in names.keys() & graph.nodes:
+            graph.nodes[hop]["name"] = names[hop]  # the simulated gossip only numbers its nodes
+        return copy_read_only(graph, lambda hop: names.get(hop, hop))
 
     def taken(self, here: str, there: str) -> int:
         """Return the number of messages that a next hop has accepted from a relay so far."""

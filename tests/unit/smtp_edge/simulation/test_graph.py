@@ -36,3 +36,11 @@ def test_only_a_running_relay_has_a_graph_and_only_of_its_classes() -> None:
         mesh.kill("a")
         with pytest.raises(MeshError, match="not running"):
             mesh.run(1).graph("a")
+
+
+def test_the_attribute_name_is_the_name_that_the_test_gave() -> None:
+    with Mesh() as mesh:
+        mesh.host("s1")
+        mesh.relay("a", exits=["s1"])
+        mesh.relay("b")
+        assert dict(mesh.run(2).graph("b").nodes(data="name")) == {"a": "a", "b": "b", "s1": "s1"}
