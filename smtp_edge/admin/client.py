@@ -22,22 +22,22 @@ from smtp_edge.admin.grpc_target import open_target
 from smtp_edge.config.endpoints import Endpoint, needs_certificates
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
-if TYPE_CHECKING:  # imported where a certificate is needed: most questions go to a socket of this machine
+if TYPE_CHECKING:  # imported late at run time, because most calls use a local socket and need no certificates
     from gossip.pki.identity import Identity
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 5.0
 NOT_FOUND = "NOT_FOUND"
 USER_HEADER = "smtpmesh-user"
-"""Metadata of a call: the name of the user on the caller's machine."""
+"""The gRPC metadata key under which the client sends the name of the user who runs the command."""
 NODE_HEADER = "smtpmesh-node"
-"""Metadata of a stream that has begun: the name of the node."""
+"""The gRPC metadata key under which a node sends its name when it has accepted a streaming call."""
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", 256 * 1024 * 1024),  # a cluster may have many nodes, links and classes
-    ("grpc.keepalive_time_ms", 20_000),  # a stream may be silent for days: is the node still there?
+    ("grpc.keepalive_time_ms", 20_000),  # detects a dead node on a stream that may be silent for days
     ("grpc.keepalive_timeout_ms", 10_000),
-    ("grpc.http2.ping_timeout_ms", 10_000),  # the core waits for the longer of both
+    ("grpc.http2.ping_timeout_ms", 10_000),  # gRPC waits for the longer of this and the keepalive timeout
 ]
 
 
@@ -104,7 +104,7 @@ class AdminClient:
         message = json_format.ParseDict(request, getattr(admin_pb2, f"{method}Request")())
         call, begun = getattr(self._stub, method)(message), False
         try:
-            # a call that fails has headers too, empty ones, and they may come before the failure
+            # A failing call may send empty metadata before its error, so only the node's name shows success.
             name = dict(call.initial_metadata() or ()).get(NODE_HEADER)
             if name is not None:
                 begun = True
@@ -124,7 +124,7 @@ def _user() -> tuple[tuple[str, str], ...]:
     """Return the metadata that names the calling user in the node's log."""
     try:
         name = getpass.getuser()
-    except (OSError, KeyError):  # a user without an entry and without a variable
+    except (OSError, KeyError):  # neither the environment nor the password database names the user
         return ()
     return ((USER_HEADER, name),) if name.isascii() and name.isprintable() else ()
 

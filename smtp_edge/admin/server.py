@@ -116,7 +116,7 @@ class AdminServer:
             raise AdminError(f"{path} is a file, not a socket; set admin.listen to another path")
         before = os.umask(0o177)  # the socket is never open to others, not even for a moment
         try:
-            path.unlink(missing_ok=True)  # the store's lock says that no other process lives here
+            path.unlink(missing_ok=True)  # the queue's lock ensures that no other node uses this socket
             bound = server.add_insecure_port(encode_socket(path))
         except OSError as error:
             raise AdminError(f"cannot listen on {path}: {error.strerror}") from error
