@@ -1,8 +1,9 @@
 """The deliveries in memory: their queues by class and turn, and the bound on their number. Pure.
 
-This state may be lost at any time, because the store still holds every delivery. Each one is in one of three stages:
+This state may be lost at any time, because the store still holds every delivery. Each one is in one of four stages:
 
 waiting    in the queue of its class and turn
+asking     set aside: a route sink is slow to answer a question about it
 resting    set aside: it backs off from hops, or waits for a hop that may have the message
 attempted  a transaction with a next hop is under way
 """
@@ -22,6 +23,8 @@ from smtp_edge.client.attempt import AttemptResult
 from smtp_edge.queue.classify import OWN_CLASSES
 from smtp_edge.queue.entry import Claim, HistoryNote, Key
 from smtp_edge.queue.fair_share import FairShare
+from smtp_edge.sinks.api import RouteRequest
+from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
 
 
 class Turn(enum.IntEnum):
@@ -42,6 +45,26 @@ DEFERRING = re.compile(r"4(?!21)\d\d ")
 AVOID_FIRST_S = 1.0
 AVOID_MAX_S = 60.0
 ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
+
+
+@dataclass(slots=True, eq=False)
+class RouteQuestion:
+    """A question to the route sinks about one delivery. Times are monotonic seconds."""
+
+    queue: ClassQueue
+    waiting: WaitingDelivery
+    request: RouteRequest
+    sinks: SinkChain
+    asked_at: float
+    answers: RouteAnswers = field(default_factory=dict)
+    late: bool = False
+    """The scheduler has stopped waiting for the answer, and has gone on with other mail."""
+    valid_until: float = 0.0
+    """Until this time, the late `answers` are used instead of asking the same sinks again."""
+
+    def repeats(self, earlier: RouteQuestion) -> bool:
+        """Return True if the answers to an earlier question are valid for this one."""
+        return self.asked_at < earlier.valid_until and self.sinks is earlier.sinks and self.request == earlier.request
 
 
 class WaitingDelivery(msgspec.Struct, eq=False):
@@ -71,6 +94,8 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     lost: bool = False
     """Another relay has taken the delivery over, so it is not attempted again here."""
     hop_since: float = 0.0
+    answered: RouteQuestion | None = None
+    """The last question about the delivery that route sinks have answered late."""
     deferred: bool = False
     """A host has deferred the delivery before. This field and the following ones are derived from the claim."""
     queue_key: QueueKey = ("", Turn.FIRST)
@@ -137,6 +162,8 @@ class ClassQueue:
     waiting: deque[WaitingDelivery] = field(default_factory=deque)
     resting: list[WaitingDelivery] = field(default_factory=list)
     """Deliveries set aside because they back off or wait for one hop: they must not block others."""
+    asking: dict[WaitingDelivery, RouteQuestion] = field(default_factory=dict)
+    """Deliveries set aside until a slow route sink has answered, each with its open question."""
     scanning: bool = False
     """The scheduler is looking for next hops, and may be waiting for a route sink."""
     changed: bool = False
@@ -161,22 +188,23 @@ class ClassQueue:
 
     def clear_backoff(self, hops: Collection[str]) -> None:
         """End all back-offs from these hops, which are up again."""
-        for waiting in (*self.waiting, *self.resting):
+        for waiting in (*self.waiting, *self.resting, *self.asking):
             for hop in hops:
                 waiting.avoid.pop(hop, None)
 
     def take_since(self, limit: float) -> list[WaitingDelivery]:
-        """Remove and return the deliveries that have waited since `limit` or longer, except resting ones."""
+        """Remove and return the deliveries that have waited since `limit` or longer, unless they are set aside."""
         taken = [waiting for waiting in self.waiting if waiting.since <= limit]
         for waiting in taken:
             self.waiting.remove(waiting)
         return taken
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
-        """Remove and return the `unwanted` deliveries, waiting or resting."""
-        taken = [waiting for waiting in (*self.waiting, *self.resting) if unwanted(waiting.claim)]
+        """Remove and return the `unwanted` deliveries, including those that are set aside."""
+        taken = [waiting for waiting in (*self.waiting, *self.resting, *self.asking) if unwanted(waiting.claim)]
         for waiting in taken:
-            (self.waiting if waiting in self.waiting else self.resting).remove(waiting)
+            if self.asking.pop(waiting, None) is None:
+                (self.waiting if waiting in self.waiting else self.resting).remove(waiting)
         return taken
 
 
@@ -202,7 +230,8 @@ class ClassQueues:
 
     def close_if_empty(self, queue: ClassQueue) -> None:
         """Remove a queue if it is empty and not being scanned."""
-        if not (queue.waiting or queue.resting or queue.scanning) and self._queues.get(queue.key) is queue:
+        in_use = queue.waiting or queue.resting or queue.asking or queue.scanning
+        if not in_use and self._queues.get(queue.key) is queue:
             del self._queues[queue.key]
 
     def all(self) -> list[ClassQueue]:
@@ -326,6 +355,8 @@ def explain_standing(waiting: WaitingDelivery, queue: ClassQueue | None, now: fl
     if waiting.hop:
         return QueuePosition("attempted", f"under way to {waiting.hop}", now - waiting.hop_since, waiting.hop)
     since_s = now - waiting.since
+    if queue is not None and waiting in queue.asking:
+        return QueuePosition("waiting", "a route sink has not answered yet", since_s)
     if now < waiting.prefer_until:
         doubt = waiting.claim.delivery.in_doubt_hop
         left_s = waiting.prefer_until - now

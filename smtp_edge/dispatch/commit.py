@@ -18,7 +18,13 @@ import structlog
 from router.choice.forwarding import NO_PATH
 from smtp_edge.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.dispatch.context import Context
-from smtp_edge.dispatch.faults import HeldMailWatch, count_routing_failure, describe_error, plan_fault
+from smtp_edge.dispatch.faults import (
+    HeldMailWatch,
+    count_routing_failure,
+    describe_error,
+    keep_routing_failures,
+    plan_fault,
+)
 from smtp_edge.dispatch.fetch import ClaimFetcher
 from smtp_edge.dispatch.settlement import UNTOLD, plan_parking
 from smtp_edge.dsn import complete_bounces, is_report
@@ -27,7 +33,7 @@ from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, HistoryNote, NewEnt
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
-from smtp_edge.sinks.engine.chain import RoutingFailed, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import RoutingBusy, RoutingFailed, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
 from smtp_edge.sinks.engine.reports import Reports
 
@@ -204,6 +210,8 @@ class ClaimCommitter:
             reporting=reporting,
             at=at,
         )
+        if isinstance(answer, RoutingBusy):
+            return keep_routing_failures(claim, parking)
         if not isinstance(answer, RoutingFailed):
             return parking
         self.warn(waiting, answer.reason)

@@ -110,6 +110,12 @@ def count_routing_failure(claim: Claim, parking: Settlement, policy: RetryPolicy
     return replace(parking, state=DeliveryState.HELD, next_attempt_at=None, reply=reply, notes=notes)
 
 
+def keep_routing_failures(claim: Claim, parking: Settlement) -> Settlement:
+    """Carry the count of failures over to a delivery that is deferred without a question to its `route` sink."""
+    before = _ROUTING_FAILED_BEFORE.search(claim.delivery.last_reply)
+    return replace(parking, reply=f"{parking.reply}{before[0]}") if before and parking.next_attempt_at else parking
+
+
 def describe_error(error: Exception) -> str:
     """Return the type and text of an exception as one short line of ASCII."""
     text = " ".join(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS_MAX].split())

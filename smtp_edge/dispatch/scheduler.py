@@ -6,12 +6,14 @@ hop can take the delivery now, the class waits until a slot or a link changes. I
 
 All choices are made by one generator, `Scheduler._scan`. If only the mesh's own router chooses hops, the generator runs
 to its end at once. Otherwise it yields each question, and a task awaits the route sinks and sends their answer in.
+
+If an answer takes longer than `PATIENCE_S`, the delivery is set aside, and the scan goes on in a new task. When the
+late answer comes, the delivery returns to the front of its queue with it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from itertools import islice
@@ -21,7 +23,7 @@ import structlog
 from router.choice.forwarding import NO_PATH, NO_SLOT, OVER_RATE
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.attempts import Attempts
-from smtp_edge.dispatch.class_queues import Attempt, ClassQueue, ClassQueues, Turn, WaitingDelivery
+from smtp_edge.dispatch.class_queues import Attempt, ClassQueue, ClassQueues, RouteQuestion, Turn, WaitingDelivery
 from smtp_edge.dispatch.commit import ClaimCommitter
 from smtp_edge.dispatch.context import Context
 from smtp_edge.dispatch.next_hop import (
@@ -38,7 +40,8 @@ from smtp_edge.dispatch.running_expansions import RunningExpansions
 from smtp_edge.dispatch.settlement import note_of_attempt
 from smtp_edge.queue.classify import EXPANSION, REFUSED
 from smtp_edge.runtime.breadcrumbs import working_on
-from smtp_edge.sinks.api import Route, RouteRequest, Unreachable
+from smtp_edge.sinks.api import Route, Unreachable
+from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, RoutingFailed
 
 log = structlog.get_logger()
 
@@ -49,10 +52,20 @@ The deliveries of a class differ only in the relays that they have visited and t
 """
 PARK_AFTER_S = 5.0
 SWEEP_S = 1.0
+PATIENCE_S = 0.05
+"""How long a question to route sinks may delay the mail behind it. Quick sinks are asked about one delivery at a time,
+so that each answer can depend on the slots that earlier mail has taken."""
+REUSE_MIN_S = SWEEP_S
+"""A late answer is reused for as long as it took, so that a slow sink is not asked again whenever a slot is free. It
+lasts at least until the next sweep, which cannot park a delivery while it is set aside."""
+GIVE_UP_AFTER_S = 5.0
+"""A question that is still open this long after the time limits of all route sinks counts as a failure."""
 NOT_SURE = "the queue's database does not confirm that the mail is still this relay's"
 EXPANDING = "other messages are being expanded"
 
-Scan = Generator[RouteRequest, Route | Unreachable, None]
+Answer = Route | Unreachable | Exception | None
+"""The result of a question: an exception if our own code has raised it, None if the scan must go on without it."""
+Scan = Generator[RouteQuestion, Answer, None]
 FEW_QUEUES, PER_QUEUE_S = 20, 0.001
 """With more than `FEW_QUEUES` blocked queues, passes over them pause for `PER_QUEUE_S` times their number."""
 
@@ -100,6 +113,8 @@ class Scheduler:
             now = self._context.now()
             for queue in self._queues.all():
                 queue.end_rest(now, everybody=False)
+                if queue.asking:
+                    self._give_up_overdue(queue, now)
                 if now - queue.progress_at < PARK_AFTER_S or queue.held_because in (OVER_RATE, NOT_SURE, YIELDS):
                     pass
                 elif queue.key[1] is Turn.RETRY and queue.held_because == NO_SLOT:
@@ -117,20 +132,9 @@ class Scheduler:
             queue.changed = True
             return
         scan = self._scan(queue)
-        request = next(scan, None)
-        if request is not None:
-            self._context.tasks.spawn(self._ask_sinks(scan, request))
-
-    async def _ask_sinks(self, scan: Scan, request: RouteRequest) -> None:
-        """Have the route sinks answer the questions of a scan until it ends."""
-        with contextlib.suppress(StopIteration):
-            while True:
-                try:
-                    answer = await working_on(request.queue_id, self._context.configuration.sinks.route(request))
-                except Exception as error:
-                    request = scan.throw(error)
-                else:
-                    request = scan.send(answer)
+        question = next(scan, None)
+        if question is not None:
+            self._context.tasks.spawn(self._ask_sinks(scan, question))
 
     def _scan(self, queue: ClassQueue) -> Scan:
         """Find hops for the deliveries at the front of a queue. Yields the questions that route sinks must answer."""
@@ -159,7 +163,7 @@ class Scheduler:
 
     def _offer(
         self, queue: ClassQueue, waiting: WaitingDelivery, blocked: dict[Constraints, Unreachable]
-    ) -> Generator[RouteRequest, Route | Unreachable, bool]:
+    ) -> Generator[RouteQuestion, Answer, bool]:
         """Find a hop for one delivery and act on the answer. Returns True if the delivery stays where it is."""
         context, class_id = self._context, queue.key[0]
         constraints = find_constraints(waiting, context.now())
@@ -184,9 +188,13 @@ class Scheduler:
             answer, count = mesh.choose(make_request(waiting, constraints), len(queue.waiting) if waiting.fresh else 1)
         else:
             context.observer.note_backlog(class_id)
-            answer = yield make_request(waiting, constraints)
-            if waiting not in queue.waiting or context.tasks.stopping:
+            request = make_request(waiting, constraints)
+            given = yield RouteQuestion(queue, waiting, request, context.configuration.sinks, context.now())
+            if isinstance(given, Exception):
+                raise given
+            if given is None or waiting not in queue.waiting or context.tasks.stopping:
                 return False
+            answer = given
         if isinstance(answer, Unreachable) and answer.whole_class:
             blocked[constraints] = answer
         return not self._follow(queue, waiting, answer, count)
@@ -246,6 +254,72 @@ class Scheduler:
         queue.waiting.remove(waiting)
         queue.progress_at = self._context.now()
         return True
+
+    # -- asking route sinks --------------------------------------------------------------------------------------------
+
+    async def _ask_sinks(self, scan: Scan, question: RouteQuestion | None) -> None:
+        """Have the route sinks answer the questions of a scan, until the scan ends or an answer is late."""
+        while question is not None:
+            patience = asyncio.get_running_loop().call_later(PATIENCE_S, self._go_on_without, scan, question)
+            try:
+                answer = await self._ask(question)
+            finally:
+                patience.cancel()
+            if question.late:
+                self._take_late_answer(question, answer)
+                return
+            question = _resume(scan, answer)
+
+    async def _ask(self, question: RouteQuestion) -> Answer:
+        """Return the answer of the route sinks. Those whose late answer is still valid are not asked again."""
+        request, earlier = question.request, question.waiting.answered
+        if earlier is not None and question.repeats(earlier):
+            question.answers = earlier.answers
+        try:
+            return await working_on(request.queue_id, question.sinks.route(request, question.answers))
+        except Exception as error:
+            return error
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if self._context.tasks.stopping or task is None:
+                raise
+            task.uncancel()
+            return RoutingFailed("a route sink cancelled its task", retry_in_s=FAILURE_RETRY_S)
+
+    def _go_on_without(self, scan: Scan, question: RouteQuestion) -> None:
+        """Set aside the delivery of an open question, and continue the scan in a new task."""
+        queue, waiting = question.queue, question.waiting
+        question.late = True
+        if waiting in queue.waiting:
+            queue.waiting.remove(waiting)
+            queue.asking[waiting] = question
+        if (following := _resume(scan, None)) is not None:
+            self._context.tasks.spawn(self._ask_sinks(scan, following))
+
+    def _take_late_answer(self, question: RouteQuestion, answer: Answer) -> None:
+        """Return a delivery to the front of its queue with the sinks' answers, or end its claim if they failed."""
+        queue, waiting, now = question.queue, question.waiting, self._context.now()
+        if queue.asking.get(waiting) is not question:  # the delivery was taken out, or the question was given up
+            return
+        del queue.asking[waiting]
+        if isinstance(answer, Exception):
+            self._committer.fail(waiting, answer)
+        elif isinstance(answer, RoutingFailed):
+            self._committer.park(waiting, answer)
+        else:
+            took_s = now - question.asked_at
+            question.valid_until = now + max(took_s, REUSE_MIN_S)
+            waiting.answered = question
+            waiting.since += took_s  # only the wait for a hop counts towards `PARK_AFTER_S`
+            queue.waiting.appendleft(waiting)
+        self._serve(queue)
+
+    def _give_up_overdue(self, queue: ClassQueue, now: float) -> None:
+        """End the questions whose sink has caught the cancellation at its time limit and still does not answer."""
+        for question in list(queue.asking.values()):
+            if now - question.asked_at > question.sinks.route_limit_s + GIVE_UP_AFTER_S:
+                failure = RoutingFailed("a route sink ignores its time limit", retry_in_s=FAILURE_RETRY_S)
+                self._take_late_answer(question, failure)
 
     # -- after attempts, and retries -----------------------------------------------------------------------------------
 
@@ -328,6 +402,14 @@ class BlockedQueues:
             if news:
                 queue.end_rest(now, everybody=True)
             self._serve(queue)
+
+
+def _resume(scan: Scan, answer: Answer) -> RouteQuestion | None:
+    """Send an answer to a scan. Returns its next question, or None if the scan has ended."""
+    try:
+        return scan.send(answer)
+    except StopIteration:
+        return None
 
 
 def _still_has_no_path(waiting: WaitingDelivery, reason: str) -> bool:

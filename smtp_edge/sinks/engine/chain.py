@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -40,6 +41,9 @@ START_S, STOP_S = 30.0, 5.0
 """Time limits for one sink to start and to stop."""
 FAILURE_RETRY_S = 30.0
 """A delivery whose `route` sink failed waits for at least this time before the sink is asked again."""
+QUESTIONS_MAX, BUSY_RETRY_S = 50, 10.0
+"""Most open questions to one `route` sink about one class, and the pause of further mail for that sink. Without a
+limit, the mail for a sink that hangs would take all the places that its class has in memory."""
 BREAK_AFTER, PROBE_S = 5, 10.0
 COMPLAINT_S = 10.0
 """Shortest time between two log lines about a sink that blocks the event loop."""
@@ -60,6 +64,14 @@ class SinkTimeout(SinkFailure):
 
 class RoutingFailed(Unreachable):
     """The answer for a delivery whose `route` sink has failed."""
+
+
+class RoutingBusy(Unreachable):
+    """The answer for a delivery whose `route` sink was not asked, because it has `QUESTIONS_MAX` open questions."""
+
+
+RouteAnswers = dict[int, Route | Unreachable | Avoid | None]
+"""The answers of `route` sinks about one delivery, by the position of their binding."""
 
 
 @dataclass(slots=True)
@@ -192,6 +204,8 @@ class SinkChain:
         alone = len(routers) == 1 and routers[0].rule is ALWAYS
         self.mesh = routers[0].sink if alone and isinstance(routers[0].sink, MeshRouter) else None
         """The mesh's own router, if it alone chooses next hops."""
+        self.route_limit_s = sum(each.limit_s("route") for each in routers if not isinstance(each.sink, MeshRouter))
+        """The longest time that the `route` sinks may take together."""
         self._graph_of = next((each.sink.graph for each in routers if isinstance(each.sink, MeshRouter)), None)
         self._rng = rng or random.Random()
         self._recipients = {
@@ -210,6 +224,8 @@ class SinkChain:
         """True if some sink is asked about an event of a session, other than a command of its own."""
         self.asked = frozenset(word for event, words in WORDS.items() if self._by_event[event] for word in words)
         """SMTP commands after which some sink is asked."""
+        self._questions: Counter[tuple[int, str]] = Counter()
+        """Number of open `route` questions, by position of the binding and class id."""
         self._holders = 0
         self._idle: asyncio.Event | None = None
         """Set by the last holder, when `retire` waits for it."""
@@ -288,22 +304,26 @@ class SinkChain:
             found.update(binding.rule.select(facts) or ())
         return frozenset(found)
 
-    async def route(self, delivery: RouteRequest) -> Route | Unreachable:
+    async def route(self, delivery: RouteRequest, answers: RouteAnswers | None = None) -> Route | Unreachable:
         """Ask the `route` sinks, and return the first answer with its hops in the order in which to try them.
 
-        If a sink fails, hangs or gives a wrong answer, the delivery waits.
+        If a sink fails, hangs or gives a wrong answer, the delivery waits. A sink whose answer is in `answers` is not
+        asked. New answers are added, except that of the mesh's router, which is valid only at the moment.
         """
+        answers = {} if answers is None else answers
         self._holders += 1
         try:
             if self._rank is not None:
                 delivery = replace(delivery, rank=self._rank, graph_of=self._graph_of or delivery.graph_of)
-            for binding in self._by_event["route"]:
+            for position, binding in enumerate(self._by_event["route"]):
                 if binding.rule is not ALWAYS and binding.rule.select(_build_facts(delivery)) is None:
                     continue
                 try:
-                    answer = await binding.ask("route", binding.sink.route(delivery), (Route, Unreachable, Avoid))
+                    answer = answers[position] if position in answers else await self._ask_route(position, delivery)
                 except SinkFailure as failure:
                     return RoutingFailed(str(failure), retry_in_s=FAILURE_RETRY_S)
+                if not (isinstance(binding.sink, MeshRouter) or isinstance(answer, RoutingBusy)):
+                    answers[position] = answer
                 if isinstance(answer, Route):
                     return order_hops(answer, self._rng) if answer.weighted else answer
                 if isinstance(answer, Unreachable):
@@ -314,6 +334,22 @@ class SinkChain:
             return Unreachable("no sink routes this", retry_in_s=FAILURE_RETRY_S)
         finally:
             self.release()
+
+    async def _ask_route(self, position: int, delivery: RouteRequest) -> Route | Unreachable | Avoid | None:
+        """Ask one `route` sink, unless it has too many open questions about the class. Raises SinkFailure."""
+        binding, key = self._by_event["route"][position], (position, delivery.class_id)
+        if self._questions[key] >= QUESTIONS_MAX:
+            return RoutingBusy(f"sink {binding.name} is busy", retry_in_s=BUSY_RETRY_S)
+        self._questions[key] += 1
+        try:
+            answer: Route | Unreachable | Avoid | None = await binding.ask(
+                "route", binding.sink.route(delivery), (Route, Unreachable, Avoid)
+            )
+        finally:
+            self._questions[key] -= 1
+            if not self._questions[key]:
+                del self._questions[key]
+        return answer
 
 
 def _is_stray_cancellation(error: BaseException) -> bool:
