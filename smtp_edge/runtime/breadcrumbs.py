@@ -103,7 +103,10 @@ class Breadcrumbs:
             return asyncio.Task(work, loop=loop, **options)
 
         async def marked() -> Any:
-            return await _mark_steps(job, work)
+            try:
+                return await _mark_steps(job, work)
+            except (SystemExit, KeyboardInterrupt) as error:  # asyncio would stop the loop, with no mark left
+                raise RuntimeError(f"a task raised {type(error).__name__}") from error
 
         task = asyncio.Task(marked(), loop=loop, **options)
         task.add_done_callback(lambda _: work.close())  # a task that is cancelled at once never awaits it

@@ -155,11 +155,8 @@ class Binding:
         except TimeoutError:
             log.error("sink.timeout", sink=self.name, event_name=event)
             raise SinkTimeout(f"sink {self.name} gave no answer in time") from None
-        except Exception as error:
-            log.exception("sink.failed", sink=self.name, event_name=event)
-            raise SinkFailure(f"sink {self.name} failed: {type(error).__name__}") from error
         except BaseException as error:
-            if isinstance(error, SystemExit) or _is_stray_cancellation(error):
+            if _is_failure(error):
                 log.exception("sink.failed", sink=self.name, event_name=event)
                 raise SinkFailure(f"sink {self.name} failed: {type(error).__name__}") from error
             failed = False  # the caller has cancelled the question
@@ -251,7 +248,9 @@ class SinkChain:
             try:
                 async with asyncio.timeout(START_S):
                     await binding.sink.start()
-            except Exception as error:
+            except BaseException as error:
+                if not _is_failure(error):
+                    raise
                 await _stop(self.bindings[:number])
                 reason = str(error) or type(error).__name__
                 raise SinkError(f"sink {binding.name} does not start: {reason}") from error
@@ -352,10 +351,15 @@ class SinkChain:
         return answer
 
 
-def _is_stray_cancellation(error: BaseException) -> bool:
-    """Return True if the sink has awaited something that was cancelled, although the current task was not."""
-    task = asyncio.current_task() if isinstance(error, asyncio.CancelledError) else None
-    return task is not None and not task.cancelling()
+def _is_failure(error: BaseException) -> bool:
+    """Return True if an exception from a sink is its own failure, and False if its caller was cancelled or closed.
+
+    KeyboardInterrupt is a failure like SystemExit: a node handles SIGINT itself, so only the sink can have raised it.
+    """
+    if isinstance(error, asyncio.CancelledError):  # the sink may have awaited something else that was cancelled
+        task = asyncio.current_task()
+        return task is not None and not task.cancelling()
+    return not isinstance(error, GeneratorExit)
 
 
 def _build_facts(delivery: RouteRequest) -> MessageFacts:
@@ -368,7 +372,9 @@ async def _stop(bindings: Sequence[Binding]) -> None:
         try:
             async with asyncio.timeout(STOP_S):
                 await binding.sink.stop()
-        except Exception:
+        except BaseException as error:
+            if not _is_failure(error):
+                raise
             log.exception("sink.stop_failed", sink=binding.name)
 
 

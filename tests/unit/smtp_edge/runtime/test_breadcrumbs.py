@@ -1,12 +1,13 @@
 """Which message is blamed when a process ends. Each test ends a real process."""
 
+import asyncio
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from smtp_edge.runtime.breadcrumbs import find_culprit
+from smtp_edge.runtime.breadcrumbs import Breadcrumbs, find_culprit, working_on
 from smtp_edge.runtime.busy_loop import EXIT_HUNG
 
 PROCESS = """
@@ -76,6 +77,23 @@ def test_only_the_message_that_was_computed_for_is_blamed(tmp_path: Path, work: 
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == code, done.stderr
     assert find_culprit(tmp_path)[0] == culprit
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+def test_a_task_that_works_on_a_message_cannot_stop_the_event_loop(tmp_path: Path, error: type[BaseException]) -> None:
+    async def leave() -> None:
+        raise error
+
+    async def work() -> None:
+        await asyncio.gather(leave())
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_task_factory(Breadcrumbs(tmp_path))
+        await working_on("SUSPECT", work())
+
+    with pytest.raises((RuntimeError, error)) as raised:
+        asyncio.run(main())
+    assert repr(raised.value) == f"RuntimeError('a task raised {error.__name__}')"
 
 
 def test_nobody_is_blamed_at_the_first_start(tmp_path: Path) -> None:

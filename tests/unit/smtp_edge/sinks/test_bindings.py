@@ -92,6 +92,33 @@ async def test_one_that_does_not_start_stops_the_others_and_is_named() -> None:
     assert events == ["start a", "stop a"]
 
 
+class Abort(BaseException):
+    """An exception of a library that `except Exception` does not catch."""
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, Abort, asyncio.CancelledError])
+async def test_no_exception_of_a_sink_ends_the_node(error: type[BaseException]) -> None:
+    class Raising(Sink):
+        async def start(self) -> None:
+            raise error
+
+        stop = start
+
+        async def route(self, delivery: RouteRequest) -> None:
+            raise error
+
+    chain = SinkChain([Binding("a", Raising())])
+    try:
+        answer = await chain.route(RouteRequest("Q1", "", (), "default", 100, (), 0))
+        with pytest.raises(SinkError, match=f"sink a does not start: {error.__name__}"):
+            await chain.start()
+        await chain.stop()
+    except error:
+        pytest.fail(f"{error.__name__} has escaped")
+    assert isinstance(answer, Unreachable)
+    assert answer.reason == f"sink a failed: {error.__name__}"
+
+
 async def test_one_that_does_not_stop_keeps_nobody_from_it() -> None:
     events: list[str] = []
     await SinkChain([Binding("a", Noted("a", events)), Binding("b", Noted("b", events, "stop"))]).stop()
