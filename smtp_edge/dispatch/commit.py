@@ -33,7 +33,7 @@ from smtp_edge.queue.entry import IS_RELAYED, DeliveryState, HistoryNote, NewEnt
 from smtp_edge.queue.store import StoreError
 from smtp_edge.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
-from smtp_edge.sinks.engine.chain import RoutingBusy, RoutingFailed, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
 from smtp_edge.sinks.engine.reports import Reports
 
@@ -211,6 +211,8 @@ class ClaimCommitter:
             at=at,
         )
         if isinstance(answer, RoutingBusy):
+            text = f"mail waits because {answer.reason} with route questions that it has not answered"
+            context.problems.report("route sink busy", text, critical=False, lasts_s=2 * BUSY_RETRY_S)
             return keep_routing_failures(claim, parking)
         if not isinstance(answer, RoutingFailed):
             return parking

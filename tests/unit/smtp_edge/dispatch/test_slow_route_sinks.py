@@ -145,6 +145,7 @@ async def test_mail_beyond_the_limit_of_open_questions_waits_on_disk_and_keeps_i
         await until(lambda: bench.counters.deferred == 2)
         replies = {claim.delivery.queue_id: claim.delivery.last_reply for claim in await bench.store.list()}
         assert (replies[FIRST], list(sink.asked)) == ("sink slow is busy (failure 1 of 10)", ["Q00000000002"])
+        assert "route sink busy" in [problem.key for problem in bench.problems.current()]
 
 
 async def test_a_sink_that_cancels_its_own_task_has_failed(tmp_path: Path) -> None:
