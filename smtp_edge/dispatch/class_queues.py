@@ -28,18 +28,21 @@ from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
 
 
 class Turn(enum.IntEnum):
-    """The order in which the queues of a class are offered free connections."""
+    """The priority of a queue in memory.
+
+    Each class has one queue for each priority; the lowest value is served first.
+    """
 
     FIRST = 0
     RETRY = 1
     """Mail that a host has deferred and may defer again. Other mail comes first."""
     EARLY = 2
-    """Mail that is not due. Only peers may take it."""
+    """Mail whose next attempt is not due, and that is only being handed to peers, as during a drain."""
 
 
 TURNS, _FIRST = tuple(Turn), Turn.FIRST
 QueueKey = tuple[str, Turn]
-"""The class id and turn of a queue."""
+"""Identifies a queue in memory: its class id, and its priority (ordinary mail, retries, or mail not yet due)."""
 DEFERRING = re.compile(r"4(?!21)\d\d ")
 """Matches the last reply of a message that a host has deferred. 421 concerns the session, not the message."""
 AVOID_FIRST_S = 1.0
@@ -73,7 +76,10 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     claim: Claim
     since: float
     avoid: dict[str, tuple[float, float]] = msgspec.field(default_factory=dict)
-    """Hop id -> (until, pause): monotonic seconds, and the pause that the next failure doubles."""
+    """The next hops that this delivery avoids after failures, by hop id.
+
+    Each value is the monotonic time at which the back-off ends, and its length, which the next failure doubles.
+    """
     notes: list[HistoryNote] = msgspec.field(default_factory=list)
     tries: int = 0
     """Unsuccessful attempts since the claim."""
@@ -82,9 +88,12 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     unable: tuple[str, ...] = ()
     """Ids of the hops that turned out, since the claim, to lack something that the message needs."""
     failed: Attempt | None = None
-    """The failed attempt at the domain's MX hosts. It defers the delivery unless another relay takes it at once."""
+    """A failed attempt at the domain's MX hosts whose result has not been recorded yet.
+
+    The delivery is first offered to other relays. If none takes it at once, it is deferred with this result.
+    """
     prefer_until: float = 0.0
-    """Until this time, only the hop that may already have the message is tried."""
+    """After a lost reply, no hop but the one that may already have the message is tried until this monotonic time."""
     early: bool = False
     """The next attempt is not due, so only a peer may take the delivery."""
     only: str = ""
@@ -97,14 +106,17 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     answered: RouteQuestion | None = None
     """The last question about the delivery that route sinks have answered late."""
     deferred: bool = False
-    """A host has deferred the delivery before. This field and the following ones are derived from the claim."""
+    """True if the last attempt got a 4yz reply about the message itself."""
     queue_key: QueueKey = ("", Turn.FIRST)
     retry: bool = False
-    """The delivery waits in a `Turn.RETRY` queue."""
+    """True if the delivery waits in the queue for retries of deferred mail, which is served after other mail."""
     fresh: bool = False
-    """Ordinary mail that is due and has never been attempted. Its route depends only on its class and trace."""
+    """True for ordinary mail that is due and has never been attempted.
+
+    The route of such mail depends only on its class and the relays it has visited, so it can be routed in batches.
+    """
     key: Key = ("", 0)
-    """Queue id and copy."""
+    """The queue id of the message, and the number of this delivery within it."""
 
     def __post_init__(self) -> None:
         delivery = self.claim.delivery
@@ -121,7 +133,10 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         self.queue_key, self.retry = (self.queue_key[0], Turn.FIRST), False
 
     def hop_in_doubt(self, now: float) -> str:
-        """Return the id of the hop that may already have the message while no other may be tried, else ""."""
+        """Return the id of the hop whose reply to this delivery was lost, as long as no other hop may be tried.
+
+        Otherwise return an empty string.
+        """
         return self.claim.delivery.in_doubt_hop if now < self.prefer_until else ""
 
     def is_backing_off(self, now: float) -> bool:
@@ -147,14 +162,17 @@ class Attempt(msgspec.Struct, eq=False):
     hop: Hop
     began: float
     result: AttemptResult = ABANDONED
-    """Set when the attempt ends, unless it ends with an `error`. `ABANDONED` does not count against the hop."""
+    """The result, once the attempt has ended without an `error`.
+
+    Until then it is `ABANDONED`, which does not count as a failure of the hop.
+    """
     error: Exception | None = None
     """What our own code raised during the attempt."""
 
 
 @dataclass(slots=True, eq=False)
 class ClassQueue:
-    """Waiting deliveries of one class and turn, oldest first."""
+    """The deliveries in memory that have the same class and priority and wait for a next hop, oldest first."""
 
     key: QueueKey
     progress_at: float
@@ -167,9 +185,10 @@ class ClassQueue:
     scanning: bool = False
     """The scheduler is looking for next hops, and may be waiting for a route sink."""
     changed: bool = False
-    """A slot, a link or the queue has changed during the scan, so the scan has to be repeated."""
+    """True if the queue or the available next hops changed during the search for hops, so that it has to be repeated.
+    """
     yields: bool = False
-    """The queue is not served until its next turn among the queues of retries (`retry_lanes`)."""
+    """True while this queue of retries is paused in favour of other mail (see `RetryTurns`)."""
     held_because: str = ""
 
     def set_aside(self, waiting: WaitingDelivery) -> None:
@@ -178,7 +197,10 @@ class ClassQueue:
         self.resting.append(waiting)
 
     def end_rest(self, now: float, *, everybody: bool) -> None:
-        """Move deliveries whose back-off has ended (or `everybody`) to the front: they are the oldest."""
+        """Move the deliveries that were set aside back to the front of the queue, if their back-off has ended.
+
+        With `everybody`, move all of them.
+        """
         resting, self.resting = self.resting, []
         for waiting in resting:
             if everybody or not waiting.is_backing_off(now):
@@ -209,7 +231,7 @@ class ClassQueue:
 
 
 class ClassQueues:
-    """The queues of each class, by turn. A queue exists while it has deliveries or is being served."""
+    """The queues in memory, one for each class and priority. A queue exists while it has deliveries or is served."""
 
     def __init__(self) -> None:
         self._queues: dict[QueueKey, ClassQueue] = {}
@@ -239,11 +261,11 @@ class ClassQueues:
         return list(self._queues.values())
 
     def of_class(self, class_id: str) -> list[ClassQueue]:
-        """Return the queues of a class, in the order of their turns."""
+        """Return the queues of a class by priority: ordinary mail, then retries, then mail that is not due."""
         return [self._queues[key] for turn in TURNS if (key := (class_id, turn)) in self._queues]
 
     def in_order(self) -> list[ClassQueue]:
-        """Return all queues by turn, and within a turn the longest first."""
+        """Return all queues in the order in which they are served: by priority, and then the longest first."""
         return sorted(self._queues.values(), key=lambda queue: (queue.key[1], -len(queue.waiting)))
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
@@ -260,7 +282,10 @@ class ClassQueues:
 
 
 class ActiveSet:
-    """All deliveries in memory, waiting or under way. `limit` bounds new claims; `enter` never refuses."""
+    """All deliveries in memory, whether waiting or being attempted.
+
+    `limit` returns how many there should be at most. Callers check it before they load more; `enter` does not.
+    """
 
     def __init__(self, limit: Callable[[], int]) -> None:
         self.limit = limit
@@ -270,7 +295,10 @@ class ActiveSet:
         self._retries: dict[str, int] = {}
         """Number of deliveries by class that a host has deferred before."""
         self._doubts: dict[Key, float] = {}
-        """For each in-doubt delivery, until when only the hop that may have it is tried. Kept while it is on disk."""
+        """For each delivery whose reply was lost, the time until which it is offered only to the same hop.
+
+        An item stays while its delivery is back on disk.
+        """
 
     def __len__(self) -> int:
         return len(self._held)
@@ -304,7 +332,7 @@ class ActiveSet:
         return self._doubts.setdefault(key, until)
 
     def forget_doubts(self, keys: Iterable[Key]) -> None:
-        """Forget the times that `doubt` has recorded for these deliveries."""
+        """Forget until when these deliveries had to wait for the hop whose reply was lost."""
         for key in keys:
             self._doubts.pop(key, None)
 
@@ -314,7 +342,10 @@ class ActiveSet:
         return self.limit() - len(self._held)
 
     def admits(self, class_ids: Iterable[str]) -> bool:
-        """Return True if one more delivery of each class may be added under the rule of `FairShare`."""
+        """Return True if there is room for one more delivery of each class.
+
+        A class gets no more once it has as many deliveries in memory as there are free places left.
+        """
         free = self.limit() - len(self._held)
         for class_id in class_ids:
             if self._taken.get(class_id, 0) >= free:
@@ -334,7 +365,7 @@ class ActiveSet:
         return self.limit() // 2 - sum(waiting.early for waiting in self._held.values())
 
     def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
-        """Return True if an `unwanted` delivery is in memory."""
+        """Return True if the predicate `unwanted` is true for any delivery in memory."""
         return any(unwanted(waiting.claim) for waiting in self._held.values())
 
 
@@ -343,7 +374,7 @@ class QueuePosition:
     """Where a delivery in memory is, and why it waits."""
 
     stage: str
-    """`attempted`, `waiting`, `resting`."""
+    """`attempted` (being sent), `waiting` (in its queue), or `resting` (set aside during a back-off)."""
     reason: str
     for_s: float
     hop: str = ""

@@ -40,14 +40,14 @@ from smtp_edge.sinks.engine.reports import Reports
 log = structlog.get_logger()
 
 REPORTS_HELD_MAX = 1000
-"""Undeliverable bounces are held for the operator. If this many messages are held already, they are dropped."""
+"""An undeliverable bounce is held for the operator, but dropped if this many deliveries are held already."""
 GATHER_S = 0.5
 """Retries that a host defers again within this time are written in one commit, because each commit delays other mail.
 If the node is killed before the commit, they are tried once more."""
 RETRY_S = 2.0
 """Pause before a write that the store has refused is repeated."""
 REFUSALS_MAX = 5
-"""If a store without disk trouble refuses a write this often, the fault is in what is written."""
+"""After a healthy store has refused a write this many times in a row, the write is treated as a bug and given up."""
 FAULT_SHOWN_S = 900.0
 """How long `smtpmesh health` warns of a failure of our own code or of a sink."""
 
@@ -62,7 +62,10 @@ class Gathered:
 
 
 class ClaimCommitter:
-    """Ends the claims of deliveries in memory. Its plain methods never raise, and start a task if they must write."""
+    """Writes the outcome of each delivery to the store, and then removes the delivery from memory.
+
+    Its synchronous methods never raise, and start a task if they have to write.
+    """
 
     def __init__(self, context: Context, active: ActiveSet, fetcher: ClaimFetcher, reports: Reports) -> None:
         self.held_mail = HeldMailWatch(context)
@@ -71,7 +74,8 @@ class ClaimCommitter:
         self._fetcher = fetcher
         self._reports = reports
         self._woken_at: dict[str, float] = {}
-        """When each class was last woken, in monotonic seconds."""
+        """For each class id, the monotonic time at which its deferred mail was last made due because a hop came back.
+        """
         self._gathered: Gathered | None = None
 
     def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
@@ -90,7 +94,7 @@ class ClaimCommitter:
             self._note_settled(passed)
 
     def park(self, waiting: WaitingDelivery, answer: Unreachable) -> None:
-        """Move a delivery without a next hop to disk, or bounce it if the answer is `for_good`."""
+        """Defer a delivery that has no next hop, or bounce it if `answer.for_good` says that it never will."""
         self.run_for(waiting, self._park(waiting, answer, self._context.now()))
 
     def give_back(self, waiting: WaitingDelivery) -> None:
@@ -151,10 +155,11 @@ class ClaimCommitter:
         *,
         insist: bool = False,
     ) -> None:
-        """Commit the end of a claim. Call this through `run_for`, because it raises if the write fails.
+        """Store the new state or class of a delivery, and remove the delivery from memory.
 
-        Pass the `classifier` with which the ending was planned if a reload may have replaced it since. With `insist`
-        the method does not raise, but retries until the node stops.
+        Call this through `run_for`, because it raises if the write fails. With `insist` it does not raise, but retries
+        until the node stops. Pass the `classifier` with which `ending` was planned if a reload may have replaced it
+        since.
         """
         if isinstance(ending, Reclassification):
             if await self._commit(waiting, ending, insist):
@@ -188,7 +193,7 @@ class ClaimCommitter:
     def _plan_parking(
         self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float
     ) -> Settlement | Reclassification:
-        """Plan the end of a claim for which no hop was found at `asked_at`."""
+        """Decide how to defer, bounce or reclassify a delivery for which no next hop was found at `asked_at`."""
         if waiting.early:
             return _plan_unchanged(waiting)
         context, claim = self._context, waiting.claim
@@ -263,7 +268,7 @@ class ClaimCommitter:
             raise StoreError(str(group.error)) from group.error
 
     def _note_settled(self, settled: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
-        """Free the places of settled deliveries, which are of one class, and count and report them."""
+        """Remove deliveries of one class from memory after their outcomes are stored; update counters and sinks."""
         tell = self._reports.wanted("outcome")
         for waiting, settlement in settled:
             self._active.leave(waiting)

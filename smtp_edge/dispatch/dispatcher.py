@@ -46,7 +46,10 @@ class Dispatcher:
         self.reports = Reports(lambda: context.configuration.sinks)
         """Tells sinks about results of deliveries and changes of links."""
         self.find_hold_reason: Callable[[str], str] = lambda _: ""
-        """Returns why a stored message must be held without any work on it (`control.crashing_mail`), if it must."""
+        """Returns, given a queue id, why the message must be held untouched, or an empty string if it need not.
+
+        It is used for messages that have crashed the node (`control.crashing_mail`).
+        """
         self._queues = ClassQueues()
         self._active = ActiveSet(lambda: context.configuration.queue.active_max)
         self._fetcher = ClaimFetcher(context, self._active, self.submit)
@@ -90,11 +93,14 @@ class Dispatcher:
     # -- taking mail in ------------------------------------------------------------------------------------------------
 
     def has_room(self, class_ids: Iterable[str]) -> bool:
-        """Return True if new mail of these classes may be stored as claimed. Otherwise it waits on disk."""
+        """Return True if there is room in memory for a new message of these classes.
+
+        Otherwise it has to wait on disk.
+        """
         return not self._context.tasks.stopping and self._active.admits(class_ids)
 
     def early_room(self) -> int:
-        """Return how many more deliveries that are not due may be submitted."""
+        """Return how many more deliveries that are not yet due may be passed to `submit_early` for peers."""
         return 0 if self._context.tasks.stopping else self._active.early_free()
 
     def submit(self, claims: Iterable[Claim]) -> None:
@@ -124,7 +130,10 @@ class Dispatcher:
 
     @contextlib.contextmanager
     def checking_classes(self, plan: Callable[[Claim], Reclassification | None]) -> Iterator[None]:
-        """Call `plan` for each delivery submitted during the block, and apply any change of class before routing."""
+        """Check the class of each delivery that is submitted during the `with` block, because the routes have changed.
+
+        `plan` returns the change that a delivery needs, if any. It is applied before the delivery is routed.
+        """
         self._check_class = plan
         try:
             yield
@@ -190,13 +199,19 @@ class Dispatcher:
         self._fetcher.note_unclaimed()
 
     def forget_doubts(self, taken: Iterable[WaitingDelivery]) -> None:
-        """Stop tracking the in-doubt transfers of deliveries from `take_out` that have ended."""
+        """Forget which hop these deliveries were waiting for after a lost reply.
+
+        Call it after ending taken-out ones.
+        """
         self._active.forget_doubts(waiting.key for waiting in taken)
 
     # -- changes of next hops ------------------------------------------------------------------------------------------
 
     def ask_again(self, *, news: bool = False, back: Collection[str] = ()) -> None:
-        """Try blocked deliveries again, because a slot or a link has changed. See `BlockedQueues.ask_again`."""
+        """Try again to find next hops for waiting deliveries, because a connection is free or a link has changed.
+
+        With `news`, deliveries that are backing off are tried too. `back` names hops that are up again.
+        """
         self._scheduler.blocked.ask_again(news=news, back=back)
 
     async def wake(self, class_ids: Sequence[str]) -> None:
@@ -214,7 +229,7 @@ class Dispatcher:
     # -- questions -----------------------------------------------------------------------------------------------------
 
     def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
-        """Return True if an `unwanted` delivery is in memory, waiting or under way."""
+        """Return True if the predicate `unwanted` is true for any delivery in memory, waiting or being attempted."""
         return self._active.holds(unwanted)
 
     def request_of(self, claim: Claim) -> RouteRequest:

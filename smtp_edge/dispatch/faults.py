@@ -29,15 +29,21 @@ log = structlog.get_logger()
 
 FAILURES_MAX = 4
 ROUTING_FAILURES_MAX = 10
-"""Higher, because a sink usually fails when a service that it needs is down. With the default schedule: 85 minutes."""
+"""A delivery is held for the operator after its `route` sink has failed this many times in a row.
+
+With the default retry schedule that takes 85 minutes, which allows for an outage of a service that the sink needs.
+"""
 FIRST_PAUSE_S = 1.0
-"""Pause after the first failure. Later pauses follow the retry schedule, which lets a passing shortage end."""
+"""The pause before a delivery is retried after its first internal error.
+
+Later pauses follow the retry schedule, so that a temporary shortage of resources has time to end.
+"""
 REASON_CHARACTERS_MAX = 200
 CHECK_S = 2.0
 """Time between two checks of the number of held deliveries."""
 PAGE_COUNT = 500
 PER_HELD_S = 0.005
-"""The pause after a search of the held mail grows by this much for each held delivery, to bound the cost."""
+"""After searching the held mail for internal errors, pause this long for each held delivery, to bound the cost."""
 HELD_PROBLEM = "held after failures"
 _FAILED_BEFORE = re.compile(r"internal error (\d+) of \d+: ")
 _ROUTING_FAILED_BEFORE = re.compile(r" \(failure (\d+) of \d+\)$")
@@ -131,7 +137,7 @@ class HeldMailWatch:
         """Number of held deliveries at the last search, or None if the next check has to search in any case."""
 
     def note_held(self) -> None:
-        """Search at the next check, because the dispatcher has held a delivery."""
+        """Record that a delivery was just held, so that the next periodic check searches the held mail again."""
         self._held_count = None
 
     async def run(self) -> None:

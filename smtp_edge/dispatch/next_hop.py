@@ -12,7 +12,11 @@ from smtp_edge.dispatch.wait_reasons import WAITS_FOR_EXIT
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Unreachable
 
 Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
-"""What distinguishes the deliveries of a class for the router: `trace`, `avoid`, `refused_by` and `prefer`."""
+"""What restricts the next hop of a delivery, apart from its class. Equal constraints get the same route.
+
+The items are the relays that it has visited, the hops that it avoids for now, the hops that have refused it, and the
+hop that may already have it.
+"""
 
 
 def build_facts(waiting: WaitingDelivery) -> MailFacts:
@@ -29,7 +33,7 @@ def build_facts(waiting: WaitingDelivery) -> MailFacts:
 
 
 def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
-    """Return what restricts the choice of a next hop for a delivery.
+    """Return what restricts the next hop of a delivery: visited relays, and hops to avoid or to prefer.
 
     A delivery that was deferred because the relays it has not visited cannot take it may visit the others again: one of
     them may have an exit by now. The trace in the message keeps growing, and its length bounds the number of rounds.
@@ -63,7 +67,7 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteReq
 
 
 def answer_refusal(waiting: WaitingDelivery) -> Unreachable:
-    """Return the answer that bounces recipients whom a sink refused after it had accepted others."""
+    """Return the routing result that bounces a delivery whose recipients a sink refused while accepting others."""
     status, _, text = waiting.claim.delivery.last_reply.partition(" ")
     return Unreachable(text, for_good=True, status=status)
 

@@ -36,7 +36,10 @@ from smtp_edge.sinks.api import Unreachable
 log = structlog.get_logger()
 
 VERDICT_S = 3.0
-"""How long to wait for other mail to show what a refusal is about."""
+"""How long a bounce is delayed after an ambiguous 5yz reply, to see whether the host refuses other mail too.
+
+If it does, the host has probably blocked this node, and the message is deferred instead.
+"""
 
 
 class Next(enum.Enum):
@@ -47,7 +50,7 @@ class Next(enum.Enum):
     ELSEWHERE = enum.auto()
     """Try another exit."""
     WAIT = enum.auto()
-    """Decide again after `VERDICT_S`."""
+    """Wait `VERDICT_S` to see whether the host refuses other mail too, and then decide again."""
     KEEP = enum.auto()
     """The host refuses all mail: defer, even after a permanent refusal."""
 
@@ -55,9 +58,10 @@ class Next(enum.Enum):
 def choose_next(
     kind: HopKind, result: AttemptResult, standing: Standing, *, alternative: bool, waited: bool = False
 ) -> Next:
-    """Choose what follows a refusal.
+    """Decide whether to accept a refusal as it is, try another exit, wait, or defer in spite of a 5yz reply.
 
-    `alternative` says that another exit could take the message, and `waited` that `VERDICT_S` has passed.
+    `standing` says how the host treats other mail. `alternative` is True if another exit could take the message, and
+    `waited` if this refusal has already been waited on.
     """
     if not result.unclear or kind is HopKind.PEER:
         return Next.SETTLE
@@ -80,10 +84,10 @@ class Outcomes:
         self._requeue = requeue
 
     def settle(self, attempts: Sequence[Attempt], *, last: bool = False, waited_since: float | None = None) -> None:
-        """Act on the results of attempts. If that raises for one delivery, the others are not affected.
+        """Record the outcome of each finished attempt, or send its delivery to another hop.
 
-        With `last`, no other hop is tried now. `waited_since` is the time of an unclear refusal that has waited for
-        `VERDICT_S`.
+        An exception for one delivery does not affect the others. With `last`, no other hop is tried now. `waited_since`
+        is given when an ambiguous refusal is considered again after a wait, and is the time of that refusal.
         """
         settled = []
         for attempt in attempts:
@@ -158,7 +162,10 @@ class Outcomes:
         self._requeue(waiting)
 
     def _weigh_refusal(self, attempt: Attempt, waited_since: float | None) -> Next:
-        """Choose the next step after an unclear refusal. Carries out `WAIT` and `ELSEWHERE`."""
+        """Choose the next step after a refusal that may concern this node rather than the message, and return it.
+
+        If the step is to wait or to try another exit, it is also started here.
+        """
         context, waiting, hop, result = self._context, attempt.waiting, attempt.hop, attempt.result
         waited = waited_since is not None
         since = context.now() if waited_since is None else waited_since

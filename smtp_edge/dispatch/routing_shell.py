@@ -47,7 +47,7 @@ log = structlog.get_logger()
 TICK_S = 0.5
 """Time between two updates of backlogs and arrivals; timers and probes are checked at least as often."""
 PUBLISH_PER_LINK_S = 0.0005
-"""Shortest time between two advertisements of the links, for each link that this node has."""
+"""This value times the node's number of links is the shortest time between two advertisements of them."""
 ANY_DOMAIN = DomainSettings(name="*")
 NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
 _SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
@@ -212,7 +212,7 @@ class RoutingShell:
         self._probes: set[asyncio.Task[None]] = set()
         self._wakes: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
-        """Classes for which the engine may have recorded a backlog."""
+        """The classes whose queue length the routing engine may still have as non-zero, and which thus need updates."""
         self._has_neighbours = False
         self._ticks_at = 0.0
         self._publish_at, self._published_until = math.inf, -math.inf
@@ -230,7 +230,7 @@ class RoutingShell:
     # -- AttemptObserver -----------------------------------------------------------------------------------------------
 
     def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> None:
-        """Record that deliveries of one class have each taken a slot of the hop."""
+        """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class."""
         delivery, size_bytes = deliveries[0].claim.delivery, sum(map(_SIZE_BYTES, deliveries))
         self._engine.begin(hop, delivery.class_id, self._now(), size_bytes, delivery.queue_id, len(deliveries))
 
@@ -253,7 +253,10 @@ class RoutingShell:
             self.act(change)
 
     def _describe(self, attempt: Attempt) -> AttemptOutcome:
-        """Describe an attempt for the engine. The details are left out if they teach nothing or cannot be built."""
+        """Describe a finished attempt for the routing engine.
+
+        Details such as sender and recipients are left out of an ordinary success, and when building them fails.
+        """
         waiting, hop, result = attempt.waiting, attempt.hop, attempt.result
         if result.kind is not ACCEPTED or result.recipients_max or waiting.refused_by or self._engine.refusals:
             try:
@@ -274,9 +277,9 @@ class RoutingShell:
         return self._engine.has_alternative(claim.delivery.class_id, tried, self._now(), trace=claim.entry.trace)
 
     def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        """Return True if the delivery's route has an exit, up or down, that is not in `waiting.unable`.
+        """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
 
-        With `returned`, the working exits of the relays that the message has visited count as tried.
+        Set `returned` if the message has come back from other relays. Their working exits then count as tried.
         """
         view = self._engine.view(waiting.queue_key[0], self._now())
         tried = {*map(Hop.parse, waiting.unable), *view.refused}
@@ -287,7 +290,7 @@ class RoutingShell:
         return not tried.issuperset(map(Hop.parse, view.wanted.exits))
 
     def standing(self, waiting: WaitingDelivery, hop: Hop, since: float) -> Standing:
-        """Return how the hop has treated other mail after it refused the delivery at `since`."""
+        """Return whether `hop` has accepted or refused other mail after it refused this delivery at `since`."""
         class_id = waiting.claim.delivery.class_id
         return self._engine.standing(hop, class_id, build_facts(waiting), since, self._now())
 
@@ -369,7 +372,7 @@ class RoutingShell:
             task.add_done_callback(self._probes.discard)
 
     async def _plan(self) -> None:
-        """Compute the joint plan in steps, so that mail is handled in between."""
+        """Have the engine compute how the cluster's mail is divided among links, in steps that let other tasks run."""
         try:
             while self._engine.plan_step(self._now()):  # noqa: ASYNC110  (it yields, it does not wait)
                 await asyncio.sleep(0)

@@ -67,11 +67,14 @@ Answer = Route | Unreachable | Exception | None
 """The result of a question: an exception if our own code has raised it, None if the scan must go on without it."""
 Scan = Generator[RouteQuestion, Answer, None]
 FEW_QUEUES, PER_QUEUE_S = 20, 0.001
-"""With more than `FEW_QUEUES` blocked queues, passes over them pause for `PER_QUEUE_S` times their number."""
+"""Limits on how often all waiting queues are searched for mail that can be sent.
+
+With more than `FEW_QUEUES` queues, two searches are at least `PER_QUEUE_S` times their number apart.
+"""
 
 
 class Scheduler:
-    """Serves the queues of all classes. `sweep` is its timer loop."""
+    """Chooses next hops for the deliveries in memory, and starts their attempts. `sweep` is its timer loop."""
 
     def __init__(self, context: Context, queues: ClassQueues, committer: ClaimCommitter) -> None:
         self._context = context
@@ -200,9 +203,10 @@ class Scheduler:
         return not self._follow(queue, waiting, answer, count)
 
     def _follow(self, queue: ClassQueue, waiting: WaitingDelivery, answer: Route | Unreachable, count: int) -> bool:
-        """Act on the route of a delivery. Returns False if the delivery keeps its place in the queue.
+        """Attempt, defer, bounce or set aside a delivery according to the routing result `answer`.
 
-        `count` says for how many fresh deliveries with the same trace the route is valid.
+        Returns False if the delivery just has to go on waiting. `count` is the number of new deliveries with the same
+        visited relays for which the route is valid.
         """
         now = self._context.now()
         if isinstance(answer, Route):
@@ -230,7 +234,7 @@ class Scheduler:
         return False
 
     def _start(self, queue: ClassQueue, first: WaitingDelivery, target: DeliveryTarget, count: int) -> None:
-        """Attempt a delivery, together with up to `count - 1` fresh ones behind it that have the same trace."""
+        """Attempt `first`, and up to `count - 1` new deliveries behind it that have visited the same relays."""
         context, burst = self._context, [first]
         if count > 1 and first is queue.waiting[0]:
             free = target.connections_max - self.attempts.inflight.get(target.hop.id, 0)
@@ -336,7 +340,7 @@ class Scheduler:
         self._outcomes.settle(alike)
 
     def _yield_turn(self, queue: ClassQueue) -> None:
-        """Leave the hop's connections to other mail until this queue of retries has its next turn."""
+        """Pause a queue of retries in favour of other mail. If it has stalled for long, promote its oldest delivery."""
         self._turns.wait(queue)
         if self._context.now() - queue.progress_at >= PARK_AFTER_S:
             self._promote_first(queue)
@@ -391,7 +395,10 @@ class BlockedQueues:
         self._serve_all()
 
     def _serve_all(self) -> None:
-        """Serve every queue. The more there are, the less often this is done: a free slot matters to few of them."""
+        """Try to start attempts for every queue, and set the earliest time for doing so again.
+
+        With many queues that time is later, because a freed connection matters to few of them.
+        """
         news, back, self._news, self._back = self._news, self._back, False, set()
         now = self._context.now()
         if len(self._queues) > FEW_QUEUES:

@@ -39,7 +39,7 @@ from smtp_edge.reply import Reply
 IN_DOUBT_RETRY_S = 1.0
 """Pause after a lost final reply. Short, because the peer can confirm the transfer."""
 MEMORY_ATTEMPTS_MAX = 5
-"""Hops that are tried without a pause; after them the delivery waits on disk like other deferred mail."""
+"""Most attempts that are made for a delivery in a row, without a pause. After that it is deferred to disk."""
 
 HOP_FAULTS = frozenset(
     {
@@ -55,10 +55,10 @@ HOP_FAULTS = frozenset(
 """Results that say nothing about the message: another hop may take it at once."""
 
 ANSWERED = frozenset({OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED})
-"""Results that show whether the hop has the message."""
+"""The results of an attempt in which the next hop has answered, so that it is known whether it has the message."""
 LIFETIME_OVER = "lifetime in the queue is over"
 EXCEPTIONS_MAX = 5
-"""Refused recipients that are named in the history line of an attempt, if others were accepted."""
+"""Most refused recipients that the history line of an attempt names when other recipients were accepted."""
 REPORT_REFUSED = "this report does not reach its sender"
 UNTOLD = "dropped"
 """The history event of a message that failed without a bounce to anyone."""
@@ -146,7 +146,10 @@ def _all_is_said(claim: Claim, hop: Hop, result: AttemptResult) -> bool:
 def _hold_untold_report(
     claim: Claim, state: DeliveryState, reply: str, notes: Sequence[HistoryNote]
 ) -> tuple[DeliveryState, str]:
-    """Return the state and reply to store. A bounce that fails and cannot be reported is held for the operator."""
+    """Return the state and reply to store, replacing a failure with HELD if the failed message is itself a bounce.
+
+    Nobody can be told of such a failure, so the operator has to see it.
+    """
     if state.final and is_report(claim.entry) and UNTOLD in [note.event for note in notes]:
         return DeliveryState.HELD, f"{REPORT_REFUSED}: {reply}"
     return state, reply
@@ -157,7 +160,10 @@ def _held_because(result: AttemptResult) -> str:
 
 
 def _hop_in_doubt(claim: Claim, hop: Hop, result: AttemptResult) -> str:
-    """Return the hop that may have the message. Only a reply from that hop ends the doubt."""
+    """Return the id of the hop that may have the message because its reply was lost, or an empty string.
+
+    A hop from an earlier attempt is returned until that hop itself has replied.
+    """
     if result.kind is OutcomeKind.IN_DOUBT:
         return hop.id
     before = claim.delivery.in_doubt_hop
@@ -210,7 +216,10 @@ def plan_parking(
 
 
 def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
-    """Make a delivery that stays here after an early handover keep its next attempt, count and last reply."""
+    """Return the settlement with the delivery's old retry time, attempt count and last reply, if it is a deferral.
+
+    This is for mail that was offered to a peer before it was due: that failure must not count as an attempt.
+    """
     if settlement.state is not DeliveryState.DEFERRED:
         return settlement
     delivery = claim.delivery

@@ -57,7 +57,7 @@ class DeliveryAnswers:
 
 
 async def deliver(chain: SinkChain, name: str, claim: Claim) -> AttemptResult:
-    """Make one attempt to deliver a message by the binding `name`. Raises MailDataLost."""
+    """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost."""
     chain.hold()
     began = time.monotonic()
     try:

@@ -53,8 +53,9 @@ class MessageStore(Protocol):
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
         """Begin a cut-through: claim an entry with one delivery in memory, to attempt it while its client waits.
 
-        Returns None if the caller must use `put`, as for a transfer that may be a repeat. The result tells when the
-        client can be answered. Its claim is settled like any other.
+        Returns None if the caller must use `put`, as for a transfer that may be a repeat. Otherwise the returned object
+        signals when the client can be answered, and the outcome of the attempt is passed to `settle` as for stored
+        mail.
         """
         ...
 
@@ -75,14 +76,18 @@ class MessageStore(Protocol):
     async def claim_early(
         self, class_id: str, limit: int, now_at: datetime, *, after: EarlyMark | None = None
     ) -> list[Claim]:
-        """Claim deferred deliveries of a class that are not yet due, soonest first, beginning after a position.
+        """Claim deferred deliveries of a class that are not yet due, soonest first, beginning after the position
+        `after`.
 
-        They keep their time: if they are given back unchanged, or the process dies, they are deferred as before.
+        They keep the time of their next attempt: if they are released unchanged, or the process dies, they are deferred
+        as before.
         """
         ...
 
     async def find_accepted(self, new: NewEntry, accept_token: str) -> str:
-        """Return the queue id of the entry that makes this transfer a repeat, or an empty string."""
+        """Return the queue id under which this message from a peer was accepted before, or an empty string if it is
+        new.
+        """
         ...
 
     async def settle(self, settlements: Sequence[Settlement]) -> None:
@@ -110,7 +115,10 @@ class MessageStore(Protocol):
         ...
 
     async def confirm_changes(self) -> None:
-        """Raise StoreError if another relay may still deliver from copies that lack the changes so far."""
+        """Wait until the second copies of the mail reflect all changes so far.
+
+        Raises StoreError if another relay may still deliver from outdated copies.
+        """
         ...
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
@@ -125,7 +133,10 @@ class MessageStore(Protocol):
         ...
 
     async def find_restored(self) -> RestoredMail | None:
-        """Return what became of restored mail, if this process found a backup or some of its mail may be held."""
+        """Return what was done with the mail after the queue was last restored from a backup.
+
+        Returns None unless this process detected the restore, or some of that mail may still be held.
+        """
         ...
 
     async def page(self, after: Key, limit: int) -> list[Claim]:
@@ -184,7 +195,7 @@ class MessageStore(Protocol):
         ...
 
     async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
-        """Count deliveries by name and age. Without `states`, all deliveries that are not final are counted."""
+        """Count deliveries by age and by domain or class. Without `states`, all that are not final are counted."""
         ...
 
     async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
@@ -194,7 +205,7 @@ class MessageStore(Protocol):
     async def history(self, queue_id: str) -> MessageHistory | None:
         """Return a message with its history, or None if it is unknown or pruned.
 
-        The name is a queue id or an origin.
+        `queue_id` may also be an origin (`NODE_ID/QUEUE_ID`).
         """
         ...
 

@@ -76,8 +76,7 @@ class SimulatedRelay:
         self.memo = b""
         """The last summary of its waiting mail that the relay has written for its neighbours to keep."""
         self.can_leave_memos = True
-        """False if the relay was too unwell, when its last process ended, to keep the summaries of its queue current.
-        """
+        """False if a fault kept the last process from updating the summaries of its queue before it ended."""
         self.node: SimulatedNode
         """The parts of the current process, or of the last one."""
         self._process: Process | None = None

@@ -71,7 +71,7 @@ STEP_COUNT_MAX = 200
 PRUNE_STEPS_MAX = 5000
 """Most transactions in one call of `prune`. The next call continues the work."""
 COUNT_WAIT_S = 0.2
-"""How long a start waits for the totals; small queues have been counted by then."""
+"""How long opening the store waits for its rows to be counted. For a large queue, counting continues afterwards."""
 
 
 class DatabaseStore(MessageStore):
@@ -102,7 +102,10 @@ class DatabaseStore(MessageStore):
         self.on_ownership = OwnershipObserver()
         """Receives notifications about takeovers in a shared database. Replace it before `open`."""
         self.adopted: Mapping[str, Mapping[str, int]] = {}
-        """The takeovers from second copies, which `heirs` returns if there is no shared database."""
+        """For each dead relay, how many messages each other relay took over from second copies.
+
+        `heirs` returns this unless the queue is in a shared database.
+        """
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from now on."""
@@ -127,7 +130,7 @@ class DatabaseStore(MessageStore):
             (self._spool / name).unlink()
 
     async def _start(self, writer: GroupCommitWriter, count: Callable[[], TotalsChanges]) -> None:
-        """Begin to work. `count` returns the totals from before the writer's first change; it runs in a thread.
+        """Start the writer, and run `count` in a thread to get the totals from before the writer's first change.
 
         With a long history counting takes longer than a start may. Until it ends `summary` waits, and the other totals
         contain only what has changed since the start.
@@ -178,7 +181,7 @@ class DatabaseStore(MessageStore):
         return await self._keep(new, accept_token=accept_token, claim=claim)
 
     def _is_first(self, new: NewEntry, accept_token: str) -> bool:
-        """Remember a transfer, and return True if it certainly has not come before."""
+        """Remember a transfer from a peer, and return True if it is certainly not a repeat of an earlier one."""
         if self._recent is None:
             return False
         age_s = (self._clock() - new.entry.received_at).total_seconds()
@@ -335,7 +338,7 @@ class DatabaseStore(MessageStore):
         return self._cut is not None and queue_id in self._cut
 
     def suspect(self, relay: str) -> None:
-        """Note that gossip has lost a relay, whose mail may be in the same database."""
+        """Note that gossip cannot reach `relay`, so that a store in a shared database can take over its mail sooner."""
 
     async def confirm_changes(self) -> None:
         """Do nothing, because this store has no second copies. Subclasses that make copies override this."""
@@ -394,11 +397,17 @@ class DatabaseStore(MessageStore):
         return bool(await self.adopt([(message, decode_data(message))], note))
 
     async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
-        """Return the queue ids of the transfers that this relay has received (see `transfer.list_transfers`)."""
+        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids.
+
+        `transfers` is a result of `transfer.list_transfers`.
+        """
         return await self._ask(lambda connection: find_received(connection, transfers))
 
     async def find_adopted(self, adoptions: Mapping[str, int]) -> dict[str, int]:
-        """Return the messages that the queue has or had with at least the given number of adoptions (takeovers)."""
+        """Return those of the given messages that this relay has already taken over, even if they have ended since.
+
+        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+        """
         return await self._ask(lambda connection: find_adopted(connection, adoptions))
 
     async def adopt(
@@ -407,7 +416,7 @@ class DatabaseStore(MessageStore):
         note: HistoryNote,
         received: Mapping[str, str] | None = None,
     ) -> int:
-        """Take custody of messages of another queue, and return how many were stored (see `AddMessages`).
+        """Add messages that are taken over from another queue, and return how many were stored (see `AddMessages`).
 
         `received` names the transfers of these messages that other relays have received. Those deliveries are not sent
         again.
@@ -421,7 +430,10 @@ class DatabaseStore(MessageStore):
         return len(added)
 
     def _expect_repeats(self) -> None:
-        """Make transfers of mail from before now be checked on disk, because peers may repeat adopted mail here."""
+        """Reset the memory of recent transfers, so that older mail from peers is checked on disk for repeats.
+
+        This is needed after a takeover: a peer may resend a message that this relay has just taken over.
+        """
         self._recent = RecentTransfers(asyncio.get_running_loop().time())
 
     async def _spool_whole(self, data: MailData) -> MailData:
@@ -433,7 +445,11 @@ class DatabaseStore(MessageStore):
         return data
 
     async def give_up(self, adoptions: Mapping[str, int], note: HistoryNote) -> frozenset[str]:
-        """End the messages that have a higher custody number elsewhere, and return their ids (see `GiveUp`)."""
+        """End the waiting messages that another queue has taken over or imported, and return their ids.
+
+        `adoptions` has each message's count of takeovers there. A message stays unless that is higher than its count
+        here.
+        """
         return await self._commit(GiveUp(adoptions, note))
 
     async def hold_stopped_relays(self, note: HistoryNote) -> int:
@@ -478,7 +494,7 @@ class DatabaseStore(MessageStore):
         return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))
 
     async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
-        """Count deliveries by name and age, page by page, so that other queries are answered in between."""
+        """Count deliveries by age and by domain or class, in pages, so that other queries can run in between."""
         shape, after = AgeHistogram(), FIRST
         while True:
             page = partial(sql_search.add_page, shape=shape, by=by, states=states, at=at, after=after)
@@ -510,7 +526,7 @@ class DatabaseStore(MessageStore):
         return self._totals.backlogs()
 
     def waiting(self) -> tuple[ClassBacklog, ...]:
-        """Return the number of undelivered deliveries and the oldest time for each class, without held ones."""
+        """Return for each class the number of undelivered deliveries, except held ones, and their oldest time."""
         return self._totals.summary().classes
 
     def moving(self) -> Mapping[str, int]:
