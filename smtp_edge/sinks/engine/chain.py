@@ -63,7 +63,7 @@ class SinkTimeout(SinkFailure):
 
 
 class RoutingFailed(Unreachable):
-    """The answer for a delivery whose `route` sink has failed."""
+    """The routing answer that is used when a `route` sink has failed. The delivery waits and is routed again later."""
 
 
 class RoutingBusy(Unreachable):
@@ -76,7 +76,7 @@ RouteAnswers = dict[int, Route | Unreachable | Avoid | None]
 
 @dataclass(slots=True)
 class CircuitBreaker:
-    """Recent failures of a binding."""
+    """Counts a sink's consecutive failures, so that a sink that keeps failing is skipped for a while."""
 
     failures: int = 0
     """Number of failures in a row."""
@@ -84,7 +84,10 @@ class CircuitBreaker:
     complained_at: float = -COMPLAINT_S
 
     def may_complain(self, now: float) -> bool:
-        """Return True at most once in `COMPLAINT_S`, because a sink that blocks the loop does so for every message."""
+        """Return True if a warning that the sink blocks the event loop may be logged now.
+
+        That is at most once in `COMPLAINT_S`, because such a sink would otherwise cause a warning for every message.
+        """
         if now - self.complained_at < COMPLAINT_S:
             return False
         self.complained_at = now
@@ -134,9 +137,10 @@ class Binding:
         return default_s if self.timeout_s is None else self.timeout_s
 
     async def ask(self, event: str, question: Awaitable[Any], wanted: type | tuple[type, ...]) -> Any:
-        """Await the sink's answer, which must be None or of a `wanted` type.
+        """Await `question`, a call of the sink's method for `event`, and return the sink's answer.
 
-        Raises SinkFailure for any other answer, for an exception, and after the time limit.
+        Raises SinkFailure if the answer is neither None nor of a `wanted` type, if the sink raises an exception, or if
+        it exceeds its time limit.
         """
         now = asyncio.get_running_loop().time()
         failed = True
@@ -168,14 +172,14 @@ class Binding:
 
 
 WORDS = {"helo": (b"HELO", b"EHLO"), "mail": (b"MAIL",), "rcpt": (b"RCPT",)}
-"""SMTP commands that lead to an event."""
+"""For each sink event that an SMTP command triggers, the verbs of those commands."""
 
 
 class SinkChain:
-    """Bindings of a node in the order in which they are asked: by priority, then as in the file.
+    """A node's configured sinks in the order in which they are asked: by priority, then as in the file.
 
-    Sessions and questions `hold` the chain while they need it. After a reload the replaced chain stops when its last
-    holder has released it.
+    Whatever uses the chain, such as an SMTP session, calls `hold` first and `release` afterwards. After a reload, the
+    sinks of the replaced chain are stopped when its last user has released it.
     """
 
     def __init__(
@@ -196,11 +200,11 @@ class SinkChain:
         self.expanders = self._by_event["expand"]
         """The bindings that may replace recipients."""
         self._rank = rank if len(self._by_event["route"]) > 1 else None
-        """None if only the mesh's own router is asked, which needs no ranking."""
+        """The function that ranks next hops for `route` sinks. None if only the built-in router is asked."""
         routers = self._by_event["route"]
         alone = len(routers) == 1 and routers[0].rule is ALWAYS
         self.mesh = routers[0].sink if alone and isinstance(routers[0].sink, MeshRouter) else None
-        """The mesh's own router, if it alone chooses next hops."""
+        """The built-in router if it is the only `route` sink and applies to all mail, otherwise None."""
         self.route_limit_s = sum(each.limit_s("route") for each in routers if not isinstance(each.sink, MeshRouter))
         """The longest time that the `route` sinks may take together."""
         self._graph_of = next((each.sink.graph for each in routers if isinstance(each.sink, MeshRouter)), None)
@@ -209,23 +213,23 @@ class SinkChain:
             event: RecipientIndex(binding.rule for binding in bindings) for event, bindings in self._by_event.items()
         }
         self.owned = frozenset(name.lower() for binding in self._by_event["data"] for name in binding.sink.owns)
-        """Header fields, in lower case, that are removed from incoming messages."""
+        """The lower-case names of header fields that only a sink may write, so they are removed from incoming mail."""
         self.owned_names = tuple(name.encode() for name in self.owned)
         self.verbs: dict[str, tuple[Binding, Verb]] = {
             verb.name: (binding, verb) for binding in self._by_event["command"] for verb in binding.sink.verbs
         }
-        """Commands of sinks, each with its binding."""
+        """The SMTP commands that sinks add, by name, each with the binding of the sink that answers it."""
         self.has_session_hooks = any(
             self._by_event[event] for event in (*BEFORE_250, "disconnect") if event != "command"
         )
-        """True if some sink is asked about an event of a session, other than a command of its own."""
+        """True if any sink handles an event of SMTP sessions, such as `connect` or `data`, other than `command`."""
         self.asked = frozenset(word for event, words in WORDS.items() if self._by_event[event] for word in words)
         """SMTP commands after which some sink is asked."""
         self._questions: Counter[tuple[int, str]] = Counter()
         """Number of open `route` questions, by position of the binding and class id."""
         self._holders = 0
         self._idle: asyncio.Event | None = None
-        """Set by the last holder, when `retire` waits for it."""
+        """The event for which `retire` waits. It is set when the last user of the chain calls `release`."""
 
     def of(self, event: str) -> tuple[Binding, ...]:
         """Return the bindings that handle an event, in order."""
@@ -238,9 +242,9 @@ class SinkChain:
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def start(self, services: Callable[[str], NodeServices] | None = None) -> None:
-        """Start every sink. Raises SinkError if one does not start, and stops the others again.
+        """Start every sink. If one fails, stop those already started and raise SinkError.
 
-        `services` returns the node of each sink, given the name of its binding.
+        `services` is called with each binding's name, and its result becomes that sink's `node` attribute.
         """
         for number, binding in enumerate(self.bindings):
             if services is not None:
@@ -270,7 +274,7 @@ class SinkChain:
             self._idle.set()
 
     async def retire(self) -> None:
-        """Stop the sinks as soon as nobody holds the chain."""
+        """Wait until every call of `hold` has been matched by `release`, then stop the sinks."""
         self._idle = asyncio.Event()
         if self._holders:
             await self._idle.wait()
@@ -283,7 +287,10 @@ class SinkChain:
         return self._recipients[event].may(recipients)
 
     def matching(self, event: str, facts: Callable[[], MessageFacts]) -> Iterator[tuple[Binding, MessageFacts]]:
-        """Yield each binding whose rule holds, with the current facts and the recipients that its rule selects."""
+        """Yield each binding of `event` whose rule matches, with the facts narrowed to the recipients that it selects.
+
+        `facts` is called again for each binding, so that a rule sees the edits of earlier sinks.
+        """
         for binding in self._by_event[event]:
             known = facts()
             selected = binding.rule.select(known)
