@@ -185,8 +185,7 @@ class ClassQueue:
     scanning: bool = False
     """The scheduler is looking for next hops, and may be waiting for a route sink."""
     changed: bool = False
-    """True if the queue or the available next hops changed during the search for hops, so that it has to be repeated.
-    """
+    """True if the queue or the available hops changed during the search for hops, which must then be repeated."""
     yields: bool = False
     """True while this queue of retries is paused in favour of other mail (see `RetryTurns`)."""
     held_because: str = ""

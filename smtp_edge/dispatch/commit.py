@@ -74,8 +74,7 @@ class ClaimCommitter:
         self._fetcher = fetcher
         self._reports = reports
         self._woken_at: dict[str, float] = {}
-        """For each class id, the monotonic time at which its deferred mail was last made due because a hop came back.
-        """
+        """For each class id, the monotonic time at which its deferred mail was last made due early."""
         self._gathered: Gathered | None = None
 
     def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:

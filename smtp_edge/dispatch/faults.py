@@ -117,7 +117,10 @@ def count_routing_failure(claim: Claim, parking: Settlement, policy: RetryPolicy
 
 
 def keep_routing_failures(claim: Claim, parking: Settlement) -> Settlement:
-    """Carry the count of failures over to a delivery that is deferred without a question to its `route` sink."""
+    """Return the deferral `parking` with the delivery's earlier count of `route` sink failures added to its reply.
+
+    This keeps the count from being reset when a delivery is deferred without the sink having been asked.
+    """
     before = _ROUTING_FAILED_BEFORE.search(claim.delivery.last_reply)
     return replace(parking, reply=f"{parking.reply}{before[0]}") if before and parking.next_attempt_at else parking
 

@@ -53,18 +53,28 @@ The deliveries of a class differ only in the relays that they have visited and t
 PARK_AFTER_S = 5.0
 SWEEP_S = 1.0
 PATIENCE_S = 0.05
-"""How long a question to route sinks may delay the mail behind it. Quick sinks are asked about one delivery at a time,
-so that each answer can depend on the slots that earlier mail has taken."""
+"""How long the scheduler waits for the route sinks (plugins) to route a delivery before it goes on to the next.
+
+Sinks that answer within this time are asked about one delivery at a time, so that each answer can take into account the
+connections that earlier mail has taken.
+"""
 REUSE_MIN_S = SWEEP_S
-"""A late answer is reused for as long as it took, so that a slow sink is not asked again whenever a slot is free. It
-lasts at least until the next sweep, which cannot park a delivery while it is set aside."""
+"""The shortest time for which the answer of a slow route sink is reused for the same delivery.
+
+An answer is reused for as long as it took, so that the sink is not asked again whenever a connection is free. The
+minimum lets the delivery stay in its queue until the next `Scheduler.sweep`, which can then move it to disk.
+"""
 GIVE_UP_AFTER_S = 5.0
-"""A question that is still open this long after the time limits of all route sinks counts as a failure."""
+"""If the route sinks have not answered this long after all their time limits have passed, they count as failed."""
 NOT_SURE = "the queue's database does not confirm that the mail is still this relay's"
 EXPANDING = "other messages are being expanded"
 
 Answer = Route | Unreachable | Exception | None
-"""The result of a question: an exception if our own code has raised it, None if the scan must go on without it."""
+"""The result of asking the route sinks about a delivery.
+
+It is an exception if this node's own code failed, and None if the sinks are slow and the scheduler goes on without
+them.
+"""
 Scan = Generator[RouteQuestion, Answer, None]
 FEW_QUEUES, PER_QUEUE_S = 20, 0.001
 """Limits on how often all waiting queues are searched for mail that can be sent.
@@ -275,7 +285,7 @@ class Scheduler:
             question = _resume(scan, answer)
 
     async def _ask(self, question: RouteQuestion) -> Answer:
-        """Return the answer of the route sinks. Those whose late answer is still valid are not asked again."""
+        """Ask the route sinks about a delivery and return their answer. A slow sink's recent answer is reused."""
         request, earlier = question.request, question.waiting.answered
         if earlier is not None and question.repeats(earlier):
             question.answers = earlier.answers
@@ -291,7 +301,7 @@ class Scheduler:
             return RoutingFailed("a route sink cancelled its task", retry_in_s=FAILURE_RETRY_S)
 
     def _go_on_without(self, scan: Scan, question: RouteQuestion) -> None:
-        """Set aside the delivery of an open question, and continue the scan in a new task."""
+        """Set aside a delivery whose route sinks are slow to answer, and route the mail behind it in a new task."""
         queue, waiting = question.queue, question.waiting
         question.late = True
         if waiting in queue.waiting:
@@ -319,7 +329,7 @@ class Scheduler:
         self._serve(queue)
 
     def _give_up_overdue(self, queue: ClassQueue, now: float) -> None:
-        """End the questions whose sink has caught the cancellation at its time limit and still does not answer."""
+        """Defer the deliveries whose route sink still has not answered, although it was cancelled at its time limit."""
         for question in list(queue.asking.values()):
             if now - question.asked_at > question.sinks.route_limit_s + GIVE_UP_AFTER_S:
                 failure = RoutingFailed("a route sink ignores its time limit", retry_in_s=FAILURE_RETRY_S)
@@ -412,7 +422,7 @@ class BlockedQueues:
 
 
 def _resume(scan: Scan, answer: Answer) -> RouteQuestion | None:
-    """Send an answer to a scan. Returns its next question, or None if the scan has ended."""
+    """Send a routing result into the generator `scan`. Returns its next question, or None if it has ended."""
     try:
         return scan.send(answer)
     except StopIteration:

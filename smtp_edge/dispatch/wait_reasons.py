@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 WAITS_FOR_EXIT = "waits for an exit that can take it"
-"""Begins the last reply of a delivery whose exits so far all lacked an extension that the message needs."""
+"""The prefix of a deferred delivery's last reply if every exit tried so far lacks an SMTP extension it needs."""
 SINK_FAILURE = "delivery failure"
 """Precedes the number of attempts in a row in which a `deliver` sink has failed."""
 _SINK_FAILURES = re.compile(rf" \({SINK_FAILURE} (\d{{1,9}}) of \d+\)")

@@ -76,8 +76,7 @@ class MessageStore(Protocol):
     async def claim_early(
         self, class_id: str, limit: int, now_at: datetime, *, after: EarlyMark | None = None
     ) -> list[Claim]:
-        """Claim deferred deliveries of a class that are not yet due, soonest first, beginning after the position
-        `after`.
+        """Claim deferred deliveries of a class that are not yet due, soonest first, from the position `after` on.
 
         They keep the time of their next attempt: if they are released unchanged, or the process dies, they are deferred
         as before.
@@ -85,9 +84,7 @@ class MessageStore(Protocol):
         ...
 
     async def find_accepted(self, new: NewEntry, accept_token: str) -> str:
-        """Return the queue id under which this message from a peer was accepted before, or an empty string if it is
-        new.
-        """
+        """Return the queue id under which a peer's message was accepted before, or an empty string if it is new."""
         ...
 
     async def settle(self, settlements: Sequence[Settlement]) -> None:
