@@ -45,6 +45,8 @@ QUESTIONS_MAX, BUSY_RETRY_S = 50, 10.0
 """Most open questions to one `route` sink about one class, and the pause of further mail for that sink. Without a
 limit, the mail for a sink that hangs would take all the places that its class has in memory."""
 BREAK_AFTER, PROBE_S = 5, 10.0
+COUNTED_BY_MESSAGE = frozenset({"expand", "route", "deliver"})
+"""Events whose failures do not count for `BREAK_AFTER`: the retries of one bad message would lock out new mail."""
 COMPLAINT_S = 10.0
 """Shortest time between two log lines about a sink that blocks the event loop."""
 TEMPFAIL, ACCEPT, QUARANTINE = "tempfail", "accept", "quarantine"
@@ -166,7 +168,7 @@ class Binding:
             failed = False  # the caller has cancelled the question
             raise
         finally:
-            if failed or self.breaker.failures:
+            if (failed or self.breaker.failures) and event not in COUNTED_BY_MESSAGE:
                 self.breaker.record(failed, now)
         return answer
 

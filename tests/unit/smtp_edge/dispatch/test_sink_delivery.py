@@ -17,7 +17,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.client import ModelledClient
 from smtp_edge.sinks.api import Delivery, Quarantine, Sink, Unreachable
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.delivery_answers import DELIVERED
 from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, parse_rule
 from tests.unit.smtp_edge.dispatch.fakes import BODY, Bench, Ordered, message, until
@@ -229,6 +229,15 @@ async def test_mail_whose_sink_failed_follows_the_retry_schedule_and_shows_in_he
         assert (claim.delivery.next_attempt_at - claim.entry.received_at).total_seconds() > 5
         await retry(bench)
         await until(lambda: not bench.problems.current())
+
+
+async def test_failed_deliveries_do_not_stop_the_sink_from_being_asked_about_new_mail(tmp_path: Path) -> None:
+    async with bench_of(tmp_path, Box(fail)) as bench:
+        for _ in range(BREAK_AFTER):
+            await bench.acceptor.accept(message(ANN))
+        await until(lambda: bench.counters.deferred == BREAK_AFTER)
+        (binding,) = bench.configuration.sinks.of("deliver")
+        assert binding.breaker.permits(bench.now())
 
 
 async def test_mail_whose_sink_raises_goes_to_another_exit_at_once(tmp_path: Path) -> None:
