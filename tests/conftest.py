@@ -50,6 +50,17 @@ def find_command(name: str) -> str | None:
 @pytest.fixture
 def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
     """Provide a folder that is kept if the test fails. Its name is short: a socket's path has at most 107 bytes."""
+    yield from _provide_folder(request)
+
+
+@pytest.fixture(scope="module")
+def module_folder(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Provide a `folder` that the tests of a module share."""
+    yield from _provide_folder(request)
+
+
+def _provide_folder(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """Servers that change users can reach this folder, unlike `tmp_path`, whose parent each pytest run closes."""
     path = Path(tempfile.mkdtemp(prefix="sm-"))
     path.chmod(0o755)
     failed_before = request.session.testsfailed

@@ -118,11 +118,8 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
-    folder = tmp_path_factory.mktemp("direct")
-    for parent in (folder, *folder.parents):
-        if parent.stat().st_mode & 0o777 == 0o700 and parent.is_relative_to("/tmp"):
-            parent.chmod(0o755)  # Postfix changes users
+def scene(module_folder: Path) -> Iterator[Scene]:
+    folder = module_folder
     root = issue("root", ca=True)
     leaf = issue("mx", root, names=HOSTS[:-2] + HOSTS[-1:])
     pem = leaf.write(folder / "mx.pem", root)

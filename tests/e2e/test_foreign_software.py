@@ -139,11 +139,8 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
-    folder = tmp_path_factory.mktemp("foreign")
-    for parent in (folder, *folder.parents):
-        if parent.stat().st_mode & 0o777 == 0o700 and parent.is_relative_to("/tmp"):
-            parent.chmod(0o755)  # the servers change users
+def scene(module_folder: Path) -> Iterator[Scene]:
+    folder = module_folder
     root = issue("root", ca=True)
     pem = issue("localhost", root, names=("localhost",)).write(folder / "localhost.pem", root)
     ca, users, password = folder / "ca.pem", folder / "users", folder / "password"
