@@ -127,3 +127,24 @@ def test_the_lease_ends_before_others_can_declare_the_relay_dead(watch):
 def test_the_mail_of_a_dead_relay_is_looked_for_again_but_not_in_every_round(watch):
     watch.run(DEAD_S + lease_module.AGAIN_S)
     assert watch.dead == ["other", "other"]
+
+
+def test_a_slow_answer_of_the_database_does_not_lengthen_the_lease(watch, monkeypatch):
+    """Others count from the moment at which the counter changed, which may be right after it was sent."""
+    execute = watch.database.execute
+
+    def execute_slowly(statement, values=()):
+        watch.now += SURE_S if statement == lease_module.RAISE else 0
+        return execute(statement, values)
+
+    monkeypatch.setattr(watch.database, "execute", execute_slowly)
+    watch.run(BEAT_S)
+    assert not watch.lease.is_sure()
+
+
+def test_an_old_suspicion_of_gossip_does_not_hasten_a_later_death(watch):
+    watch.lease.suspect("other")
+    watch.run(2 * DEAD_S, watch.database.beat)
+    watch.database.sessions.clear()
+    watch.run(2 * BEAT_S)
+    assert watch.dead == []
