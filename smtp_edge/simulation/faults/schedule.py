@@ -131,6 +131,8 @@ def draw_faults(
         at = _draw_time(rng, span, faults)
         for_s = rng.uniform(*(LONG_S if rng.random() < LONG_SHARE else rng.choice(DURATIONS_S)))
         target = rng.choice(hosts) if kind is FaultKind.HOST_DOWN else relay
+        if kind is FaultKind.FIREWALL and all(fault.kind is not kind for fault in faults):
+            at, for_s = span[0], span[1] - span[0] + for_s  # a wrong rule stays until somebody notices it
         other = rng.choice([name for name in relays if name != relay]) if kind in BETWEEN_RELAYS else ""
         other = rng.choice((relay, *relays)) if kind is FaultKind.EXPORT else other
         amount_s = _draw_amount(rng, kind, at - span[0])

@@ -24,7 +24,9 @@ STORAGES = ((1, "majority"), (2, "majority"), (2, "alone"))
 """`copies` and `copies_takeover`. Two relays have no majority, so they mostly take over alone."""
 THEMES, LOST_DISKS, ONE_WAY = 8, 3, 7
 """Two of every eight seeds have a theme, because a free choice of faults seldom takes a relay through two takeovers."""
-KINDS = {LOST_DISKS: ("kill", "kill", "empty_disk"), ONE_WAY: ("kill", "firewall")}
+KINDS = {LOST_DISKS: ("kill", "kill", "empty_disk"), ONE_WAY: ("kill", "kill", "kill", "firewall")}
+DURATIONS_S = {ONE_WAY: 2 * DURATION_S}
+"""Two takeovers in a row, with a restart between them, need more time than the usual run has."""
 
 
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
@@ -51,7 +53,7 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     mesh = Mesh(seed=seed, queue=queue, sample_s=0, logs=logs, gossip_delay_s=delay_s, commit_s=commit_s)
     for host in ("common", "rare"):
         mesh.host(host, replies=[GONE, LATE], reply_delay_s=rng.choice((0.0, 0.0, 0.3)))
-        mesh.answer(host, GONE, at=DURATION_S)
+        mesh.answer(host, GONE, at=DURATIONS_S.get(seed % THEMES, DURATION_S))
     rare, common = rng.choice(names), rng.sample(names, rng.randint(1, len(names)))
     for name in names:
         mesh.relay(name, exits=["rare"] * (name == rare) + ["common"] * (name in common))
@@ -75,4 +77,5 @@ def plan_experiment(seed: int, *, logs: bool = False) -> Experiment:
     """Return the experiment of a seed."""
     count = random.Random(f"count {seed}").randint(FAULTS_MIN, FAULTS_MAX)
     kinds = KINDS.get(seed % THEMES, ())
-    return Experiment(partial(build_mesh, seed, logs=logs), FAULTS_MIN if kinds else count, DURATION_S, kinds)
+    duration_s = DURATIONS_S.get(seed % THEMES, DURATION_S)
+    return Experiment(partial(build_mesh, seed, logs=logs), FAULTS_MIN if kinds else count, duration_s, kinds)
