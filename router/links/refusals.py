@@ -92,7 +92,7 @@ class Evidence:
         return any(_differ(mail, self.messages[name]) for name in self.for_good)
 
     def rest(self, now: float) -> None:
-        """Double the pause before the hop is tested with this class again, because it has refused another message."""
+        """Double the pause before the next test message for these destinations, after the hop has refused one more."""
         self.pause_s = min(TRIAL_MAX_S, max(TRIAL_FIRST_S, 2 * self.pause_s))
         self.retry_at, self.trial = now + self.pause_s, ""
 

@@ -80,7 +80,11 @@ def plan_fault(
 
 
 def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: datetime) -> Settlement:
-    """Add to a settlement what the hop has accepted or may have accepted, so that nobody gets the message twice."""
+    """Add the outcome of an attempt to the queue update that follows an internal error.
+
+    Recipients that the next hop has accepted are removed, so that they do not get the message twice. If it is unknown
+    whether the hop has the message, the hop is recorded as being in doubt.
+    """
     hop, result, recipients = attempt.hop, attempt.result, attempt.waiting.claim.delivery.recipients
     if result.kind is OutcomeKind.IN_DOUBT or (attempt.error is not None and hop.kind is PEER):
         settlement = replace(settlement, in_doubt_hop=hop.id)

@@ -393,7 +393,11 @@ class BlockedQueues:
             self._context.tasks.spawn(self._serve_all_later(wait_s))
 
     def ask_after_attempt(self, class_id: str) -> None:
-        """Offer a freed slot to blocked mail. The class that freed it is served now even if the others have to wait."""
+        """Try to send the mail that waits for a free connection, now that an attempt has ended.
+
+        Passes over all waiting classes are limited in rate. If the next pass is not due yet, the class of the finished
+        attempt is still served at once.
+        """
         self.ask_again()
         if self._pass_planned:
             for queue in self._queues.of_class(class_id):

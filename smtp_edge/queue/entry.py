@@ -216,8 +216,8 @@ class ClassGroup:
 class Reclassification:
     """A request to give a delivery another class, or to split it, because the routes have changed.
 
-    Applying it ends the claim with the fencing token `token`. Nothing is changed if the delivery has other recipients
-    by now, or has been claimed again.
+    If the delivery is claimed, applying the request also releases that claim. The request has no effect if the
+    delivery's recipients or its claim have changed since the request was made.
     """
 
     queue_id: str

@@ -44,7 +44,10 @@ SESSIONS_GRACE_S = 5.0
 
 
 class SimulatedRelay:
-    """One relay of a mesh. Its methods are called from outside its process."""
+    """One simulated machine with a relay on it, which a test can start, stop and inspect.
+
+    This object outlives the relay's simulated process, so its methods can also be called while the relay is down.
+    """
 
     def __init__(
         self,

@@ -246,7 +246,10 @@ def build(
 
 
 def declare(mesh: Mesh, topology: MeshFile) -> None:
-    """Declare the contents of a file in a mesh. Raises MeshError if its names do not fit together."""
+    """Add the hosts, relays and routes of a topology file to a simulated mesh.
+
+    Raises MeshError if the file refers to a host or relay that it does not define.
+    """
     for host in topology.host:
         mesh.host(
             host.name,

@@ -84,9 +84,9 @@ class Handshake(aiosmtplib.SMTP):
         return dict(islice(self.esmtp_extensions.items(), EXTENSIONS_MAX))
 
     async def ask_for_tls(self) -> None:
-        """Send STARTTLS and read its reply.
+        """Send STARTTLS and read its reply. After success, start the TLS handshake with `ReplyStream.secure`.
 
-        Raises HandshakeRefused. The caller must then start the TLS handshake with `ReplyStream.secure`.
+        Raises HandshakeRefused if the reply is not 220.
         """
         await self._command("STARTTLS", 220, b"STARTTLS")
 
