@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from router.choice.forwarding import EVERY_WAY_BACK
+from router.choice.forwarding import EVERY_WAY_BACK, TOO_MANY_HOPS
 from router.decision import HopKind, MailFacts
 from smtp_edge.client.attempt import DeliveryTarget
 from smtp_edge.dispatch.class_queues import WaitingDelivery
@@ -35,13 +35,14 @@ def build_facts(waiting: WaitingDelivery) -> MailFacts:
 def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
     """Return what restricts the next hop of a delivery: visited relays, and hops to avoid or to prefer.
 
-    A delivery that was deferred because the relays it has not visited cannot take it may visit the others again: one of
-    them may have an exit by now. The trace in the message keeps growing, and its length bounds the number of rounds.
+    A delivery that was deferred because of the relays it has visited, or because of their number, may visit any relay
+    again. Drains and takeovers can leave such mail far from its exit. Each new round waits for a retry, and the
+    receiver's limit on Received fields bounds the number of rounds.
     """
     claim = waiting.claim
     if waiting.fresh:
         return claim.entry.trace, (), (), ""
-    again = claim.delivery.last_reply.startswith((EVERY_WAY_BACK, WAITS_FOR_EXIT))
+    again = claim.delivery.last_reply.startswith((EVERY_WAY_BACK, TOO_MANY_HOPS, WAITS_FOR_EXIT))
     avoid = tuple([hop for hop, (until, _) in waiting.avoid.items() if now < until])
     return () if again else claim.entry.trace, avoid, (*waiting.refused_by, *waiting.unable), waiting.hop_in_doubt(now)
 

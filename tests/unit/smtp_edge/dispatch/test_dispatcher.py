@@ -252,13 +252,14 @@ async def test_permanent_refusal_sends_one_report_which_is_attempted_too(tmp_pat
         assert [r.address for r in report.envelope.recipients] == ["sue@example.net"]
 
 
-async def test_after_a_rest_a_message_that_saw_every_relay_begins_a_second_round(tmp_path: Path) -> None:
+@pytest.mark.parametrize("reason", ["hold: every way leads back", "hold: too many transfers"])
+async def test_after_a_rest_a_message_that_saw_every_relay_begins_a_second_round(tmp_path: Path, reason: str) -> None:
     class Exhausted(Sink):
         requests: list[RouteRequest] = []  # noqa: RUF012
 
         async def route(self, delivery: RouteRequest) -> Route | Unreachable | None:
             self.requests.append(delivery)
-            return Unreachable("hold: every way leads back", retry_in_s=0.01)
+            return Unreachable(reason, retry_in_s=0.01)
 
     sink = Exhausted()
     async with Bench(tmp_path, sink) as bench:
