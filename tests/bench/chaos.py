@@ -233,8 +233,10 @@ async def send_mail(bed: Testbed, ledger: Ledger, rate: float, rng: random.Rando
 async def list_queued(bed: Testbed, *options: str) -> set[str]:
     """Return the recipients that `smtpmesh queue` lists on any relay."""
     found = await asyncio.gather(
-        *(relay.run("queue", "--json", "--limit", "100000", *options) for relay in bed.relays.values())
+        *(relay.run("queue", "--json", "--limit", "10000", *options) for relay in bed.relays.values())
     )
+    if failed := [listed.stderr for listed in found if listed.returncode]:
+        raise LabError(f"`smtpmesh queue` failed, so the ledger cannot tell lost mail from stuck mail: {failed[0]}")
     return {recipient for listed in found for recipient in RECIPIENT.findall(listed.stdout)}
 
 
