@@ -83,12 +83,12 @@ def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monk
 @pytest.mark.slow
 def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.queue.sql.claim.void_claims", lambda connection, *_: forget_all(connection))
-    experiment = Experiment(lambda: build_pair(seed=2), 4, 8, kinds=["kill", "clock_step"])
+    experiment = Experiment(lambda: build_pair(seed=3), 4, 8, kinds=["kill", "clock_step"])
     failed = experiment.run()
     shrunk = experiment.shrink(failed)
     assert (failed.broken, len(failed.faults)) == ("lost", 4)
     assert [(fault.kind, fault.target) for fault in shrunk.faults] == [(FaultKind.KILL, "a")]
-    assert describe_failure(2, shrunk, "run").endswith(f"replay: run --only {shrunk.faults[0].number}")
+    assert describe_failure(3, shrunk, "run").endswith(f"replay: run --only {shrunk.faults[0].number}")
 
 
 def test_the_loss_of_a_disk_is_no_excuse_while_a_keeper_has_copies(monkeypatch: pytest.MonkeyPatch) -> None:
