@@ -103,9 +103,6 @@ class Heir(Protocol):
     async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
         """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
 
-    async def has_held_mail(self) -> bool:
-        """Return True if any delivery in the queue is held."""
-
     async def wait_copied(self) -> None:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
 
@@ -352,18 +349,13 @@ class Keeper:
                 await self._carry_out(shelf, verdict)
 
     async def _remember(self, shelf: _Shelf, standing: Standing) -> None:
-        """Store the current members of the cluster with the copies, and report taken-over mail that is still held."""
+        """Store the current members of the cluster with the copies."""
         state = shelf.kept.state
         members = set(state.members) - standing.forgotten
         if state.owner in standing.heard_at:
             running = {*standing.heard_at, *standing.away_s} - standing.stopped
             members = running if shelf.opening is not None else {*members, state.owner}
-        held = state.held and (state.phase is KeeperState.TAKING or await self._heir.has_held_mail())
-        if held:
-            text = f"mail of {state.owner_name} is held: it came from old copies, and may have been sent or removed"
-            self._problems.report(f"held:{shelf.kept.queue}", f"{text} (`smtpmesh queue --state held`)", critical=False)
-        else:
-            self._problems.clear(f"held:{shelf.kept.queue}")
+        held = state.held and state.phase is KeeperState.TAKING
         if members != set(state.members) or held != state.held:
             await shelf.run(shelf.kept.remember, tuple(sorted(members)), held)
 
@@ -409,7 +401,7 @@ class Keeper:
         if verdict in (Verdict.TAKE_OVER, Verdict.HOLD):
             await self._take_over(shelf, hold=verdict is Verdict.HOLD)
         elif verdict is Verdict.DROP:
-            if len(kept.state.wholes) > 1 or kept.state.held or await shelf.run(kept.count_taken) > 0:
+            if len(kept.state.wholes) > 1 or await shelf.run(kept.count_taken) > 0:
                 await shelf.run(kept.retire)
             else:
                 await self._remove(shelf)
@@ -502,7 +494,6 @@ class Keeper:
         async with self._files:
             if self._shelves.get(shelf.kept.queue) is shelf:
                 del self._shelves[shelf.kept.queue]
-                self._problems.clear(f"held:{shelf.kept.queue}")
                 await shelf.close(remove=True)
 
     async def _note_failure(self, queue: str, error: Exception) -> None:

@@ -21,7 +21,7 @@ from smtp_edge.copies.kept_queue import KeptMessage, KeptState
 from smtp_edge.copies.record import CopiesRecord
 from smtp_edge.copies.status import CopiesStatus
 from smtp_edge.envelope import MailData
-from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote
+from smtp_edge.queue.entry import FROM_OLD_COPY, Claim, DeliveryState, HistoryNote
 from smtp_edge.queue.sql.rows import CORRUPT, FINAL_STATES
 from smtp_edge.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.queue.sql.transfer import TAKEN_OVER, Message
@@ -182,10 +182,6 @@ class SecondCopies:
         """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
         return await self._store.find_received(transfers)
 
-    async def has_held_mail(self) -> bool:
-        """Return True if any delivery in the queue is held."""
-        return bool((await self._store.summary()).held)
-
     async def wait_copied(self) -> None:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
         if self.feed is not None and self._store.entries_count:
@@ -214,6 +210,6 @@ class SecondCopies:
 
 def _hold(message: Message) -> Message:
     """Return a message with all its open deliveries held."""
-    held = {"state": DeliveryState.HELD.value, "due_at": None}
+    held = {"state": DeliveryState.HELD.value, "due_at": None, "last_reply": FROM_OLD_COPY}
     deliveries = [item if item["state"] in (*FINAL_STATES, CORRUPT) else item | held for item in message["delivery"]]
     return {**message, "delivery": deliveries}

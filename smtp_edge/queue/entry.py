@@ -25,6 +25,10 @@ utc_now: Callable[[], datetime] = partial(datetime.now, UTC)
 EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
 
 
+FROM_OLD_COPY = "taken over from a copy that may be out of date"
+"""The last reply of a delivery that is held because its former owner may have sent or removed it."""
+
+
 class DeliveryState(enum.StrEnum):
     """The state of a delivery, as docs/queue-internals.md describes it."""
 

@@ -172,10 +172,11 @@ class MessageStore(Protocol):
         """Carry out an operator's orders. The result is False for each delivery that has changed since it was found."""
         ...
 
-    async def count_by_reply(self, patterns: Sequence[str]) -> tuple[int, str]:
+    async def count_by_reply(self, patterns: Sequence[str], *, held: bool = False) -> tuple[int, str]:
         """Count the deferred and claimed deliveries whose last reply matches one of these patterns for SQL's LIKE.
 
-        Also return one of them as `QUEUE_ID: REPLY`, or an empty string if there is none.
+        Also return one of them as `QUEUE_ID: REPLY`, or an empty string if there is none. With `held`, the held
+        deliveries are counted instead.
         """
         ...
 

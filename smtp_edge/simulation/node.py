@@ -44,6 +44,7 @@ from smtp_edge.queue.queue_ids import QueueIds
 from smtp_edge.queue.retry_schedule import RetryPolicy
 from smtp_edge.queue.spool import Spool
 from smtp_edge.runtime.counters import Counters
+from smtp_edge.runtime.problems import Problems
 from smtp_edge.simulation.gossip.adapters import SimulatedGossip, WorldClock
 from smtp_edge.simulation.machine.calls import Host, SimulatedCluster
 from smtp_edge.simulation.machine.disk import Disk
@@ -193,6 +194,7 @@ class SimulatedNode:
         self._in_use = Configuration(
             self._configuration.table, sinks, hostname=hostname, queue=queue, reporting=reporting
         )
+        self.problems = Problems(self._now)
         context = Context(
             node_id=machine.node_id,
             configuration=self._in_use,
@@ -207,6 +209,7 @@ class SimulatedNode:
             clock=machine.wall,
             rng=self._derive_rng(),
             reclassify=self._reclassify,
+            problems=self.problems,
         )
         self.dispatcher = Dispatcher(context)
         self._shell.connect(self.dispatcher, self.gossip)
@@ -243,6 +246,7 @@ class SimulatedNode:
             record=self._record,
             settings=lambda: self._configuration.queue,
             clock=machine.wall,
+            problems=self.problems,
         )
 
     # -- starting and stopping -----------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from smtp_edge.queue.sql.rows import (
     DELIVERY_WIDTH,
     ENTRY_COLUMNS,
     ENTRY_WIDTH,
+    HELD,
     CorruptRow,
     FindFile,
     decode_delivery,
@@ -69,16 +70,16 @@ def find(
     return SearchPage(tuple(found), last)
 
 
-def count_by_reply(connection: Connection, patterns: Sequence[str]) -> tuple[int, str]:
-    """Count the deferred and claimed deliveries whose last reply matches a pattern, and describe one of them."""
+def count_by_reply(connection: Connection, patterns: Sequence[str], *, held: bool) -> tuple[int, str]:
+    """Count the waiting (or `held`) deliveries whose last reply matches a pattern, and describe one of them."""
+    states = (HELD,) if held else (DEFERRED, CLAIMED)
     like = " OR ".join("last_reply LIKE ?" for _ in patterns)
     parts = (  # one for each state, so that its index is used and finished deliveries are not read
-        f"SELECT queue_id, last_reply FROM delivery WHERE state = '{state}' AND ({like})"
-        for state in (DEFERRED, CLAIMED)
+        f"SELECT queue_id, last_reply FROM delivery WHERE state = '{state}' AND ({like})" for state in states
     )
     ((count, example),) = connection.execute(
         f"SELECT count(*), min(queue_id || ': ' || last_reply) FROM ({' UNION ALL '.join(parts)}) AS found",
-        (*patterns, *patterns),
+        [*patterns] * len(states),
     ).fetchall()
     return count, example or ""
 

@@ -487,8 +487,8 @@ class DatabaseStore(MessageStore):
             )
         )
 
-    async def count_by_reply(self, patterns: Sequence[str]) -> tuple[int, str]:
-        return await self._ask(lambda connection: sql_search.count_by_reply(connection, patterns))
+    async def count_by_reply(self, patterns: Sequence[str], *, held: bool = False) -> tuple[int, str]:
+        return await self._ask(lambda connection: sql_search.count_by_reply(connection, patterns, held=held))
 
     async def damaged(self, limit: int) -> tuple[Damaged, ...]:
         return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))

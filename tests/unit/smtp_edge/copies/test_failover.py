@@ -77,7 +77,7 @@ class Site:
         return [item.state for item in self.relays[name].read_queue()]
 
     def problems(self, name: str) -> str:
-        return "; ".join(problem.text for problem in self.relays[name].node.copies.problems.current())
+        return "; ".join(problem.text for problem in self.relays[name].node.problems.current())
 
     def remove_all(self) -> str:
         """Remove all mail at `a`. Returns the error that the operator sees, if any."""
@@ -324,7 +324,24 @@ def test_old_copies_that_nobody_can_vouch_for_are_held(build) -> None:
     site.mesh.restart("b")
     assert site.deliver() == [0]
     assert set(site.waiting("b")) == {"held"}
-    assert "mail of a is held" in site.problems("b")
+    assert "5 are held because they came from old copies" in site.problems("b")
+
+
+def test_mail_that_was_held_for_old_copies_is_shown_by_whoever_has_it(build) -> None:
+    site = build("ab")
+    site.send()
+    site.relays["b"].stop()
+    site.mesh.run(10)
+    site.start_with("a", None)
+    site.mesh.restart("b")
+    site.until(lambda: site.waiting("b"))
+    site.keeper_of("b")
+    site.mesh.run(2)
+    site.start_with("b", None)
+    site.until(lambda: site.waiting("a"))
+    site.mesh.run(5)
+    assert set(site.waiting("a")) == {"held"}
+    assert "are held because they came from old copies" in site.problems("a")
 
 
 def test_a_keeper_that_died_with_the_owner_delivers_when_all_others_deny_a_later_keeper(build) -> None:
