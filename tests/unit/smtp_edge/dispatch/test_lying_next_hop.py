@@ -158,6 +158,7 @@ async def test_nothing_is_lost_or_doubled_and_a_refusal_makes_one_report(
     assert not any(ord(c) < 32 or 127 <= ord(c) < 160 or c == "\u2028" for text in texts for c in text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["mail", "rcpt", "data", "final"])
 async def test_a_hop_that_defers_for_long_gets_the_message_once_in_the_end(tmp_path: Path, step: str) -> None:
     script = build_liar(step, "450 4.7.1 greylisted, come again", 6, KEYWORDS)

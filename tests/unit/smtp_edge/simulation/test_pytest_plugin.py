@@ -21,6 +21,7 @@ def test_there_are_seven_examples() -> None:
     assert len(EXAMPLES) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda text: re.findall(r"def (\w+)", text)[0])
 def test_the_examples_of_the_documentation_pass(pytester: pytest.Pytester, example: str) -> None:
     pytester.makepyfile(test_example=example)

@@ -97,6 +97,7 @@ def test_envelope_addresses() -> None:
 CORPORA = [(name, path) for name in FOLDERS for path in files_of(name)]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not CORPORA, reason="no corpus is installed")
 @pytest.mark.parametrize("eight_bit", [False, True])
 def test_odd_messages_fit_afterwards_and_say_the_same(eight_bit: bool) -> None:
