@@ -34,6 +34,12 @@ from smtp_edge.simulation.topology import Topology
 CHECK_S = 2.0
 """The time between two checks of the invariants. They are also checked before and after each fault."""
 POLL_S = 0.05
+FLUSH_S = 14.0
+"""The time between two flushes of the queues after the faults.
+
+A flush restarts the seconds for which a delivery looks for a next hop before it is deferred. With frequent flushes,
+mail that has visited all relays would never be deferred, and so would never be allowed to visit them again.
+"""
 PATIENCE_S = 90.0
 """After all faults have ended, mail counts as stuck if none has left the queues for this long."""
 LOST_REPLIES_SHARE = 0.5
@@ -80,6 +86,7 @@ class FaultPlayer:
     async def settle(self) -> None:
         """Wait until all mail is delivered, held, or deferred again by its host. Raises InvariantError."""
         audit, fewest, since = self._audit, float("inf"), self._now()
+        flush_at = since
         while waiting := audit.list_waiting():
             if len(waiting) < fewest:
                 fewest, since = len(waiting), self._now()
@@ -87,7 +94,9 @@ class FaultPlayer:
                 if stuck := [parcel for parcel in waiting if audit.deferred_at.get(parcel, -1.0) < since]:
                     raise audit.build_stuck_error(stuck)
                 return
-            await self._retry_if_due_late()
+            if self._now() >= flush_at:
+                flush_at = self._now() + FLUSH_S
+                await self._retry_if_due_late()
             await asyncio.sleep(CHECK_S)
             audit.check()
 
