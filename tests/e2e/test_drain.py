@@ -17,7 +17,9 @@ from tests.e2e.scene import account, admin_calls, drain, events, wait_members, w
 
 LATER = "later@example.test"
 SETTINGS = "[queue]\nretry_first_s = 25\nretry_factor = 1\nretry_max_s = 25\n"
-"""A greylisted message is due 19 to 25 s after it was refused: long after the drain, and before the test gives up."""
+"""A greylisted message is due 19 to 25 s after it was refused, which is before the test gives up."""
+NEVER_DUE = "[queue]\nretry_first_s = 3000\nretry_factor = 1\nretry_max_s = 3000\n"
+"""A greylisted message stays deferred however long the test's commands take, until the test orders a retry."""
 CLOCKS_S = 2.0
 
 
@@ -53,9 +55,17 @@ def count_waiting(calls: AdminCalls, name: str) -> int:
     return calls.waiting(name) or 0
 
 
+def retry_waiting(cluster: Cluster, calls: AdminCalls) -> int:
+    """Order a retry at each relay that has waiting mail, and return the number of those relays."""
+    relays = [relay for name, relay in cluster.relays.items() if count_waiting(calls, name)]
+    for relay in relays:
+        smtpmesh(relay, "queue", "retry", "--all")
+    return len(relays)
+
+
 def test_drain_restart_undrain_loses_nothing_and_doubles_nothing(folder: Path) -> None:
     hosts = (HostPlan("A", 40, greylist=("later",)), HostPlan("B", 80, greylist=("later",)))
-    with Cluster(folder, hosts=hosts, settings=SETTINGS) as cluster:
+    with Cluster(folder, hosts=hosts, settings=NEVER_DUE) as cluster:
         cluster.start()
         calls = admin_calls(cluster)
         wait_members(cluster, calls)
@@ -100,6 +110,8 @@ def test_drain_restart_undrain_loses_nothing_and_doubles_nothing(folder: Path) -
         wait_members(cluster, calls)
         wait_until(lambda: (calls.call("relay A", "GetStatus").accepted or 0) > 0, 20, "relay A has mail again")
 
+        load.stop()
+        wait_until(lambda: retry_waiting(cluster, calls) == 0, 60, "the greylisted mail is accepted")
         drain(cluster, calls, load)
         ledger = account(cluster, load, grey)
         print(to_text(ledger))
