@@ -262,6 +262,7 @@ class Feed:
                     await self._try(node, self._ask_former)
                 elif not self.wanted and node in owner.keepers:
                     await self._try(node, self._release)
+            owner.forget(self._cluster.standing().forgotten)
             if list(self.record.keepers) != owner.keepers:
                 with contextlib.suppress(OSError):  # at worst the next start asks a keeper too many
                     await self._save()

@@ -128,6 +128,13 @@ class Owner:
             if node not in self.keepers:
                 self.keepers.append(node)
 
+    def forget(self, gone: Container[NodeId]) -> None:
+        """Stop waiting for former keepers that an operator has removed from the cluster. They will never answer."""
+        for node in [node for node in self.keepers if node in gone and node != self.current]:
+            self.keepers.remove(node)
+            self.unasked.pop(node, None)
+            self._suspected.discard(node)
+
     def is_suspected(self, node: NodeId) -> bool:
         """Return True if `node` has yet to say whether it took over mail, even if sending no longer waits for it."""
         return node in self.unasked or node in self._suspected

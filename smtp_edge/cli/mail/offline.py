@@ -36,7 +36,8 @@ def export_queue(config: Path, worker: int, file: Path) -> None:
     if record is not None and record.keepers:
         fail(
             "another relay has copies of this mail, and delivers it while this node is stopped: start the node with"
-            " queue.copies = 1, stop it, and then export",
+            " queue.copies = 1, stop it, and then export. If that relay is gone for good, also run"
+            " `smtpmesh node forget` while this node runs",
             EXIT_NOT_DONE,
         )
     count = _run(config, worker, lambda store: export_mail(store, file.absolute(), datetime.now(UTC)))

@@ -112,3 +112,9 @@ def test_a_keeper_that_cannot_be_asked_stops_the_sending_only_once() -> None:
         owner.judge(math.inf, now)
         may_send.append(owner.may_send(now))
     assert may_send == [False, True, True]
+
+
+def test_a_keeper_that_the_operator_has_forgotten_is_not_waited_for() -> None:
+    owner = Owner([B, C], hold_s=30, now=0)
+    owner.forget({B, D})
+    assert (owner.keepers, list(owner.unasked)) == ([C], [C])
