@@ -70,6 +70,8 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         if seed % THEMES == LOST_DISKS:  # the first faults meet empty queues
             at = rng.uniform(0.5, 0.9) * DURATION_S
         mesh.send(rng.choice(entries), to, size_bytes=size_bytes, at=at)
+    if seed % THEMES == LOST_DISKS:  # all the late mail may come while its relays are down
+        mesh.send(names[0], ["first@common.test"], at=0)
     return mesh
 
 
