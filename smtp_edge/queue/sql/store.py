@@ -311,7 +311,7 @@ class DatabaseStore(MessageStore):
 
     async def _settle_quietly(self, settlements: Sequence[Settlement]) -> None:
         try:
-            await self.settle(settlements)
+            await self._settle_stored(settlements)  # cut-through would take them for the end of its own attempt
         except StoreError as error:
             log.error("queue.give_back_failed", claims=len(settlements), reason=str(error))
 

@@ -17,7 +17,8 @@ from tests.bench.custody import COMMAND
 from tests.bench.lab.planted import BUGS, plant
 from tests.bench.lab.random_mesh import plan_experiment
 
-SEEDS = range(1, 25)
+SEEDS = [*range(1, 25), 56]
+"""With seed 56, a transfer is stored from cut-through, finds no keeper, and its claim has to be released."""
 DIGEST = """
 import hashlib
 from tests.bench.lab.random_mesh import plan_experiment
