@@ -259,6 +259,8 @@ class SimulatedNode:
         start_gossip()
         if any(other.configuration.queue.copies > 1 for other in self._environment.machines.values()):
             self.copies.start()  # otherwise a keeper has nothing to do, and would only cost time
+        if machine.configuration.table is not self._configuration.table:  # it was changed during this start
+            self.reload()
         for name in sorted(machine.drained):
             self.drain_host(name, True)
         for class_id, pin in machine.pins.items():
