@@ -306,7 +306,7 @@ def make_environment(uv):
 
 def choose_python():
     """Return this Python or, if it was built without optimisation, the system's Python of the same version."""
-    build = runpy.run_path(os.path.join(ROOT, "smtp_edge", "runtime", "python_build.py"))
+    build = runpy.run_path(os.path.join(ROOT, "smtp_edge", "base", "runtime", "python_build.py"))
     system = f"/usr/bin/python3.{sys.version_info[1]}"
     if not (build["has_slow_python"]() and os.path.exists(system)):
         return sys.executable

@@ -1,6 +1,6 @@
 """Defines `Reading`, which says what a negative SMTP reply is about.
 
-`smtp_edge.replies` derives a reading from the text of a reply, and `router.refusals` decides what follows from it.
+`smtp_edge.base.replies` derives a reading from the text of a reply, and `router.refusals` decides what follows from it.
 """
 
 from __future__ import annotations

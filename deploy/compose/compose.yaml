@@ -37,7 +37,7 @@ services:
     image: smtpmesh
     depends_on:
       cluster: {condition: service_completed_successfully}
-    entrypoint: [python3, -m, smtp_edge.demo.smart_host]
+    entrypoint: [python3, -m, smtp_edge.tools.demo.smart_host]
     command: [--ledger, /tmp/ledger, --address, 0.0.0.0, --port, "2600", --rate, "50"]
     healthcheck: {disable: true}
   sink-2: *sink

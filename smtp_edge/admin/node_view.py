@@ -14,20 +14,20 @@ from gossip.pki.identity import Identity
 from gossip.status import GossipStats, MemberStatus
 from router.engine import RoutingEngine
 from router.policy import RouteTable
-from smtp_edge.admin.events import EventFeed
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.copies.status import CopiesStatus
-from smtp_edge.dispatch.class_queues import QueuePosition
-from smtp_edge.lifecycle.reload import ActiveConfiguration, ReloadReport
-from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.sql.finding.finder import MailFinder
-from smtp_edge.queue.store import MessageStore
-from smtp_edge.runtime.counters import Counters
-from smtp_edge.runtime.overload_monitor import OverloadMonitor
-from smtp_edge.runtime.problems import Problems
-from smtp_edge.senders.control import SenderControl
+from smtp_edge.core.dispatch.class_queues import QueuePosition
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.sql.finding.finder import MailFinder
+from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.features.copies.status import CopiesStatus
+from smtp_edge.features.senders.control import SenderControl
+from smtp_edge.node.events import EventFeed
+from smtp_edge.setup.reload import ActiveConfiguration, ReloadReport
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.rules import MessageFacts
 

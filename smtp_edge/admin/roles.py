@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 import grpc
 
 from gossip.pki.identity import Identity, IdentityError, Member
-from smtp_edge.admin.client import READER_HEADER, USER_HEADER
+from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER
 from smtp_edge.admin.node_view import NodeView
-from smtp_edge.config.endpoints import UNIX, needs_certificates
+from smtp_edge.config.values.endpoints import UNIX, needs_certificates
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]

@@ -26,8 +26,8 @@ uses it has ended.
 
 from __future__ import annotations
 
+from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.envelope import Client
-from smtp_edge.runtime.watched_files import FileOwner
 
 ENTRY_POINTS = "smtpmesh.auth"
 

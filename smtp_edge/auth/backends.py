@@ -13,9 +13,9 @@ from typing import Any
 from smtp_edge.auth.api import ENTRY_POINTS, Authenticator, AuthError
 from smtp_edge.auth.dovecot import Dovecot
 from smtp_edge.auth.users import UsersFile
-from smtp_edge.config.listener_settings import AuthSettings, ListenerSettings
-from smtp_edge.runtime.async_methods import check_async
-from smtp_edge.runtime.late_import import import_named
+from smtp_edge.base.runtime.async_methods import check_async
+from smtp_edge.base.runtime.late_import import import_named
+from smtp_edge.config.sections.listeners import AuthSettings, ListenerSettings
 
 BUILT_IN: Mapping[str, type[Authenticator]] = {"file": UsersFile, "dovecot": Dovecot}
 

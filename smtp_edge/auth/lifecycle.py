@@ -9,8 +9,8 @@ import structlog
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.backends import load_authenticator
-from smtp_edge.config.listener_settings import AuthSettings
-from smtp_edge.runtime.error_text import describe_error
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.config.sections.listeners import AuthSettings
 
 log = structlog.get_logger()
 

@@ -8,8 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from router.patterns import ADDRESSES, HOSTS, USERS, PatternSet, RuleIndex
-from smtp_edge.config.listener_settings import AccessSettings
-from smtp_edge.config.networks import Networks
+from smtp_edge.config.sections.listeners import AccessSettings
+from smtp_edge.config.values.networks import Networks
 
 LISTENER, CLIENT, HELO, USER, SENDER, RECIPIENT = range(6)
 """The positions of the conditions of an access rule, in the order in which a session reveals their values."""

@@ -18,8 +18,8 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from smtp_edge.config.section import Section, list_keys
 from smtp_edge.config.settings import Settings, SmartHostSettings
+from smtp_edge.config.values.section import Section, list_keys
 
 RESTART = (
     "node.name",  # it appears on every line of the log and in the certificate

@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.problem import Problem
 from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.values.problem import Problem
 
 _VARIABLE = re.compile(r"\$(\$?)\{([A-Za-z_][A-Za-z0-9_]*)(?::-([^}]*))?\}")
 _STRICT_SECTIONS = ("node.", "gossip.", "mesh.", "admin.", "metrics.")

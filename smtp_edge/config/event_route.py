@@ -6,11 +6,12 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from smtp_edge.config.event_settings import CLIENT, DOMAIN, NAME, EventSettings
-from smtp_edge.config.problem import Problem
+from smtp_edge.config.sections.events import CLIENT, DOMAIN, NAME, EventSettings
 from smtp_edge.config.settings import RouteSettings, Settings, SinkSettings, SmartHostSettings, sink_names
+from smtp_edge.config.values.problem import Problem
 
 SINK = "smtp_edge.applications.webhook:EventWebhook"
+"""The class of the sink under its first name, which is part of the digest that nodes of all releases compare."""
 
 
 def find_problems(settings: Settings) -> Iterator[Problem]:

@@ -3,9 +3,9 @@
     node.toml: queue.retry_first_s: must be greater than 0, not -1
     node.toml: queue.retry_frist_s: unknown key; did you mean retry_first_s?
 
-Paths are relative to the folder of the file. The checks across keys (`smtp_edge.config.checks`) run here too, so that a
-configuration that loads can be used. Those checks need complete settings, so invalid values are replaced by defaults
-for them, and their findings about a section with an invalid value are dropped.
+Paths are relative to the folder of the file. The checks across keys (`smtp_edge.config.checks.configuration`) run here
+too, so that a configuration that loads can be used. Those checks need complete settings, so invalid values are replaced
+by defaults for them, and their findings about a section with an invalid value are dropped.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from smtp_edge.config.checks import find_problems, find_warnings
+from smtp_edge.config.checks.configuration import find_problems, find_warnings
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.event_route import add_event_route
 from smtp_edge.config.presets import apply_preset
-from smtp_edge.config.problem import Problem
-from smtp_edge.config.section import Section, salvage_section
 from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.config.text_files import TextFileError, find_typographic, read_text
+from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.values.section import Section, salvage_section
 
 __all__ = ["ConfigurationError", "Problem", "find_hostname", "load_configuration"]
 

@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from router.limits.limit import UNITS_S, Limit, parse_limit
-from smtp_edge.config.problem import Problem
 from smtp_edge.config.providers import API_PRESETS, PROVIDERS, Provider
-from smtp_edge.config.section import show_value
 from smtp_edge.config.settings import SmartHostSettings
+from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.values.section import show_value
 
 SUBMISSION_PORT, IMPLICIT_TLS_PORTS = 587, (465, 2465)
 _AWS_REGION = re.compile(r"[a-z]{2,4}(?:-[a-z]{2,12}){1,2}-[0-9]{1,2}")

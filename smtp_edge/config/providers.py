@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from smtp_edge.config.problem import suggest
-from smtp_edge.config.section import show_value
+from smtp_edge.config.values.problem import suggest
+from smtp_edge.config.values.section import show_value
 
 MEGABYTE = 1024 * 1024
 

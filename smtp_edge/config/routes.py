@@ -16,9 +16,9 @@ from router.policy import MX_VIA, NO_TERMS, RoutePolicy, RouteRule, RouteTable, 
 from router.priority import PRIORITIES
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy
-from smtp_edge.config.listener_settings import ListenerSettings
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.sections.sites import build_site_rule
 from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings
-from smtp_edge.config.site_settings import build_site_rule
 
 TRACE_ROOM_BYTES = 2048
 """The bytes reserved for the Received fields that relays add.

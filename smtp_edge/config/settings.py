@@ -14,14 +14,14 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, field
 
-from smtp_edge.config.event_settings import EventSettings
-from smtp_edge.config.listener_settings import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.providers import API_PRESETS, parse_provider
-from smtp_edge.config.reply_settings import ReplySettings
-from smtp_edge.config.section import Explicit, Section
-from smtp_edge.config.sender_settings import SenderLimitSettings
-from smtp_edge.config.site_settings import SiteSettings
-from smtp_edge.config.types import (
+from smtp_edge.config.sections.events import EventSettings
+from smtp_edge.config.sections.listeners import AccessSettings, AuthSettings, LimitsSettings, ListenerSettings
+from smtp_edge.config.sections.replies import ReplySettings
+from smtp_edge.config.sections.senders import SenderLimitSettings
+from smtp_edge.config.sections.sites import SiteSettings
+from smtp_edge.config.values.section import Explicit, Section
+from smtp_edge.config.values.types import (
     LOCAL_NETWORKS,
     AddressPattern,
     CertificateName,
@@ -363,7 +363,7 @@ class QueueSettings(Section):
     """The URL of a database for the queue, `postgresql://USER@HOST/DATABASE`. Empty = the queue is in `data_dir`."""
     store_password_file: Path | None = None
     copies: Annotated[int, Meta(ge=1, le=2)] = 1
-    """The number of relays that have a waiting message on disk before the client gets 250 (smtp_edge/copies)."""
+    """The number of relays that have a waiting message on disk before the client gets 250 (`features.copies`)."""
     copies_missing: Literal["accept", "defer"] = "accept"
     """Whether new mail is accepted or deferred while no other relay can store a second copy of it."""
     copies_takeover: Literal["majority", "alone"] = "majority"

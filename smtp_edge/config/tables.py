@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from router.patterns import ADDRESSES, NULL_SENDER, POSTMASTER
-from smtp_edge.config.section import show_value
 from smtp_edge.config.text_files import TextFileError, decode_commented_text
+from smtp_edge.config.values.section import show_value
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from smtp_edge.config.endpoints import Endpoint
+from smtp_edge.config.values.endpoints import Endpoint
 
 FOLDER = "worker-"
 """The prefix of a worker's folder in node.data_dir. The worker's number follows."""

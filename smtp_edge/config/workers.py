@@ -26,10 +26,10 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from smtp_edge.config.endpoints import Endpoint
-from smtp_edge.config.listener_settings import LimitsSettings, ListenerSettings
-from smtp_edge.config.section import Section
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.config.values.section import Section
 from smtp_edge.config.worker_files import move_port, number_file, worker_folder
 
 BUFFER_BYTES_MIN = 1024 * 1024

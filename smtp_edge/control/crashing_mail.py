@@ -16,11 +16,11 @@ import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
-from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.store import MessageStore, StoreError
-from smtp_edge.runtime.breadcrumbs import Breadcrumbs, find_culprit
-from smtp_edge.runtime.problems import Problems
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, find_culprit
+from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.store import MessageStore, StoreError
 
 log = structlog.get_logger()
 

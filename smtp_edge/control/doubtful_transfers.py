@@ -15,12 +15,12 @@ import structlog
 
 from gossip.linkstate import NodeId
 from router.decision import Hop, HopKind
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.queue.entry import Claim, DeliveryState, HistoryNote, Key, OperatorDecision, Settlement
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.queue.sql.insert import accept_key
-from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Key, OperatorDecision, Settlement
+from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.sql.insert import accept_key
+from smtp_edge.core.queue.sql.store import DatabaseStore
 
 log = structlog.get_logger()
 

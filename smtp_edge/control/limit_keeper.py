@@ -23,8 +23,8 @@ from router.decision import Hop, HopKind
 from router.engine import RoutingEngine
 from router.limits.limiter import Limiter, describe_rate
 from router.limits.quota import Quota
-from smtp_edge.runtime.error_text import describe_error
-from smtp_edge.runtime.problems import Problems
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.monitoring.problems import Problems
 
 log = structlog.get_logger()
 

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 import structlog
 
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.sql.queue_memo import WaitingList, encode_memo
-from smtp_edge.queue.sql.runs import QueueRuns
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.sql.queue_memo import WaitingList, encode_memo
+from smtp_edge.core.queue.sql.runs import QueueRuns
 
 log = structlog.get_logger()
 

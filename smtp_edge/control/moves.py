@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from router.policy import split_class_id
-from smtp_edge.queue.classify import Classifier
-from smtp_edge.queue.entry import Claim
+from smtp_edge.core.queue.classify import Classifier
+from smtp_edge.core.queue.entry import Claim
 
 
 def keeps_route(classifier: Classifier, same_routes: bool, claim: Claim) -> bool:

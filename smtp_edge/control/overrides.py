@@ -27,7 +27,7 @@ from smtp_edge.control.overrides_file import (
     load_orders,
     save_orders,
 )
-from smtp_edge.queue.entry import utc_now
+from smtp_edge.core.queue.entry import utc_now
 
 log = structlog.get_logger()
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from gossip.durable_file import replace_file
-from smtp_edge.runtime.error_text import describe_error
+from smtp_edge.base.monitoring.error_text import describe_error
 
 FILE = "orders.json"
 FORMAT = 1

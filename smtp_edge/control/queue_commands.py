@@ -18,16 +18,16 @@ from itertools import compress
 
 import structlog
 
-from smtp_edge.config import event_settings
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.sections import events as event_settings
 from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTransition, decide
-from smtp_edge.dispatch.class_queues import WaitingDelivery
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dsn import complete_bounces
-from smtp_edge.queue.entry import Claim, DeliveryState, Key, OperatorDecision, utc_now
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.queue.store import MessageStore
+from smtp_edge.core.dispatch.class_queues import WaitingDelivery
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.dsn import complete_bounces
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, OperatorDecision, utc_now
+from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.store import MessageStore
 
 log = structlog.get_logger()
 

@@ -23,9 +23,8 @@ from pathlib import Path
 import structlog
 
 from gossip.transport.recall import Recalled
-from smtp_edge.envelope import Recipient
-from smtp_edge.queue.classify import EXPANSION
-from smtp_edge.queue.entry import (
+from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
     HistoryNote,
@@ -34,9 +33,10 @@ from smtp_edge.queue.entry import (
     Settlement,
     utc_now,
 )
-from smtp_edge.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.queue.sql.queue_memo import MemoError, QueueMemo, decode_memo
-from smtp_edge.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.sql.queue_memo import MemoError, QueueMemo, decode_memo
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.envelope import Recipient
 
 log = structlog.get_logger()
 

@@ -25,47 +25,47 @@ from router.decision import Hop, Transition
 from router.engine import RoutingEngine
 from router.limits.limit import Limit
 from smtp_edge import __version__
-from smtp_edge.admin.events import EventFeed
-from smtp_edge.admin.route_events import DrainWatch, describe_transition
-from smtp_edge.client.dns.own_hosts import OwnHosts, find_own_hosts, list_receiving
-from smtp_edge.client.outbound import Outbound
-from smtp_edge.config.endpoints import find_advertised
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.overload import Overload
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.replies.reader import ReplyReader
+from smtp_edge.base.runtime.watched_files import FileOwner, Watched
+from smtp_edge.base.storage.errors import StoreFaultKind
+from smtp_edge.base.storage.spool import Spool, read_whole
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_exits, build_router_settings, build_site_policy, build_table, find_classes
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.endpoints import find_advertised
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.overrides_file import FILE as OVERRIDES_FILE
 from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.copies.record import CopiesRecord, load_record
-from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.context import Configuration, Context
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.dispatch.drain import DrainHandover, may_leave
-from smtp_edge.dispatch.reclassify import Reclassifier
-from smtp_edge.dispatch.routing_shell import DeliveryTargets, RoutingShell
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dispatch.site_shell import SiteShell
-from smtp_edge.dsn import Reporter
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.context import Configuration, Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.routing.drain import DrainHandover, may_leave
+from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
+from smtp_edge.core.dispatch.routing.routing_shell import DeliveryTargets, RoutingShell
+from smtp_edge.core.dispatch.routing.site_shell import SiteShell
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.queue.classify import ROUTES_FILE
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.receive.inbound import Inbound
+from smtp_edge.core.receive.session.options import HttpOptions
+from smtp_edge.core.send.dns.own_hosts import OwnHosts, find_own_hosts, list_receiving
+from smtp_edge.core.send.outbound import Outbound
+from smtp_edge.features.copies.record import CopiesRecord, load_record
+from smtp_edge.features.senders.control import SenderControl
+from smtp_edge.node.backends import create_store
 from smtp_edge.node.errors import blame
+from smtp_edge.node.events import EventFeed
+from smtp_edge.node.route_events import DrainWatch, describe_transition
 from smtp_edge.node.services import Services
-from smtp_edge.queue.backends import create_store
-from smtp_edge.queue.classify import ROUTES_FILE
-from smtp_edge.queue.errors import StoreFaultKind
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.retry_schedule import RetryPolicy
-from smtp_edge.queue.spool import Spool, read_whole
-from smtp_edge.replies.reader import ReplyReader
-from smtp_edge.runtime.counters import Counters
-from smtp_edge.runtime.overload import Overload
-from smtp_edge.runtime.overload_monitor import OverloadMonitor
-from smtp_edge.runtime.problems import Problems
-from smtp_edge.runtime.watched_files import FileOwner, Watched
-from smtp_edge.senders.control import SenderControl
-from smtp_edge.server.inbound import Inbound
-from smtp_edge.server.session.options import HttpOptions
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, digest_of, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
@@ -316,7 +316,7 @@ class NodeParts:
         )
         events = None
         if settings.events.url:
-            from smtp_edge.dispatch.events import EventWriter
+            from smtp_edge.features.events.writer import EventWriter
 
             events = EventWriter(
                 settings.events, self.store.count_event_entries, self.overload.is_disk_low, reporter, self.problems

@@ -7,19 +7,19 @@ import time
 from contextlib import AsyncExitStack
 
 from gossip.pki.revocation_files import load_revocations
+from smtp_edge.base.monitoring.logs import configure_logs
+from smtp_edge.base.replies.reader import ReplyReader
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_exits, build_site_policy, build_table, find_other_machines
 from smtp_edge.config.settings import Settings
-from smtp_edge.lifecycle.reload import ReloadError
 from smtp_edge.node.errors import START_ERRORS, describe
 from smtp_edge.node.parts import NodeParts
-from smtp_edge.replies.reader import ReplyReader
-from smtp_edge.runtime.logs import configure_logs
+from smtp_edge.setup.reload import ReloadError
 from smtp_edge.sinks.engine.chain import SinkChain
 
 
 class Reconfiguration:
-    """Applies a reloaded configuration to a running node. Implements `smtp_edge.lifecycle.reload.Reconfigurable`."""
+    """Applies a reloaded configuration to a running node. Implements `smtp_edge.setup.reload.Reconfigurable`."""
 
     def __init__(self, parts: NodeParts) -> None:
         self._parts = parts

@@ -19,16 +19,18 @@ import structlog
 
 from gossip.pki.revocation_files import load_revocations
 from gossip.status import EventKind, GossipEvent
-from smtp_edge.admin.server import AdminServer
+from smtp_edge.admin.server.server import AdminServer
 from smtp_edge.auth.api import AuthError
+from smtp_edge.base.monitoring.overload import Overload
+from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
+from smtp_edge.base.runtime.clock_steps import watch_clock
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.crashing_mail import CrashingMail
 from smtp_edge.control.restored_queue import begin_run
-from smtp_edge.copies.network import CopiesService
-from smtp_edge.enrollment.renewal import CertificateRenewal
-from smtp_edge.lifecycle.file_watcher import FileWatcher
-from smtp_edge.lifecycle.reload import Reloader
+from smtp_edge.core.queue.store import StoreError
+from smtp_edge.core.receive.listeners.listen_address import ListenerError
+from smtp_edge.features.copies.network import CopiesService
 from smtp_edge.node.errors import NodeError, blame, blame_async
 from smtp_edge.node.parts import NodeParts, Reactions
 from smtp_edge.node.reconfigure import Reconfiguration
@@ -36,15 +38,13 @@ from smtp_edge.node.second_copies import build_second_copies
 from smtp_edge.node.takeovers import Takeovers
 from smtp_edge.node.view import RunningNodeView
 from smtp_edge.node.waiting import wait_for_start
-from smtp_edge.queue.store import StoreError
-from smtp_edge.runtime.background import BackgroundTasks, handle_loop_errors
-from smtp_edge.runtime.clock_steps import watch_clock
-from smtp_edge.runtime.overload import Overload
-from smtp_edge.server.listeners.listen_address import ListenerError
+from smtp_edge.setup.enrollment.renewal import CertificateRenewal
+from smtp_edge.setup.file_watcher import FileWatcher
+from smtp_edge.setup.reload import Reloader
 
 if TYPE_CHECKING:
-    from smtp_edge.admin.metrics_server import MetricsServer
-    from smtp_edge.node.pickup import Pickup
+    from smtp_edge.admin.metrics.server import MetricsServer
+    from smtp_edge.features.pickup.pickup import Pickup
 
 log = structlog.get_logger()
 
@@ -102,7 +102,7 @@ class Node:
         self._admin.add_peer_calls(server)
 
     def _build_metrics(self, listen: str) -> MetricsServer:
-        from smtp_edge.admin.metrics_server import MetricsServer  # imports prometheus_client, so only when configured
+        from smtp_edge.admin.metrics.server import MetricsServer  # imports prometheus_client, so only when configured
 
         return MetricsServer(self.view, listen)
 
@@ -110,8 +110,8 @@ class Node:
         """Build the part that takes mail from `sendmail`, or return None if this node has no drop folder."""
         if "SMTPMESH_DROP" not in os.environ and config_path.absolute().parent != Path("/etc/smtpmesh"):
             return None
-        from smtp_edge.node.pickup import Pickup  # only a node that may have a drop folder needs this module
-        from smtp_edge.smtp.drop_folder import find_folder
+        from smtp_edge.base.smtp.drop_folder import find_folder
+        from smtp_edge.features.pickup.pickup import Pickup  # only a node that may have a drop folder needs this module
 
         folder = find_folder()
         return Pickup(self._parts, folder) if folder and not self._parts.worker.retiring else None

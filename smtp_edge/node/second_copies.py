@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from smtp_edge.copies.network import GrpcCluster
-from smtp_edge.copies.second_copies import CopiesObserver, SecondCopies
+from smtp_edge.core.queue.entry import utc_now
+from smtp_edge.features.copies.network import GrpcCluster
+from smtp_edge.features.copies.second_copies import CopiesObserver, SecondCopies
+from smtp_edge.features.copies.store import CopiedStore
 from smtp_edge.node.parts import NodeParts
-from smtp_edge.queue.entry import utc_now
-from smtp_edge.queue.sqlite.copied import CopiedStore
 
 
 def build_second_copies(parts: NodeParts, observer: CopiesObserver) -> SecondCopies:

@@ -9,10 +9,10 @@ from urllib.parse import quote
 
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.selection import FIRST, Selection
-from smtp_edge.senders.control import SenderControl
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.selection import FIRST, Selection
+from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.sinks.api import Mail
 
 

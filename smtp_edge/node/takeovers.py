@@ -7,9 +7,9 @@ from collections.abc import Callable
 from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.node.parts import NodeParts
-from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.ownership import OwnershipObserver
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
 """The gossip events that suggest that another relay may have died."""

@@ -10,12 +10,12 @@ from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberStatus
 from router.policy import RouteTable
 from smtp_edge.config.settings import Settings
-from smtp_edge.copies.second_copies import SecondCopies
-from smtp_edge.copies.status import CopiesStatus
-from smtp_edge.dispatch.class_queues import QueuePosition
-from smtp_edge.lifecycle.reload import ActiveConfiguration, Reloader, ReloadReport
+from smtp_edge.core.dispatch.class_queues import QueuePosition
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.features.copies.second_copies import SecondCopies
+from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.node.parts import NodeParts
-from smtp_edge.queue.entry import Claim
+from smtp_edge.setup.reload import ActiveConfiguration, Reloader, ReloadReport
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.rules import MessageFacts
 

@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from smtp_edge.base.runtime.service_manager import notify
+from smtp_edge.base.storage.errors import StoreAway
 from smtp_edge.config.settings import Settings
-from smtp_edge.queue.errors import StoreAway
-from smtp_edge.queue.store import MessageStore
-from smtp_edge.runtime.service_manager import notify
-from smtp_edge.server.listeners.listen_address import is_missing
+from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.receive.listeners.listen_address import is_missing
 
 log = structlog.get_logger()
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from router.decision import HopKind
-from smtp_edge.config.section import Section, list_keys
+from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.simulation.scenario import (
     EventSection,
     HostSection,

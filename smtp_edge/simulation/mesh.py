@@ -40,9 +40,9 @@ from router.planning.graph_copy import MeshGraph, copy_read_only
 from router.policy import DIRECT_PREFIX, DestinationClass, RoutePolicy, RouteRule, RouteTable, Submission, Terms
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy, SiteRule
-from smtp_edge.client.attempt import DeliveryJob
 from smtp_edge.config.load import ConfigurationError
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.faults.injector import FaultInjector

@@ -21,33 +21,33 @@ from router.decision import Hop, HopKind, Pin
 from router.engine import RoutingEngine
 from router.planning.plan import JointPlan
 from router.planning.plan_input import PlanInput
-from smtp_edge.client.attempt import DeliveryTarget
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.replies.reader import ReplyReader
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.routes import find_classes
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.restored_queue import begin_run
-from smtp_edge.copies.record import CopiesRecord, load_record
-from smtp_edge.copies.second_copies import SecondCopies
-from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.context import Configuration, Context
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.dispatch.drain import DrainHandover, may_leave
-from smtp_edge.dispatch.reclassify import Reclassifier
-from smtp_edge.dispatch.routing_shell import RoutingShell
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dispatch.site_shell import SiteShell
-from smtp_edge.dsn import Reporter
-from smtp_edge.queue.classify import ROUTES_FILE
-from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.retry_schedule import RetryPolicy
-from smtp_edge.queue.spool import Spool
-from smtp_edge.replies.reader import ReplyReader
-from smtp_edge.runtime.counters import Counters
-from smtp_edge.runtime.problems import Problems
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.context import Configuration, Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.routing.drain import DrainHandover, may_leave
+from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
+from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
+from smtp_edge.core.dispatch.routing.site_shell import SiteShell
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.queue.classify import ROUTES_FILE
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.features.copies.record import CopiesRecord, load_record
+from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.simulation.gossip.adapters import SimulatedGossip, WorldClock
 from smtp_edge.simulation.machine.calls import Host, SimulatedCluster
 from smtp_edge.simulation.machine.disk import Disk

@@ -17,13 +17,13 @@ from typing import TypeVar
 from gossip.linkstate import LinkState, NodeId
 from router.decision import Hop, HopKind, HopState, Pin
 from router.engine import RoutingEngine
-from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.copies.keeper import Keeper
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Client, ReceivedMessage
-from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.errors import StoreError
+from smtp_edge.features.copies.keeper import Keeper
 from smtp_edge.reply import DRAINED, Reply
-from smtp_edge.runtime.counters import Counters
 from smtp_edge.simulation.machine.contents import StoredParcel, read_claims, read_copies, read_queue
 from smtp_edge.simulation.machine.disk import Backup, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop

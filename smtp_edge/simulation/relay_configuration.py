@@ -13,8 +13,8 @@ from router.policy import RouteTable
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy
 from smtp_edge.config.load import load_configuration
-from smtp_edge.config.reply_settings import ReplySettings
 from smtp_edge.config.routes import build_exits, build_router_settings, build_site_policy, build_table
+from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.settings import QueueSettings
 
 QUEUE = QueueSettings(free_bytes_min=0, connect_timeout_s=1.0, attempt_timeout_s=30.0)

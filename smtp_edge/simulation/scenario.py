@@ -23,10 +23,10 @@ from msgspec import Meta, field
 from msgspec.structs import asdict, replace
 
 from smtp_edge.config.load import ConfigurationError
-from smtp_edge.config.problem import Problem
-from smtp_edge.config.section import Section, SectionError, parse_section
 from smtp_edge.config.text_files import TextFileError, read_text
-from smtp_edge.config.types import Name, Seconds, Tags
+from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.values.section import Section, SectionError, parse_section
+from smtp_edge.config.values.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
 from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.node import Strategy

@@ -31,20 +31,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from router.addresses import canonical_address, canonical_domain
-from smtp_edge.config.networks import Networks
+from smtp_edge.base.runtime.watched_files import FileOwner, Watched
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.base.tables.addresses import find_address
+from smtp_edge.base.tables.lookup import Found, Tables
+from smtp_edge.base.tables.match_list import MatchList
+from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.config.values.networks import Networks
 from smtp_edge.envelope import BodyType, Client, Envelope, Forwarded, Notify, Recipient, verp_tag
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.reply import Reply
-from smtp_edge.runtime.watched_files import FileOwner, Watched
 from smtp_edge.sinks.loop_watchdog import offload
 from smtp_edge.sinks.message.delivery import Delivery
 from smtp_edge.sinks.message.message import Headers, Message
 from smtp_edge.sinks.message.protection import ProtectedError, Protection, Signed
-from smtp_edge.tables.addresses import find_address
-from smtp_edge.tables.lookup import Found, Tables
-from smtp_edge.tables.match_list import MatchList
-from smtp_edge.tables.table import LookupFailed
 
 if TYPE_CHECKING:
     from router.planning.graph_copy import MeshGraph

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Generator
 from time import perf_counter
 from typing import Any, ParamSpec, TypeVar
 
-from smtp_edge.runtime.breadcrumbs import MarkingExecutor
+from smtp_edge.base.runtime.breadcrumbs import MarkingExecutor
 
 T = TypeVar("T")
 P = ParamSpec("P")

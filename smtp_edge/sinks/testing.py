@@ -34,8 +34,9 @@ from typing import TYPE_CHECKING
 
 from router.limits.limit import Limit
 from router.limits.sender_counts import SenderCounts
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.storage.spool import Spool
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
-from smtp_edge.queue.spool import Spool
 from smtp_edge.reply import Goodbye, Reply
 from smtp_edge.sinks.api import (
     BEFORE_250,
@@ -57,7 +58,6 @@ from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.fields import split_header
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message
 from smtp_edge.sinks.message.new_body import Scratch
-from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
 
 if TYPE_CHECKING:
     from router.planning.graph_copy import MeshGraph

@@ -27,11 +27,11 @@ STATUSES = (200, 400, 429, 503)
 
 def one_input(data: bytes) -> None:
     """Check that a message reaches only its recipients, and that any response becomes a result."""
-    from smtp_edge.client.api import results, ses
-    from smtp_edge.client.api.client import APIS
-    from smtp_edge.client.api.header_rule import Message
-    from smtp_edge.client.api.provider import Credentials, Response
-    from smtp_edge.replies.reader import SHIPPED_READER
+    from smtp_edge.base.replies.reader import SHIPPED_READER
+    from smtp_edge.features.provider_apis import results, ses
+    from smtp_edge.features.provider_apis.client import APIS
+    from smtp_edge.features.provider_apis.header_rule import Message
+    from smtp_edge.features.provider_apis.provider import Credentials, Response
 
     message = Message.split(data)
     if message.is_well_formed():
@@ -62,8 +62,8 @@ TARGET = Target(
     name="api_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.client.api",),
-    modules=("smtp_edge.client.api.client",),
+    instrumented=("smtp_edge.features.provider_apis",),
+    modules=("smtp_edge.features.provider_apis.client",),
     bytes_max=1000,
     holds="a message reaches exactly its recipients, and every response becomes a result",
 )

@@ -21,12 +21,12 @@ AT = datetime(2026, 3, 2, tzinfo=UTC)
 
 def one_input(data: bytes) -> None:
     """Check that the bounce is a well-formed report that every server accepts, with and without the whole message."""
-    from smtp_edge.dsn import Reporter, build_dsn
+    from smtp_edge.base.smtp.conversion import Capabilities
+    from smtp_edge.base.smtp.dot_stuffing import is_stuffed, stuff, unstuff
+    from smtp_edge.core.dispatch.dsn import Reporter, build_dsn
+    from smtp_edge.core.queue.entry import QueueEntry, RecipientAction, RecipientResult
     from smtp_edge.envelope import HEADER_KEPT_MAX, Envelope, MailData, Recipient
-    from smtp_edge.queue.entry import QueueEntry, RecipientAction, RecipientResult
     from smtp_edge.reply import Reply
-    from smtp_edge.smtp.conversion import Capabilities
-    from smtp_edge.smtp.dot_stuffing import is_stuffed, stuff, unstuff
 
     *texts, message = [*stretch(data).split(b"|", 3), b"", b"", b""][:4]
     reply, envid, orcpt = (text.decode("utf-8", "replace") for text in texts)
@@ -61,8 +61,8 @@ TARGET = Target(
     name="bounce_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.dsn", "smtp_edge.smtp"),
-    modules=("smtp_edge.dsn",),
+    instrumented=("smtp_edge.core.dispatch.dsn", "smtp_edge.base.smtp"),
+    modules=("smtp_edge.core.dispatch.dsn",),
     bytes_max=4000,
     holds="every bounce is a report that any server accepts, and is built without an exception and in time",
     words=(*WORDS, "+0D+0A", "rfc822;", "utf-8;"),

@@ -21,10 +21,10 @@ PRESET = '[[smart_host]]\nname = "a"\nprovider = "ses"\nlimits = ["1,000 recipie
 
 def one_input(data: bytes) -> None:
     """What is to hold for any bytes."""
-    from smtp_edge.config.checks import find_problems
+    from smtp_edge.config.checks.configuration import find_problems
     from smtp_edge.config.load import STAND_INS
-    from smtp_edge.config.section import salvage_section
     from smtp_edge.config.settings import Settings
+    from smtp_edge.config.values.section import salvage_section
 
     try:
         table = tomllib.loads(data.decode())

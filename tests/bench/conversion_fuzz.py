@@ -34,7 +34,7 @@ def stretch(data: bytes) -> bytes:
 
 def one_input(data: bytes) -> None:
     """Check that a message is either refused, or fits the host after one conversion."""
-    from smtp_edge.smtp.conversion import SEVEN_BIT, CannotConvert, Capabilities, convert_message
+    from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, Capabilities, convert_message
 
     content = stretch(data) + b"\r\n"
     for server in (SEVEN_BIT, Capabilities(eight_bit=True, line_bytes_max=0)):
@@ -58,8 +58,8 @@ TARGET = Target(
     name="conversion_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.smtp",),
-    modules=("smtp_edge.smtp.conversion",),
+    instrumented=("smtp_edge.base.smtp",),
+    modules=("smtp_edge.base.smtp.conversion",),
     bytes_max=4000,
     holds="every message fits the host after conversion or is refused, without another exception and in time",
     words=WORDS,

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, find_port
-from smtp_edge.demo.ledger import Ledger
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.tools.demo.ledger import Ledger
+from smtp_edge.tools.demo.submit import Submitter
 from tests.bench.lab.bars import bar, exit_code, show
 from tests.bench.lab.figures import spread
 from tests.e2e.postgresql import postgresql

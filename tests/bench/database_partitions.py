@@ -17,9 +17,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, find_port
-from smtp_edge.demo.cuttable_links import CuttableLinks, link_relays
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.tools.demo.cuttable_links import CuttableLinks, link_relays
+from smtp_edge.tools.demo.submit import Submitter
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.doubles import tell_doubles
 from tests.e2e.postgresql import PostgreSQL, postgresql

@@ -25,12 +25,12 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.bench.deferred import connect, submit
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile
 from tests.bench.lab.host import Host, listening
-from tests.unit.smtp_edge.client.names import Server, Table
+from tests.unit.smtp_edge.core.send.names import Server, Table
 
 REST_MAX, LATER_MAX, HEALTH_MAX_S = 0.05, 1.5, 1.0
 PROBES = 60

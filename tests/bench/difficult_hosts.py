@@ -18,12 +18,12 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.bench.dead_hops import DIRECT, HOST, name_server
 from tests.bench.deferred import connect, submit
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.host import Host, listening
-from tests.unit.smtp_edge.client.certificates import issue
+from tests.unit.smtp_edge.core.send.certificates import issue
 
 WAITING = (0, 1, 1000)
 REFUSALS = {

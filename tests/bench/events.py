@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.event_endpoint import EventEndpoint
 
 FATES = {"ann": "relayed", "bob": "relayed", "grey": "relayed", "nobody": "failed"}

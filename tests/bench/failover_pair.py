@@ -22,9 +22,9 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
-from smtp_edge.demo.submit import Submitter
 from smtp_edge.simulation import Mesh
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.submit import Submitter
 from tests.bench.lab.figures import spread, table
 from tests.e2e.scene import account, admin_calls, drain, events, wait_members
 

@@ -25,8 +25,8 @@ SEEDS = (
 
 def one_input(data: bytes) -> None:
     """Check that a body is refused, or gives a header in which another parser finds the same fields and no Bcc."""
-    from smtp_edge.server.http.drafts import parse_json, parse_raw
-    from smtp_edge.server.http.problems import Problem
+    from smtp_edge.features.http.drafts import parse_json, parse_raw
+    from smtp_edge.features.http.problems import Problem
     from smtp_edge.sinks.message.fields import join_header
 
     for parse in (lambda file: parse_json(file, 4096), lambda file: parse_raw(file, None, (), 4096)):
@@ -52,8 +52,8 @@ TARGET = Target(
     name="http_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.server.http.drafts",),
-    modules=("smtp_edge.server.http.drafts",),
+    instrumented=("smtp_edge.features.http.drafts",),
+    modules=("smtp_edge.features.http.drafts",),
     bytes_max=1000,
     holds="a body is refused, or gives a header without Bcc and without injected fields",
 )

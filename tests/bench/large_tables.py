@@ -17,19 +17,19 @@ from collections.abc import Callable
 from pathlib import Path
 
 from router.policy import Submission
-from smtp_edge.applications.aliases.sink import AliasTable
-from smtp_edge.applications.recipients import RecipientList
-from smtp_edge.applications.rewrite import RewriteTable
 from smtp_edge.auth.senders import SenderMap
-from smtp_edge.client.connection.addresses import FloorTable
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.tables import load_table
+from smtp_edge.core.queue.classify import Classifier
+from smtp_edge.core.receive.policy.access_rules import AccessRules, AccessStage, ClientFacts
+from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
+from smtp_edge.core.send.connection.addresses import FloorTable
 from smtp_edge.envelope import Client, Recipient
-from smtp_edge.queue.classify import Classifier
-from smtp_edge.server.policy.access_rules import AccessRules, AccessStage, ClientFacts
-from smtp_edge.server.policy.relay_policy import RelayPolicy
+from smtp_edge.features.applications.aliases.sink import AliasTable
+from smtp_edge.features.applications.recipients import RecipientList
+from smtp_edge.features.applications.rewrite import RewriteTable
 from smtp_edge.sinks.engine.rules import parse_rule
 
 LOOKUPS = 2000

@@ -30,14 +30,14 @@ SEEDS = (
 
 def one_input(data: bytes) -> None:
     """Check that each parser takes any bytes quickly, and raises only its own error."""
-    from smtp_edge.applications.header_checks import PartScanner, TooComplex
-    from smtp_edge.applications.restrictions.lists import parse_result
-    from smtp_edge.applications.srs import Scheme
+    from smtp_edge.base.smtp.drop_folder import NotMail, parse_envelope
     from smtp_edge.cli.mail.local_message import Failure, check_address, normalise, prepare_message
     from smtp_edge.cli.mail.local_session import LocalSession
     from smtp_edge.cli.mail.sendmail import parse_arguments
+    from smtp_edge.features.applications.header_checks import PartScanner, TooComplex
+    from smtp_edge.features.applications.restrictions.lists import parse_result
+    from smtp_edge.features.applications.srs import Scheme
     from smtp_edge.sinks.message.mime import MediaType
-    from smtp_edge.smtp.drop_folder import NotMail, parse_envelope
 
     began, text = time.process_time(), data.decode("utf-8", "replace")
     content, recipients = prepare_message(normalise(data), "root", text, "host")
@@ -72,11 +72,11 @@ TARGET = Target(
     name="local_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.applications", "smtp_edge.cli.mail", "smtp_edge.smtp"),
+    instrumented=("smtp_edge.features.applications", "smtp_edge.cli.mail", "smtp_edge.base.smtp"),
     modules=(
-        "smtp_edge.applications.header_checks",
-        "smtp_edge.applications.restrictions.lists",
-        "smtp_edge.applications.srs",
+        "smtp_edge.features.applications.header_checks",
+        "smtp_edge.features.applications.restrictions.lists",
+        "smtp_edge.features.applications.srs",
         "smtp_edge.cli.mail.local_session",
         "smtp_edge.cli.mail.sendmail",
     ),

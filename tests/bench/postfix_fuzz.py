@@ -23,10 +23,10 @@ DIVIDER = "\n%%\n"
 
 def one_input(data: bytes) -> None:
     """Check that any text is a named mistake, or gives valid TOML and a finding for each parameter."""
-    from smtp_edge.postfix_import.reading.defaults import STANDARD_SERVICES
-    from smtp_edge.postfix_import.reading.machine import Machine
-    from smtp_edge.postfix_import.reading.syntax import PostfixError, parse_main, parse_master
-    from smtp_edge.postfix_import.translate import translate
+    from smtp_edge.tools.postfix_import.reading.defaults import STANDARD_SERVICES
+    from smtp_edge.tools.postfix_import.reading.machine import Machine
+    from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, parse_main, parse_master
+    from smtp_edge.tools.postfix_import.translate import translate
 
     class NoFiles(Machine):
         def locate(self, path: str) -> None:
@@ -62,8 +62,8 @@ TARGET = Target(
     name="postfix_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.postfix_import",),
-    modules=("smtp_edge.postfix_import.translate",),
+    instrumented=("smtp_edge.tools.postfix_import",),
+    modules=("smtp_edge.tools.postfix_import.translate",),
     bytes_max=4000,
     holds=f"every input is translated or a named mistake, and none takes {INPUT_S_MAX:g} s",
     words=("${", "?{", "}:{", " <level ", " -o ", "static:", "inline:{", "warn_if_reject", DIVIDER),

@@ -29,11 +29,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry, QueuedDelivery, QueueEntry, Settlement
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.sqlite.repair import repair
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import Envelope, MailData, Recipient
-from smtp_edge.queue.entry import DeliveryState, HistoryNote, NewEntry, QueuedDelivery, QueueEntry, Settlement
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.sqlite.repair import repair
-from smtp_edge.queue.sqlite.store import SQLiteStore
 from tests.bench.lab.figures import percentile, table
 
 CLASSES = ("slow", "fast", "third", "fourth")

@@ -16,7 +16,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smtp_edge.demo.ledger import Kill, Ledger
+from smtp_edge.tools.demo.ledger import Kill, Ledger
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.relays import accounting, ground, own
 from tests.bench.relays.accounting import Receiver, Sender, add_options, describe_doubles, draw_up, receiving, sending

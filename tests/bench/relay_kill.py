@@ -19,7 +19,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smtp_edge.demo.ledger import Kill, Ledger
+from smtp_edge.tools.demo.ledger import Kill, Ledger
 from tests.bench.lab.account import is_alive
 from tests.bench.lab.bars import exit_code, show
 from tests.bench.lab.figures import spread

@@ -17,7 +17,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smtp_edge.demo.ledger import Ledger
+from smtp_edge.tools.demo.ledger import Ledger
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile, table
 from tests.bench.relays import ground, own

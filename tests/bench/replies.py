@@ -39,9 +39,9 @@ from pathlib import Path
 from typing import cast
 
 from router.reading import ABOUT_THE_MESSAGE, About, Reading, Stage
-from smtp_edge.client.readings import parse_refusal
+from smtp_edge.base.replies.reader import SHIPPED_READER
 from smtp_edge.config.text_files import read_text
-from smtp_edge.replies.reader import SHIPPED_READER
+from smtp_edge.core.send.readings import parse_refusal
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.smtp import host
 from tests.bench import refusing_host

@@ -22,10 +22,10 @@ SEEDS = (
 def one_input(data: bytes) -> None:
     """Check that any text is read without an exception, and that a reply cannot forge or break a note."""
     from router.reading import Stage
-    from smtp_edge.client.readings import parse_refusal
-    from smtp_edge.config.reply_settings import ReplySettings, parse_phrase
-    from smtp_edge.dispatch.refusal_note import RefusalNote, add_note, read_note
-    from smtp_edge.replies.reader import ReplyReader
+    from smtp_edge.base.replies.reader import ReplyReader
+    from smtp_edge.config.sections.replies import ReplySettings, parse_phrase
+    from smtp_edge.core.dispatch.refusal_note import RefusalNote, add_note, read_note
+    from smtp_edge.core.send.readings import parse_refusal
 
     phrase, _, text = data.decode("utf-8", "replace").partition("\n")
     read_note(text)
@@ -51,8 +51,8 @@ TARGET = Target(
     name="reply_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.replies", "smtp_edge.client.readings", "smtp_edge.dispatch.refusal_note"),
-    modules=("smtp_edge.client.readings", "smtp_edge.dispatch.refusal_note"),
+    instrumented=("smtp_edge.base.replies", "smtp_edge.core.send.readings", "smtp_edge.core.dispatch.refusal_note"),
+    modules=("smtp_edge.core.send.readings", "smtp_edge.core.dispatch.refusal_note"),
     bytes_max=1500,
     holds="every reply gets a reading, and none can forge the note of its delivery",
 )

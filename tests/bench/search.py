@@ -23,28 +23,28 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.admin.cluster import Cluster, Entry
-from smtp_edge.admin.finding.ask import find_mail, find_timeline, gather_report
-from smtp_edge.admin.queue_pages import change_queue
+from smtp_edge.admin.client.cluster import Cluster, Entry
+from smtp_edge.admin.client.queue_pages import change_queue
+from smtp_edge.admin.client.search import find_mail, find_timeline, gather_report
+from smtp_edge.base.monitoring.logs import configure_logs
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import to_us
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.sql.finding.refusals import RecordRefusals
+from smtp_edge.core.queue.sql.finding.tallies import SaveCounts
+from smtp_edge.core.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COLUMNS, insert_into
+from smtp_edge.core.queue.sql.rows import Row, encode_entry
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.tally import QUARTER_S, Quarter
 from smtp_edge.envelope import Client, RefusedMail
-from smtp_edge.queue.backends import create_store
-from smtp_edge.queue.entry import to_us
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.sql.finding.refusals import RecordRefusals
-from smtp_edge.queue.sql.finding.tallies import SaveCounts
-from smtp_edge.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COLUMNS, insert_into
-from smtp_edge.queue.sql.postgres_connection import connect
-from smtp_edge.queue.sql.rows import Row, encode_entry
-from smtp_edge.queue.sql.store import DatabaseStore
-from smtp_edge.queue.tally import QUARTER_S, Quarter
+from smtp_edge.features.postgres.connection import connect
+from smtp_edge.node.backends import create_store
 from smtp_edge.reply import Reply
-from smtp_edge.runtime.logs import configure_logs
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.bench.lab.figures import table
 from tests.e2e.postgresql import postgresql
 from tests.unit.smtp_edge.admin.views import FakeView, Served, make_identity
-from tests.unit.smtp_edge.queue.builders import build_new
+from tests.unit.smtp_edge.core.queue.builders import build_new
 
 BAR_S = 1.0
 """The longest time for a search, a timeline, a report or a page of the queue."""

@@ -20,8 +20,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Relay
-from smtp_edge.senders.ledger import Demand, Ledger
+from smtp_edge.features.senders.ledger import Demand, Ledger
+from smtp_edge.tools.demo.cluster import Relay
 from tests.bench.deferred import until
 from tests.e2e.test_senders import LIMIT, Provider, call, log_in, three_relays
 

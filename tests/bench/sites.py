@@ -35,7 +35,7 @@ from typing import cast
 
 import aiosmtplib
 
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab import namespaces
 from tests.e2e import postfix
 

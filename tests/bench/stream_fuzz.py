@@ -17,9 +17,9 @@ NODE = "ab" * 16
 
 def one_input(data: bytes) -> None:
     """What is to hold for any bytes."""
-    from smtp_edge.server.session.command_parser import parse_path_argument, take_rcpt_parameters
-    from smtp_edge.smtp.peer_extension import build_parameters, parse_transfer
-    from smtp_edge.smtp.peer_stream import LENGTH_BYTES, FrameFault, build_frame, parse_frame, split_frames
+    from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
+    from smtp_edge.base.smtp.peer_stream import LENGTH_BYTES, FrameFault, build_frame, parse_frame, split_frames
+    from smtp_edge.core.receive.session.command_parser import parse_path_argument, take_rcpt_parameters
 
     try:
         frames, _ = split_frames(data)
@@ -38,8 +38,8 @@ def one_input(data: bytes) -> None:
 
 def seeds(folder: Path) -> int:
     """A plain message, and one with every parameter."""
+    from smtp_edge.base.smtp.peer_stream import build_frame
     from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
-    from smtp_edge.smtp.peer_stream import build_frame
 
     transfer = Transfer(f"{NODE}/Q1/0", (NODE,), 3, 1, 60, True)
     rich = Recipient("o'neil@mail.example.org", "rfc822;a+2Bb@c", Notify.SUCCESS)
@@ -56,8 +56,8 @@ TARGET = Target(
     name="stream_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.smtp", "smtp_edge.server"),
-    modules=("smtp_edge.smtp.peer_stream", "smtp_edge.server.session.command_parser"),
+    instrumented=("smtp_edge.base.smtp", "smtp_edge.core.receive"),
+    modules=("smtp_edge.base.smtp.peer_stream", "smtp_edge.core.receive.session.command_parser"),
     bytes_max=2000,
     holds="no bug, and no frame is accepted whose envelope the parser of commands would refuse or change",
 )

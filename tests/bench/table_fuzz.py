@@ -29,15 +29,15 @@ SEEDS = (
 def one_input(data: bytes) -> None:
     """Check that any bytes are a table or a named mistake, and that looking up their words ends quickly."""
     from router.addresses import canonical_address
-    from smtp_edge.applications.aliases.sink import AliasTable
-    from smtp_edge.applications.recipients import RecipientList
-    from smtp_edge.applications.rewrite import RewriteTable
     from smtp_edge.auth.senders import SenderMap
+    from smtp_edge.base.tables.cidr import CidrRules
+    from smtp_edge.base.tables.regexp import RegexpRules
+    from smtp_edge.base.tables.text import Keys
     from smtp_edge.config.tables import TableError
     from smtp_edge.config.text_files import TextFileError, decode_text
-    from smtp_edge.tables.cidr import CidrRules
-    from smtp_edge.tables.regexp import RegexpRules
-    from smtp_edge.tables.text import Keys
+    from smtp_edge.features.applications.aliases.sink import AliasTable
+    from smtp_edge.features.applications.recipients import RecipientList
+    from smtp_edge.features.applications.rewrite import RewriteTable
 
     began = time.process_time()
     try:
@@ -79,17 +79,17 @@ TARGET = Target(
         "router.addresses",
         "router.patterns",
         "smtp_edge.config",
-        "smtp_edge.applications",
+        "smtp_edge.features.applications",
         "smtp_edge.auth",
-        "smtp_edge.tables",
+        "smtp_edge.base.tables",
     ),
     modules=(
-        "smtp_edge.applications.aliases.sink",
-        "smtp_edge.applications.recipients",
-        "smtp_edge.applications.rewrite",
+        "smtp_edge.features.applications.aliases.sink",
+        "smtp_edge.features.applications.recipients",
+        "smtp_edge.features.applications.rewrite",
         "smtp_edge.auth.senders",
-        "smtp_edge.tables.cidr",
-        "smtp_edge.tables.regexp",
+        "smtp_edge.base.tables.cidr",
+        "smtp_edge.base.tables.regexp",
     ),
     bytes_max=4000,
     holds=f"every input is a table or a named mistake, and none takes {INPUT_S_MAX:g} s",

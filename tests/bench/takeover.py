@@ -25,10 +25,10 @@ from pathlib import Path
 
 import psycopg
 
-from smtp_edge.demo.cluster import Cluster, DemoProcess, HostPlan, Relay, find_port
-from smtp_edge.demo.cuttable_links import CuttableLinks
-from smtp_edge.demo.ledger import Kill, Ledger
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, DemoProcess, HostPlan, Relay, find_port
+from smtp_edge.tools.demo.cuttable_links import CuttableLinks
+from smtp_edge.tools.demo.ledger import Kill, Ledger
+from smtp_edge.tools.demo.submit import Submitter
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.doubles import open_place, tell_doubles
 from tests.bench.lab.figures import spread
@@ -189,7 +189,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     words = parser.parse_args()
     own = [name for name in sys.modules if name.startswith("tests.")]  # each fork imports the benchmark again
-    forked.preload("smtp_edge.queue.postgres.store", *own)
+    forked.preload("smtp_edge.features.postgres.store", *own)
     DemoProcess.spawn = forked.spawn
     with postgresql() as server, open_place(words.folder) as folder:
         rows, ledger = run(words, server, Path(folder) / "cluster")

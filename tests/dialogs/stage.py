@@ -22,15 +22,15 @@ from typing import Any, Protocol, assert_never
 
 from gossip.pki.identity import Authority, Identity
 from smtp_edge.auth.users import hash_password
-from smtp_edge.config.listener_settings import AccessSettings
-from smtp_edge.config.section import parse_section
+from smtp_edge.config.sections.listeners import AccessSettings
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
-from smtp_edge.server.data.receive_memory import ReceiveMemory
-from smtp_edge.server.listeners.listener import SharedListenerOptions
 from tests.dialogs.script import Act, Check, Hear, Script, Send
 from tests.steady_loop import SteadyLoop
-from tests.unit.smtp_edge.server.listening import (
+from tests.unit.smtp_edge.core.receive.listening import (
     HOSTNAME,
     QUEUE,
     Remembering,

@@ -18,11 +18,11 @@ from pathlib import Path
 
 from router.decision import OutcomeKind
 from router.reading import About
-from smtp_edge.client.api import gmail, mailgun, ses
-from smtp_edge.client.api.provider import Credentials, Mail, Request
 from smtp_edge.config.settings import SmartHostSettings
+from smtp_edge.features.provider_apis import gmail, mailgun, ses
+from smtp_edge.features.provider_apis.provider import Credentials, Mail, Request
 from tests.e2e.api_provider import Provider
-from tests.unit.smtp_edge.client.api.exits import open_exit
+from tests.unit.smtp_edge.features.provider_apis.exits import open_exit
 
 CONTENT = b"From: app@example.org\r\nTo: ann@example.net\r\nSubject: x\r\n\r\ncaf\xe9\r\n.\r\n"
 MAIL = Mail("app@example.org", ["ann@example.net", "bob@example.net"], CONTENT)

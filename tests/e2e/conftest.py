@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import DemoProcess
+from smtp_edge.tools.demo.cluster import DemoProcess
 from tests.e2e import forked
 
 HERE = Path(__file__).parent

@@ -22,7 +22,7 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from smtp_edge.demo.cluster import SOURCE_ROOT, DemoProcess
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT, DemoProcess
 from tests.bench.lab.namespaces import enter
 
 FORKS = multiprocessing.get_context("forkserver")

@@ -11,7 +11,7 @@ import smtplib
 from collections.abc import Iterator
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.scene import wait_until
 from tests.e2e.test_drain import smtpmesh

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from smtp_edge.demo.cluster import SMART_HOST, Cluster, Relay
+from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster, Relay
 from tests.bench.lab.namespaces import Row
 
 

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from smtp_edge.demo.cluster import SOURCE_ROOT
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT
 
 RELEASES = ("7ca9517", "0c7fa85")
 """Their commits, oldest first."""

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.demo.cluster import Cluster
-from smtp_edge.demo.ledger import Ledger, build_ledger
-from smtp_edge.demo.relay_watch import AdminCalls, LogReader, find_doubts, read_attempts
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster
+from smtp_edge.tools.demo.ledger import Ledger, build_ledger
+from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader, find_doubts, read_attempts
+from smtp_edge.tools.demo.submit import Submitter
 from tests.closed_port import closed_port
 
 POLL_S = 0.05

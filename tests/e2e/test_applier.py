@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.applications.replication.table_changes import build_message
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.features.applications.replication.table_changes import build_message
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.e2e.keeper import Keeper
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.e2e.scene import admin_calls, wait_until

@@ -11,12 +11,12 @@ import smtplib
 from collections.abc import Sequence
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, Relay, find_port
+from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.long_form import FULL
-from tests.unit.smtp_edge.client.names import Server, Table
-from tests.unit.smtp_edge.client.servers import smtp_server
+from tests.unit.smtp_edge.core.send.names import Server, Table
+from tests.unit.smtp_edge.core.send.servers import smtp_server
 
 PRIMARY, ADDRESSES = "127.0.0.9", ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 DOWN_S = 120 if FULL else 0

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from gossip.pki.identity import Authority, TrustBundle, certificate_der
-from smtp_edge.demo.cluster import find_port
-from smtp_edge.demo.relay_watch import AdminCalls
+from smtp_edge.tools.demo.cluster import find_port
+from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.e2e.scene import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -18,13 +18,13 @@ from urllib.parse import quote, unquote
 
 import pytest
 
-from smtp_edge.applications.restrictions.sink import Restrictions
-from smtp_edge.applications.srs import Scheme
-from smtp_edge.demo.cluster import Cluster, find_port
+from smtp_edge.features.applications.restrictions.sink import Restrictions
+from smtp_edge.features.applications.srs import Scheme
 from smtp_edge.sinks.testing import CLIENT, ask
+from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.conftest import find_command
 from tests.e2e.scene import wait_until
-from tests.unit.smtp_edge.client.servers import Script, smtp_server
+from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 SECRET, MAIL = "0123456789abcdefghijklmn", b"Subject: x\r\n\r\nhello\r\n"
 FORWARDER = """

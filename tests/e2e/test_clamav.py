@@ -23,9 +23,9 @@ from pathlib import Path
 import pytest
 import structlog
 
-from smtp_edge.applications.clamav.sink import ClamAV
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.features.applications.clamav.sink import ClamAV
 from smtp_edge.sinks.testing import ask
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.closed_port import closed_port
 from tests.conftest import find_command
 from tests.e2e.keeper import Keeper

@@ -21,7 +21,7 @@ from typing import IO
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, find_port
+from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.conftest import PEERS
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import wait_until

@@ -6,8 +6,8 @@ import asyncio
 import os
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster
 from smtp_edge.sinks.api import Delivery, Reply, Sink
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.scene import wait_until

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.bench.lab.namespaces import Halves, call_inside, ip, unavailable
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 from tests.e2e.test_drain import smtpmesh
@@ -61,7 +61,7 @@ def smart_hosts(folder: Path, net: Halves) -> Iterator[list[Path]]:
     try:
         for member, ledger in zip(net.members, ledgers, strict=True):
             words = ["--ledger", str(ledger), "--port", str(HOST_PORT), "--rate", "0", "--workers", "4"]
-            command = [*net.inside(member), sys.executable, "-m", "smtp_edge.demo.smart_host", *words]
+            command = [*net.inside(member), sys.executable, "-m", "smtp_edge.tools.demo.smart_host", *words]
             running.append(subprocess.Popen([*command, "--ready-file", str(ledger.with_suffix(".ready"))]))
         yield ledgers
     finally:

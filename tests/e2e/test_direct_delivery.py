@@ -17,12 +17,12 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
 from tests.e2e import nameservers, postfix
 from tests.e2e.nameservers import Nameservers
 from tests.e2e.postfix import Postfix
 from tests.e2e.scene import events, records, wait_until
-from tests.unit.smtp_edge.client.certificates import issue, row, tlsa
+from tests.unit.smtp_edge.core.send.certificates import issue, row, tlsa
 
 pytestmark = [
     pytest.mark.peer("postfix", "knotd", "unbound"),

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import find_port
 from smtp_edge.sinks.api import LookupFailed, Tables
+from smtp_edge.tools.demo.cluster import find_port
 from tests.conftest import find_command
 from tests.e2e.postgresql import postgresql
 from tests.e2e.scene import wait_until

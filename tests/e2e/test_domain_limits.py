@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.dead_hops import DIRECT, name_server
 from tests.bench.deferred import connect, submit, until
 from tests.bench.lab.host import Host, listening

@@ -8,10 +8,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, Relay, is_serving
-from smtp_edge.demo.ledger import to_text
-from smtp_edge.demo.relay_watch import AdminCalls
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, is_serving
+from smtp_edge.tools.demo.ledger import to_text
+from smtp_edge.tools.demo.relay_watch import AdminCalls
+from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.forked import run_command
 from tests.e2e.scene import account, admin_calls, drain, events, wait_members, wait_until
 

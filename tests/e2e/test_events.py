@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.event_endpoint import LIBRARY, EventEndpoint
 from tests.e2e.one_relay import send
 from tests.e2e.scene import wait_until

@@ -12,11 +12,11 @@ from typing import Any, cast
 import pytest
 from structlog.testing import capture_logs
 
+from smtp_edge.base.monitoring.log_formats import JsonFormat, LineFormat, TextFormat
+from smtp_edge.core.receive.session.auth import UNAVAILABLE, WRONG, PasswordCheck
+from smtp_edge.core.receive.session.refusal_log import log_refusal
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Reply
-from smtp_edge.runtime.log_formats import JsonFormat, LineFormat, TextFormat
-from smtp_edge.server.session.auth import UNAVAILABLE, WRONG, PasswordCheck
-from smtp_edge.server.session.refusal_log import log_refusal
 from tests.conftest import PEERS, TESTS, find_command
 
 pytestmark = pytest.mark.peer("fail2ban-regex")

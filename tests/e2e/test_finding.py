@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import SMART_HOST, Cluster
+from smtp_edge.tools.demo.cluster import SMART_HOST, Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept
 from tests.e2e.releases import from_release, unpack_release

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.auth.users import hash_password
-from smtp_edge.demo.cluster import Cluster, find_port
+from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.conftest import PEERS, find_command
 from tests.e2e import postfix
 from tests.e2e.foreign import PASSWORD, USER, Foreign, missing
@@ -30,7 +30,7 @@ from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.postfix import Postfix
 from tests.e2e.scene import events, wait_until
 from tests.long_form import FULL
-from tests.unit.smtp_edge.client.certificates import issue
+from tests.unit.smtp_edge.core.send.certificates import issue
 
 TIMEOUT_S = 120.0 if FULL else 30.0
 LARGE_BYTES = 30_000_000 if FULL else 3_000_000

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, Relay, is_serving
-from smtp_edge.demo.ledger import to_text
-from smtp_edge.demo.relay_watch import read_attempts
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, is_serving
+from smtp_edge.tools.demo.ledger import to_text
+from smtp_edge.tools.demo.relay_watch import read_attempts
+from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.scene import account, admin_calls, drain, events, wait_members, wait_until
 from tests.e2e.test_drain import smtpmesh
 

@@ -19,7 +19,7 @@ import pytest
 
 from gossip.pki.identity import Authority
 from smtp_edge.auth.users import hash_password
-from smtp_edge.demo.cluster import Cluster, find_port
+from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.bench.http_schema import LISTENER
 from tests.e2e.event_endpoint import EventEndpoint
 from tests.e2e.keeper import Keeper
@@ -67,7 +67,7 @@ def test_the_commands_of_the_page_work_and_their_ids_are_those_of_the_events(fol
             mesh.start()
             (first,) = {run(send_json) for _ in range(6)}  # the kernel would spread these over both workers
             ids = [json.loads(answer)["id"] for answer in (first, run(send_raw), run(send_to), run(send_json, "shop"))]
-            assert run(get_schema) == (ROOT / "smtp_edge/server/http/openapi.yaml").read_text()
+            assert run(get_schema) == (ROOT / "smtp_edge/features/http/openapi.yaml").read_text()
             wait_until(lambda: len(endpoint.events) >= 8, 30, "an event for each recipient")
         finally:
             endpoint.stop()

@@ -6,7 +6,7 @@ import re
 import sys
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept
 from tests.e2e.test_drain import smtpmesh
@@ -16,10 +16,10 @@ UNUSED = {
     *("prometheus_client", "psycopg", "pydantic", "rich.console", "sqlalchemy"),
     *(
         "botocore",
-        "smtp_edge.client.api",
-        "smtp_edge.config.api_checks",
-        "smtp_edge.server.http",
-        "smtp_edge.postfix_import",
+        "smtp_edge.features.provider_apis",
+        "smtp_edge.config.checks.apis",
+        "smtp_edge.features.http",
+        "smtp_edge.tools.postfix_import",
     ),
 }
 """Large packages for some configurations, or for some questions of operators."""

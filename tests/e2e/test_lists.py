@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.applications.lists.store import Store
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.features.applications.lists.store import Store
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e import list_scenario as story
 from tests.e2e import mailman
 from tests.e2e.keeper import Keeper, Kept

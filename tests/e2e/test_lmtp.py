@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.conftest import find_command
 from tests.e2e.scene import admin_calls, events, records, wait_until
 

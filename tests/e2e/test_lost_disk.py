@@ -6,7 +6,7 @@ import shutil
 from collections import Counter
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
 from tests.e2e.one_relay import send
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 from tests.e2e.test_drain import list_deliveries, smtpmesh

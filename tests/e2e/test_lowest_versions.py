@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import SOURCE_ROOT, Cluster
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster
 from tests.closed_port import closed_port
 from tests.e2e.one_relay import send
 from tests.e2e.scene import admin_calls, wait_members, wait_until
-from tests.unit.smtp_edge.client.servers import Script, smtp_server
-from tests.unit.smtp_edge.server.listening import write_certificate
+from tests.unit.smtp_edge.core.receive.listening import write_certificate
+from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 LOGIN = 'tls = "encrypted"\nuser = "relay"\npassword_file = "password"'
 IMPORT_ALL = """

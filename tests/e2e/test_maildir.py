@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, find_port
+from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.conftest import find_command
 from tests.e2e.scene import admin_calls, wait_until
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, DemoProcess, HostPlan, find_port
+from smtp_edge.tools.demo.cluster import Cluster, DemoProcess, HostPlan, find_port
 from tests.e2e.forked import run_command
 from tests.e2e.scene import admin_calls, cut_off, events, wait_members, wait_until
 

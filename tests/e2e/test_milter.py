@@ -20,16 +20,16 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smtp_edge.demo.cluster import Cluster, Relay, find_port
 from smtp_edge.envelope import Client
 from smtp_edge.sinks.testing import ask
+from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
 from tests.conftest import find_command
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import wait_until
 from tests.e2e.test_clamav import MALWARE, clamd, lie
 from tests.e2e.test_drain import smtpmesh
-from tests.unit.smtp_edge.applications.milter.test_sink import milter, packet
-from tests.unit.smtp_edge.applications.test_dkim import verifies, write
+from tests.unit.smtp_edge.features.applications.milter.test_sink import milter, packet
+from tests.unit.smtp_edge.features.applications.test_dkim import verifies, write
 
 OPENDKIM = """\
 Mode s

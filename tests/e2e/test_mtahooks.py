@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import SOURCE_ROOT, find_port
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT, find_port
 from tests.e2e.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
 from tests.e2e.scene import records, wait_until
 

@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, find_port
-from tests.unit.smtp_edge.client.servers import Script, SmtpServer, smtp_server
-from tests.unit.smtp_edge.server.listening import RawClient
+from smtp_edge.tools.demo.cluster import Cluster, find_port
+from tests.unit.smtp_edge.core.receive.listening import RawClient
+from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
 
 WIDE = """\
 [[listener]]

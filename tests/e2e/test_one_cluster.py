@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from gossip.pki.identity import Authority, Identity, server_name
 from gossip.pki.revocation_files import build_text
 from smtp_edge.cli import cli
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.closed_port import closed_port

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, find_port
-from smtp_edge.demo.ledger import to_text
-from smtp_edge.demo.smart_host import ID_HEADER
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, find_port
+from smtp_edge.tools.demo.ledger import to_text
+from smtp_edge.tools.demo.smart_host import ID_HEADER
+from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.postfix import Postfix, missing
 from tests.e2e.scene import account, records, wait_until
 from tests.long_form import FULL

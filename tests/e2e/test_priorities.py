@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.scene import wait_until

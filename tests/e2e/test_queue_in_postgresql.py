@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send

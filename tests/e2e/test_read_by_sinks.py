@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.applications.disclaimer.sink import Disclaimer
-from smtp_edge.demo.cluster import Cluster, find_port
+from smtp_edge.features.applications.disclaimer.sink import Disclaimer
 from smtp_edge.sinks.testing import ask
+from smtp_edge.tools.demo.cluster import Cluster, find_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.test_corpora import FOLDERS, SETTINGS, TAKEN, Scene, Sender, files_of, with_crlf
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import SOURCE_ROOT, find_port
-from smtp_edge.demo.ledger import Kill
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT, find_port
+from smtp_edge.tools.demo.ledger import Kill
 from tests.bench.lab.namespaces import unavailable
 from tests.bench.relays.accounting import RELAY, Sent, classes_of_doubles, draw_up, receiving, sending
 from tests.bench.relays.load import Mix, Pulse, parse_mix
@@ -151,7 +151,7 @@ def test_mail_goes_through_two_relays_of_which_the_first_has_no_exit() -> None:
 def test_a_profile_says_what_a_message_calls() -> None:
     shown = run_bench("relay_profile", "--count", "1000", "--top", "1000")  # all: their order is one of times
     assert re.search(r"^event loop +\d+ +\d+ ", shown, re.MULTILINE)
-    assert re.search(r"^smtp_edge/dispatch/acceptor\.py +[1-9]\d*\.\d ", shown, re.MULTILINE)
-    assert re.search(r"^_build \(smtp_edge/dispatch/acceptor\.py:\d+\) +1\.0", shown, re.MULTILINE), (
+    assert re.search(r"^smtp_edge/core/dispatch/accept/acceptor\.py +[1-9]\d*\.\d ", shown, re.MULTILINE)
+    assert re.search(r"^_build \(smtp_edge/core/dispatch/accept/acceptor\.py:\d+\) +1\.0", shown, re.MULTILINE), (
         "once for each message"
     )

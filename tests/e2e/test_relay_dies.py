@@ -5,9 +5,9 @@ import random
 import time
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
-from smtp_edge.demo.ledger import to_text
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.ledger import to_text
+from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.scene import account, admin_calls, drain, wait_members, wait_until
 from tests.long_form import FULL
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster
-from smtp_edge.demo.replication import BETWEEN, Scene, mesh
-from smtp_edge.demo.screen import PlainScreen
+from smtp_edge.tools.demo.cluster import Cluster
+from smtp_edge.tools.demo.replication import BETWEEN, Scene, mesh
+from smtp_edge.tools.demo.screen import PlainScreen
 from tests.e2e.postgresql import postgresql
 from tests.e2e.scene import admin_calls, wait_members, wait_until
 from tests.long_form import FULL

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from gossip.pki.identity import Identity
 from gossip.transport.recall import recall
-from smtp_edge.demo.cluster import Cluster
-from smtp_edge.queue.sql.queue_memo import decode_memo
+from smtp_edge.core.queue.sql.queue_memo import decode_memo
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.scene import admin_calls, wait_members, wait_until

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, Relay
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.keeper import Keeper
 from tests.e2e.releases import RELEASES, from_release, unpack_release
 from tests.e2e.scene import admin_calls, wait_members, wait_until

@@ -11,15 +11,15 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.admin.client import AdminClient
+from smtp_edge.admin.client.connection import AdminClient
 from smtp_edge.auth.users import hash_password
-from smtp_edge.demo.cluster import Cluster, Relay
-from smtp_edge.senders.stops import FILE
+from smtp_edge.features.senders.stops import FILE
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.bench.deferred import until
 from tests.bench.lab.host import DOT, Host, Mail, listening
 from tests.e2e.scene import admin_calls, closed_port, events, wait_members
 from tests.e2e.test_drain import smtpmesh
-from tests.unit.smtp_edge.client.certificates import issue
+from tests.unit.smtp_edge.core.send.certificates import issue
 
 LIMIT = '[[sender_limit]]\nlimits = ["1000 recipients/day"]\naction = "hold"\n'
 STAY = "not released, because a stop is in force (`smtpmesh sender list`)"

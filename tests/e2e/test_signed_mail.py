@@ -20,18 +20,18 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smtp_edge.applications.dkim import DKIM
-from smtp_edge.applications.lists.store import Store
-from smtp_edge.applications.milter.sink import Milter
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.features.applications.dkim import DKIM
+from smtp_edge.features.applications.lists.store import Store
+from smtp_edge.features.applications.milter.sink import Milter
 from smtp_edge.sinks.testing import ask
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.bench.lab.namespaces import Row, call_inside, unavailable
 from tests.e2e.keeper import Keeper
 from tests.e2e.relay_row import settle_in
 from tests.e2e.scene import admin_calls, wait_until
 from tests.e2e.test_milter import Filter
 from tests.e2e.test_sinks_along_a_row import visited
-from tests.unit.smtp_edge.applications.test_dkim import record_of, write
+from tests.unit.smtp_edge.features.applications.test_dkim import record_of, write
 
 pytestmark = pytest.mark.peer("ip", "opendkim", "dkimverify")
 

@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.applications.lists.store import Store
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.features.applications.lists.store import Store
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.namespaces import Row, call_inside, unavailable
 from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.relay_row import settle_in

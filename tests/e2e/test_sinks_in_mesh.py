@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster
-from smtp_edge.demo.relay_watch import AdminCalls
+from smtp_edge.tools.demo.cluster import Cluster
+from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.closed_port import closed_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import admin_calls, wait_members, wait_until

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, Relay
+from smtp_edge.tools.demo.cluster import Cluster, Relay
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send
 from tests.e2e.postfix import Postfix, missing
 from tests.e2e.scene import wait_until
 from tests.e2e.test_drain import smtpmesh
-from tests.unit.smtp_edge.client.certificates import issue
-from tests.unit.smtp_edge.client.servers import Script, smtp_server
+from tests.unit.smtp_edge.core.send.certificates import issue
+from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 MAIL = b"Subject: hello\r\n\r\nhello\r\n"
 DEMANDS_CERTIFICATE = """\

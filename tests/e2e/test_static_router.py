@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from smtp_edge.demo.cluster import Cluster
+from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import admin_calls, wait_until
 

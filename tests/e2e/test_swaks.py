@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.scene import records, wait_until
 
 pytestmark = [

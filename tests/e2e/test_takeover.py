@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, Relay
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay
 from tests.e2e.one_relay import send
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.e2e.scene import admin_calls, events, wait_members, wait_until

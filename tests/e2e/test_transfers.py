@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
-from smtp_edge.demo.ledger import to_text
-from smtp_edge.demo.submit import Submitter
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.ledger import to_text
+from smtp_edge.tools.demo.submit import Submitter
 from tests.e2e.scene import account, admin_calls, cut_off, drain, events, wait_members, wait_until
 from tests.e2e.test_rolling_restart import restart
 from tests.long_form import FULL

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, Relay, find_port
-from smtp_edge.demo.relay_watch import AdminCalls
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port
+from smtp_edge.tools.demo.relay_watch import AdminCalls
 from tests.e2e.outsiders import call
 from tests.e2e.scene import events, wait_until
 

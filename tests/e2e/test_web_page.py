@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 
-from smtp_edge.demo.cluster import Cluster, HostPlan
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
 from tests.e2e.scene import wait_until
 

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.demo.cluster import SOURCE_ROOT, Cluster, Relay, find_port
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT, Cluster, Relay, find_port
 from tests.e2e.keeper import Keeper
 from tests.e2e.scene import admin_calls, records, wait_until
 from tests.e2e.test_drain import smtpmesh

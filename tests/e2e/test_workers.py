@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import Cluster, HostPlan, Relay, find_port, is_serving
-from smtp_edge.demo.ledger import Kill, Ledger, to_text
-from smtp_edge.demo.relay_watch import AdminCalls
-from smtp_edge.demo.submit import Connections, Submitter
-from smtp_edge.runtime.python_build import NOT_OPTIMISED
+from smtp_edge.base.runtime.python_build import NOT_OPTIMISED
+from smtp_edge.tools.demo.cluster import Cluster, HostPlan, Relay, find_port, is_serving
+from smtp_edge.tools.demo.ledger import Kill, Ledger, to_text
+from smtp_edge.tools.demo.relay_watch import AdminCalls
+from smtp_edge.tools.demo.submit import Connections, Submitter
 from tests.bench.lab.account import is_alive
 from tests.e2e.scene import account, cut_off, events, wait_until
 from tests.e2e.test_drain import smtpmesh

@@ -32,27 +32,27 @@ from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind
 from router.policy import RouteRule, RouteTable
 from router.refusals import Evidence, ExitRecord, Refusal
-from smtp_edge.client.attempt import DeliveryTarget
-from smtp_edge.client.delivery_client import DeliveryClient
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.logs import configure_logs
+from smtp_edge.base.storage import spool as spool_module
+from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import ListenerSettings, QueueSettings
-from smtp_edge.dispatch.acceptor import QueueAcceptor
-from smtp_edge.dispatch.class_queues import Attempt, WaitingDelivery
-from smtp_edge.dispatch.context import Configuration, Context
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dsn import Reporter
-from smtp_edge.queue import cut_through as cut_through_module
-from smtp_edge.queue import spool as spool_module
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.retry_schedule import RetryPolicy
-from smtp_edge.queue.spool import Spool
-from smtp_edge.queue.sqlite import writer as writer_module
-from smtp_edge.queue.sqlite.store import SQLiteStore
-from smtp_edge.queue.store import StoreError
-from smtp_edge.runtime.counters import Counters
-from smtp_edge.runtime.logs import configure_logs
-from smtp_edge.server.data.receive_memory import ReceiveMemory
-from smtp_edge.server.listeners.listener import Listener, MeshListener, SharedListenerOptions
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.context import Configuration, Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.queue import cut_through as cut_through_module
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.sqlite import writer as writer_module
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.queue.store import StoreError
+from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
+from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 

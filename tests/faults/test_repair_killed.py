@@ -14,21 +14,21 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue.folder.layout import find_ready
-from smtp_edge.queue.sqlite.repair import check, repair
-from smtp_edge.queue.store import StoreError
+from smtp_edge.core.queue.folder.layout import find_ready
+from smtp_edge.core.queue.sqlite.repair import check, repair
+from smtp_edge.core.queue.store import StoreError
 from tests.faults.strace import FILE_CALLS, Point, build_command, choose, find_points, read_calls
 from tests.long_form import FULL
-from tests.unit.smtp_edge.queue.builders import AT
-from tests.unit.smtp_edge.queue.test_repair import fill, leaves, read, wreck
-from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
+from tests.unit.smtp_edge.core.queue.builders import AT
+from tests.unit.smtp_edge.core.queue.sqlite.test_repair import fill, leaves, read, wreck
+from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 
 pytestmark = pytest.mark.peer("strace")
 CHILD = """
 import sys
 from pathlib import Path
-from smtp_edge.queue.sqlite.repair import repair
-from tests.unit.smtp_edge.queue.builders import AT
+from smtp_edge.core.queue.sqlite.repair import repair
+from tests.unit.smtp_edge.core.queue.builders import AT
 repair(Path(sys.argv[1]), class_of=lambda to: to.domain.partition(".")[0], at=AT)
 """
 CHOSEN = 6

@@ -15,11 +15,11 @@ from typing import Any, get_args
 import click
 from google.protobuf.descriptor import Descriptor
 
-from smtp_edge.admin.metrics import build_families
+from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.auth.backends import BUILT_IN as AUTHENTICATORS
 from smtp_edge.cli import cli
-from smtp_edge.config.section import Section, list_keys
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.sinks.engine.bindings import BUILT_IN as SINKS
 from smtpmesh.admin.v1 import admin_pb2
 from smtpmesh.gossip.v1 import gossip_pb2

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.cli.setup.enrollment import PORT
-from smtp_edge.node.process import STOP_MAX_S
+from smtp_edge.daemon.process import STOP_MAX_S
 
 ROOT = Path(__file__).parents[2]
 

@@ -101,8 +101,8 @@ def test_files_and_modules_exist(page: Path) -> None:
 
 
 def test_a_file_or_module_that_does_not_exist_is_found() -> None:
-    assert list_missing_names("`smtp_edge/cli/`, dispatch/acceptor, deploy/run.py and smtp_edge.sinks.api.Sink.") == []
-    missing = ["smtp_edge/gone.py", "dispatch/gone", "smtp_edge.gone.api", "smtp_edge.sinks.api.Gone"]
+    assert list_missing_names("`smtp_edge/cli/`, core/queue, deploy/run.py and smtp_edge.sinks.api.Sink.") == []
+    missing = ["smtp_edge/gone.py", "core/gone", "smtp_edge.gone.api", "smtp_edge.sinks.api.Gone"]
     assert list_missing_names(", ".join(missing)) == missing
 
 

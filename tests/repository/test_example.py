@@ -10,8 +10,8 @@ from typing import Any, get_args
 from msgspec import NODEFAULT
 
 from smtp_edge.config.diff import RESTART
-from smtp_edge.config.section import Section, list_keys, parse_section
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.section import Section, list_keys, parse_section
 from smtp_edge.config.workers import SHARED
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "deploy" / "node.example.toml"

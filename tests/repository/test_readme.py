@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.demo.cluster import find_port
+from smtp_edge.tools.demo.cluster import find_port
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text("utf-8")

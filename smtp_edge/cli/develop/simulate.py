@@ -175,7 +175,7 @@ def _take(address: str, config: Path, load_mps: float | None, write: Path | None
 
     Return the topology, and the scenario events that take down the links that are down now.
     """
-    from smtp_edge.admin.client import CallError, UnreachableError
+    from smtp_edge.admin.client.connection import CallError, UnreachableError
     from smtp_edge.cli.shared.common import EXIT_UNREACHABLE
     from smtp_edge.cli.shared.endpoints import open_client
     from smtp_edge.simulation.live import LiveError, read_live, write_toml

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.admin.answers import NodeAnswer, describe_missing
-from smtp_edge.admin.finding.times import Period, parse_period
+from smtp_edge.admin.client.answers import NodeAnswer, describe_missing
+from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
 from smtp_edge.cli.shared.all_nodes import NODES, exit_on_failure
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, JSON, Duration, to_dict
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, table, wrap
 
 if TYPE_CHECKING:
-    from smtp_edge.admin.finding.ask import Findings
+    from smtp_edge.admin.client.search import Findings
     from smtpmesh.admin.v1 import admin_pb2 as pb
 
 STATUSES = ("waiting", "held", "delivered", "bounced", "removed", "refused")
@@ -96,7 +96,7 @@ def find(
       smtpmesh find --from 'shop*@example.org' --to example.net --on yesterday
       smtpmesh find --status refused --since 2h
     """
-    from smtp_edge.admin.finding.ask import find_timeline
+    from smtp_edge.admin.client.search import find_timeline
     from smtpmesh.admin.v1 import admin_pb2 as pb
 
     days = {word: day for word in texts["words"] if _DAY.fullmatch(word) and (day := _read_period(word))}
@@ -135,7 +135,7 @@ def _read_period(text: str) -> Period | None:
 
 def _find_all(nodes: ChosenNodes, wanted: pb.MailFilter, limit: int, recipients_max: int) -> Findings:
     """Ask for pages until there are `limit` messages or no more, and return them oldest first, as in a log."""
-    from smtp_edge.admin.finding.ask import find_mail
+    from smtp_edge.admin.client.search import find_mail
 
     messages: list[pb.FoundMessage] = []
     failed, before = dict[str, NodeAnswer](), ""

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.answers import NodeAnswer
-from smtp_edge.admin.finding.times import Period, parse_period
+from smtp_edge.admin.client.answers import NodeAnswer
+from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.cli.shared.all_nodes import ask_cluster
 
 

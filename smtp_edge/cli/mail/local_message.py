@@ -9,8 +9,8 @@ import time
 from base64 import b64encode
 from codecs import BOM_UTF8
 
-from smtp_edge.smtp.address import SyntaxFault, parse_mailbox
-from smtp_edge.smtp.address_list import find_addresses
+from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
+from smtp_edge.base.smtp.address_list import find_addresses
 
 SIZE_BYTES_MAX = 256 * 1024 * 1024
 NAME_CHARACTERS_MAX = 200

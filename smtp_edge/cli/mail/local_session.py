@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import BinaryIO
 
+from smtp_edge.base.smtp.drop_folder import LocalEnvelope
 from smtp_edge.cli.mail.local_message import (
     SIZE_BYTES_MAX,
     Failure,
@@ -21,7 +22,6 @@ from smtp_edge.cli.mail.local_message import (
     normalise,
     prepare_message,
 )
-from smtp_edge.smtp.drop_folder import LocalEnvelope
 
 LINE_BYTES_MAX = 4096
 RECIPIENTS_MAX = 1000

@@ -12,19 +12,19 @@ from typing import TypeVar
 import click
 from msgspec.structs import replace
 
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail, load_for_reading, warnings_only
 from smtp_edge.cli.shared.tables import count_of
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.workers import Worker
-from smtp_edge.copies.record import load_record
-from smtp_edge.lifecycle.file_owner import for_owner_of
-from smtp_edge.queue.backends import create_store
-from smtp_edge.queue.classify import ROUTES_FILE, Classifier
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.sql.export import export_mail, import_mail
-from smtp_edge.queue.sql.store import DatabaseStore
-from smtp_edge.queue.sqlite.repair import check, repair
+from smtp_edge.core.queue.classify import ROUTES_FILE, Classifier
+from smtp_edge.core.queue.sql.export import export_mail, import_mail
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sqlite.repair import check, repair
+from smtp_edge.features.copies.record import load_record
+from smtp_edge.node.backends import create_store
+from smtp_edge.setup.new_node.file_owner import for_owner_of
 
 T = TypeVar("T")
 

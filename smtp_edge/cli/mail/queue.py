@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.answers import Failure, NodeAnswer
-from smtp_edge.admin.queue_pages import COUNTED, change_queue, list_queue
+from smtp_edge.admin.client.answers import Failure, NodeAnswer
+from smtp_edge.admin.client.queue_pages import COUNTED, change_queue, list_queue
 from smtp_edge.cli.mail.queue_tables import show_done, show_message, show_queue, show_reasons, show_shape
 from smtp_edge.cli.shared.all_nodes import (
     NODES,

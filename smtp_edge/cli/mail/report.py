@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from smtp_edge.admin.answers import describe_missing
-from smtp_edge.admin.finding.times import DAY, HOUR, Period
+from smtp_edge.admin.client.answers import describe_missing
+from smtp_edge.admin.client.times import DAY, HOUR, Period
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
 from smtp_edge.cli.shared.all_nodes import NODES, exit_on_failure
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, to_dict
@@ -63,7 +63,7 @@ def report(
     DAY is a date such as today, yesterday, monday or 2026-12-24. Without one, the last 24 hours are covered. A message
     that crossed relays is counted once.
     """
-    from smtp_edge.admin.finding.ask import gather_report
+    from smtp_edge.admin.client.search import gather_report
 
     if day and (since or until):
         raise click.UsageError("give either a day, or --since and --until")
@@ -134,7 +134,7 @@ def _show_report(merged: pb.GetReportResponse) -> Iterator[str]:
 
 
 def _describe_delays(merged: pb.GetReportResponse) -> str:
-    from smtp_edge.admin.finding.merge import find_delay_s
+    from smtp_edge.admin.client.merge import find_delay_s
 
     parts = []
     for share, name in ((0.5, "half"), (0.9, "90%"), (0.99, "99%"), (1.0, "all")):

@@ -15,6 +15,10 @@ from functools import partial
 
 import click
 
+from smtp_edge.base.smtp import drop_folder
+from smtp_edge.base.smtp.address import ENVID_MAX
+from smtp_edge.base.smtp.address_list import find_addresses
+from smtp_edge.base.smtp.drop_folder import LocalEnvelope
 from smtp_edge.cli.mail.local_message import (
     SIZE_BYTES_MAX,
     Failure,
@@ -24,10 +28,6 @@ from smtp_edge.cli.mail.local_message import (
     normalise,
     prepare_message,
 )
-from smtp_edge.smtp import drop_folder
-from smtp_edge.smtp.address import ENVID_MAX
-from smtp_edge.smtp.address_list import find_addresses
-from smtp_edge.smtp.drop_folder import LocalEnvelope
 
 SERVER = "127.0.0.1:25"
 WITH_VALUE = frozenset("ABCDFLNORVXbdfhopr")

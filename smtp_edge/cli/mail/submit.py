@@ -17,7 +17,7 @@ from typing import Any
 
 import aiosmtplib
 
-from smtp_edge.config.endpoints import Endpoint
+from smtp_edge.config.values.endpoints import Endpoint
 
 TIMEOUT_S = 30.0
 BODY = "This is a test message from `smtpmesh send`."

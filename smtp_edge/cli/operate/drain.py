@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.answers import Failure, NodeAnswer
+from smtp_edge.admin.client.answers import Failure, NodeAnswer
 from smtp_edge.admin.wording import count_deliveries
 from smtp_edge.cli.shared.all_nodes import (
     EVERYWHERE,

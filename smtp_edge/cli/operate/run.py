@@ -37,7 +37,7 @@ def run_node(config: Path, *, hold: bool = False) -> int:
     settings = load_settings(config)
     if hold:
         _order_hold(settings)
-    from smtp_edge.supervisor import needs_supervisor, supervise
+    from smtp_edge.daemon.supervisor import needs_supervisor, supervise
 
     if needs_supervisor(settings):
         return supervise(settings, config)
@@ -64,7 +64,7 @@ def _run_process(settings: Any, config: Path, *worker: Any) -> int:
     repeatedly would take a tenth of the start-up time.
     """
     gc.disable()
-    from smtp_edge.node import process
+    from smtp_edge.daemon import process
 
     return process.run_node(settings, config, *worker)
 
@@ -72,7 +72,7 @@ def _run_process(settings: Any, config: Path, *worker: Any) -> int:
 def _order_hold(settings: Any) -> None:
     from smtp_edge.config.workers import list_workers
     from smtp_edge.control.restored_queue import order_hold
-    from smtp_edge.lifecycle.retired_workers import find_stranded
+    from smtp_edge.setup.retired_workers import find_stranded
 
     workers = [*list_workers(settings.node.workers), *(item.worker for item in find_stranded(settings))]
     try:
@@ -87,7 +87,7 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
 
     `supervisor` is the process id of the parent, or None. The worker stops when that process ends.
     """
-    from smtp_edge.supervisor import end_with
+    from smtp_edge.daemon.supervisor import end_with
 
     if supervisor is not None and not end_with(supervisor):
         return EXIT_NOT_DONE
@@ -118,6 +118,6 @@ def run_worker(config: Path, number: int, count: int | None, supervisor: int | N
 )
 def demo(as_json: bool, keep: bool, directory: Path | None, scene: str) -> None:
     """Run a small local cluster and make parts of it fail."""
-    from smtp_edge.demo import run_demo
+    from smtp_edge.tools.demo import run_demo
 
     sys.exit(run_demo(json_output=as_json, keep=keep, directory=directory, scene=scene))

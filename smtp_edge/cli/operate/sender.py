@@ -129,7 +129,7 @@ def _order(
     config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], describe: Callable[[Any], str]
 ) -> None:
     """Give an order to one node, which tells the others. Fail if a running node has not carried it out."""
-    from smtp_edge.admin.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
+    from smtp_edge.admin.client.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
 
     first = find_endpoints(config, admin)[0]
     with Cluster([Entry(first.address, first.cluster)]) as cluster:

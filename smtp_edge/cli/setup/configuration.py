@@ -36,9 +36,9 @@ def check_config(config: Path, as_json: bool) -> None:
     settings = load_settings(config)
     from datetime import UTC, datetime
 
+    from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError
-    from smtp_edge.lifecycle.preflight import find_problems, find_warnings, load_identities
-    from smtp_edge.runtime.python_build import NOT_OPTIMISED, has_slow_python
+    from smtp_edge.setup.preflight import find_problems, find_warnings, load_identities
 
     warnings: list[str] = []
     mistakes = find_problems(settings, warnings=warnings)
@@ -57,9 +57,9 @@ def check_config(config: Path, as_json: bool) -> None:
 def _examine(config: Path) -> dict[str, Any]:
     from datetime import UTC, datetime
 
+    from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError, load_configuration
-    from smtp_edge.lifecycle.preflight import find_problems, find_warnings, load_identities
-    from smtp_edge.runtime.python_build import NOT_OPTIMISED, has_slow_python
+    from smtp_edge.setup.preflight import find_problems, find_warnings, load_identities
 
     problems, warnings, nodes, cluster = [], list[str](), list[dict[str, str]](), ""
     try:

@@ -19,8 +19,8 @@ from smtp_edge.cli.operate.drain import drain_node, node_group
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, SYSTEM_CONFIG, Duration, fail
 
 if TYPE_CHECKING:
-    from smtp_edge.enrollment.authority_service import IssuedCertificate
-    from smtp_edge.enrollment.invitation import Invitation, Token
+    from smtp_edge.setup.enrollment.authority_service import IssuedCertificate
+    from smtp_edge.setup.enrollment.invitation import Invitation, Token
 
 PORT = 7900
 AUTHORITY_FOLDER = click.option(
@@ -67,7 +67,7 @@ def invite(
     """
     if many > 1 and "*" not in name:
         raise click.UsageError(f"{many} nodes cannot all be called {name}; use a pattern such as '{name}-*'")
-    from smtp_edge.enrollment.invitation import SECRET_BYTES, Invitation
+    from smtp_edge.setup.enrollment.invitation import SECRET_BYTES, Invitation
 
     ends_at = datetime.now(UTC) + timedelta(seconds=valid)
     _serve(
@@ -106,12 +106,12 @@ def _serve(
 ) -> None:
     import asyncio
 
-    from smtp_edge.enrollment.authority_service import AuthorityError, AuthorityService, authority_id
-    from smtp_edge.enrollment.cluster_part import read_cluster_part, read_operators
-    from smtp_edge.enrollment.invitation import Token
-    from smtp_edge.enrollment.names import NodeNames
-    from smtp_edge.lifecycle.certificates import load_authority
-    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.setup.enrollment.authority_service import AuthorityError, AuthorityService, authority_id
+    from smtp_edge.setup.enrollment.cluster_part import read_cluster_part, read_operators
+    from smtp_edge.setup.enrollment.invitation import Token
+    from smtp_edge.setup.enrollment.names import NodeNames
+    from smtp_edge.setup.new_node.certificates import load_authority
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     folder = parent or config.parent
     at = datetime.now(UTC)
@@ -164,7 +164,7 @@ def _serve(
 
 def _list_names(config: Path) -> tuple[list[str], list[str]]:
     """Return the names of this node and its workers, and the names of the members that it knows if it is running."""
-    from smtp_edge.admin.client import CallError, UnreachableError
+    from smtp_edge.admin.client.connection import CallError, UnreachableError
     from smtp_edge.cli.shared.endpoints import locate, open_client
 
     node = locate(config)
@@ -177,7 +177,7 @@ def _list_names(config: Path) -> tuple[list[str], list[str]]:
 
 
 def _show_invitation(token: Token, invitation: Invitation, at: datetime) -> None:
-    from smtp_edge.config.endpoints import Endpoint
+    from smtp_edge.config.values.endpoints import Endpoint
 
     minutes = round((invitation.ends_at - at).total_seconds() / 60)
     until = f"within {minutes} minutes" if minutes < 120 else f"until {invitation.ends_at:%Y-%m-%d %H:%M} UTC"
@@ -215,10 +215,10 @@ def join(
     Writes a key, a certificate and a working node.toml into FOLDER. Without FOLDER, the node is set up as a system
     service in /etc/smtpmesh and /var/lib/smtpmesh. Existing files are never overwritten.
     """
-    from smtp_edge.enrollment.invitation import InvitationError, Token
-    from smtp_edge.enrollment.join import is_member, join_cluster
-    from smtp_edge.lifecycle.node_plan import NodePlan, ProvisionError
-    from smtp_edge.lifecycle.system_service import (
+    from smtp_edge.setup.enrollment.invitation import InvitationError, Token
+    from smtp_edge.setup.enrollment.join import is_member, join_cluster
+    from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
+    from smtp_edge.setup.new_node.system_service import (
         CONFIGURATION,
         START_COMMAND,
         STATE,
@@ -276,8 +276,8 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
 
     The other nodes are notified at once, and no longer expect it to return.
     """
-    from smtp_edge.lifecycle.node_plan import ProvisionError
-    from smtp_edge.lifecycle.system_service import STOP_COMMAND, stop_service
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
+    from smtp_edge.setup.new_node.system_service import STOP_COMMAND, stop_service
 
     context.invoke(
         drain_node, wait=True, timeout=timeout, until_restart=False, config=config, admin=None, as_json=False
@@ -294,8 +294,8 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
 
 def start_service() -> None:
     """Start the service of a node that was just created on this machine."""
-    from smtp_edge.lifecycle import system_service
-    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.setup.new_node import system_service
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     try:
         started = system_service.start_service()

@@ -43,13 +43,13 @@ def postfix(copies: Path | None, folder: Path | None, instance: Path | None, rep
     Postfix is not changed. The exit code is 0 if the node will behave like Postfix, 1 if something was not taken or
     the node cannot start yet, and 78 if the configuration of Postfix cannot be read.
     """
-    from smtp_edge.lifecycle.node_plan import ProvisionError
-    from smtp_edge.postfix_import.node_folder import check_import, write_import
-    from smtp_edge.postfix_import.reading.machine import read_copies, read_installation
-    from smtp_edge.postfix_import.reading.syntax import PostfixError
-    from smtp_edge.postfix_import.report import ON_PURPOSE, Outcome
-    from smtp_edge.postfix_import.service_access import check_service_access
-    from smtp_edge.postfix_import.translate import translate
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
+    from smtp_edge.tools.postfix_import.node_folder import check_import, write_import
+    from smtp_edge.tools.postfix_import.reading.machine import read_copies, read_installation
+    from smtp_edge.tools.postfix_import.reading.syntax import PostfixError
+    from smtp_edge.tools.postfix_import.report import ON_PURPOSE, Outcome
+    from smtp_edge.tools.postfix_import.service_access import check_service_access
+    from smtp_edge.tools.postfix_import.translate import translate
 
     if copies is not None and instance is not None:
         raise click.UsageError("name either COPIES or --instance")

@@ -79,14 +79,14 @@ def init(
     from datetime import UTC, datetime
 
     from smtp_edge.config.workers import list_workers
-    from smtp_edge.enrollment.cluster_part import read_inheritance
-    from smtp_edge.enrollment.join import inherit
-    from smtp_edge.enrollment.names import NodeNames
-    from smtp_edge.enrollment.shared_settings import find_files
-    from smtp_edge.lifecycle.new_configuration import SmartHostLogin, build_exits
-    from smtp_edge.lifecycle.node_plan import PASSWORD_FILE, NodePlan, ProvisionError
-    from smtp_edge.lifecycle.provision import create_node
-    from smtp_edge.lifecycle.system_service import CONFIGURATION, STATE, find_owner, give_files
+    from smtp_edge.setup.enrollment.cluster_part import read_inheritance
+    from smtp_edge.setup.enrollment.join import inherit
+    from smtp_edge.setup.enrollment.names import NodeNames
+    from smtp_edge.setup.enrollment.shared_settings import find_files
+    from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
+    from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan, ProvisionError
+    from smtp_edge.setup.new_node.provision import create_node
+    from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, find_owner, give_files
 
     if system == (folder is not None):
         raise click.UsageError("name either FOLDER or --system")
@@ -174,8 +174,8 @@ def renew(folder: Path, parent: Path, days: int) -> None:
     """
     from datetime import UTC, datetime
 
-    from smtp_edge.lifecycle.certificates import renew_node
-    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.setup.new_node.certificates import renew_node
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     try:
         renewals = renew_node(folder, parent, at=datetime.now(UTC), days=days)
@@ -203,8 +203,8 @@ def workers(count: int, config: Path, parent: Path | None) -> None:
     """
     from datetime import UTC, datetime
 
-    from smtp_edge.lifecycle.certificates import set_workers
-    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.setup.new_node.certificates import set_workers
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     try:
         made = set_workers(config, parent, count, at=datetime.now(UTC))
@@ -233,8 +233,8 @@ def revoke(node: str, parent: Path, output: Path | None, reason: str) -> None:
     """
     from datetime import UTC, datetime
 
-    from smtp_edge.lifecycle.certificates import revoke_node
-    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.setup.new_node.certificates import revoke_node
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     try:
         revocation, file = revoke_node(node, parent, output, at=datetime.now(UTC), reason=reason)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.admin.answers import Failure, NodeAnswer, describe_missing
+from smtp_edge.admin.client.answers import Failure, NodeAnswer, describe_missing
 from smtp_edge.cli.shared.common import (
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
@@ -30,7 +30,7 @@ from smtp_edge.cli.shared.peer_names import name_peers
 from smtp_edge.cli.shared.tables import wrap
 
 if TYPE_CHECKING:
-    from smtp_edge.admin.cluster import Ask, Cluster
+    from smtp_edge.admin.client.cluster import Ask, Cluster
 
 NAMED, LOCAL, EVERYWHERE = (f"smtp_edge.cli.{name}" for name in ("node", "local", "everywhere"))
 """The keys in click's `Context.meta` under which the values of --node, --local and --everywhere are kept."""
@@ -68,7 +68,7 @@ def open_cluster(config: Path, admin: str | None, *, with_certificate: bool = Tr
 
     Unless `with_certificate` is False, nodes that refuse forwarded calls are called at their own network address.
     """
-    from smtp_edge.admin.cluster import Cluster, Entry
+    from smtp_edge.admin.client.cluster import Cluster, Entry
 
     entries = [Entry(found.address, found.cluster, found.worker) for found in find_endpoints(config, admin)]
     files = read_location(config).cluster if with_certificate and config.is_file() else None
@@ -148,7 +148,7 @@ def show_one(
 
     Set `keep_ids` if the text is for programs, so that the ids of peers are not replaced with names.
     """
-    from smtp_edge.admin.cluster import Cluster, Entry
+    from smtp_edge.admin.client.cluster import Cluster, Entry
 
     call = build_call(method, request, keep_ids=as_json or keep_ids)
     if read_option(NAMED):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from smtp_edge.runtime.error_text import tidy_error_text
+from smtp_edge.base.monitoring.error_text import tidy_error_text
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -127,8 +127,8 @@ def write_container_config(config: Path, *, trial: bool = False) -> Path:
     from datetime import UTC, datetime
     from tempfile import TemporaryDirectory
 
-    from smtp_edge.lifecycle.container import find_misspelt, write_configuration
-    from smtp_edge.lifecycle.node_plan import ProvisionError
+    from smtp_edge.setup.new_node.container import find_misspelt, write_configuration
+    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     if trial:
         config = Path(click.get_current_context().with_resource(TemporaryDirectory()), *config.parts[-2:])

@@ -20,9 +20,9 @@ from typing import Any
 import click
 
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, WORKER_KEY, fail
-from smtp_edge.config.endpoints import LOCAL_SOCKET, UNIX, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
 
 _HEADING = re.compile(r"\s*\[\s*([\w-]+)\s*\]\s*(#.*)?")
@@ -76,7 +76,7 @@ class NodeLocation:
         yield from range(1, self.workers + 1)
         removed = {number: folder for number, folder in find_folders(self.data_dir).items() if number > self.workers}
         if removed:
-            from smtp_edge.queue.folder.remote import count_mail
+            from smtp_edge.core.queue.folder.remote import count_mail
 
             yield from (number for number, folder in removed.items() if count_mail(folder / "queue"))
 
@@ -150,7 +150,7 @@ class AdminEndpoint:
 
     def open(self) -> Any:
         """Return a client for this admin service. Raises CallError or UnreachableError."""
-        from smtp_edge.admin.client import AdminClient
+        from smtp_edge.admin.client.connection import AdminClient
 
         return AdminClient(self.address, self.cluster)
 

@@ -67,7 +67,7 @@ def monitor(config: Path, admin: str | None, as_json: bool, kinds: tuple[str, ..
 
     Events include nodes that join, fail, return or are refused, overload, and operator commands such as drains.
     """
-    from smtp_edge.admin.client import CallError, UnreachableError
+    from smtp_edge.admin.client.connection import CallError, UnreachableError
 
     render = to_json_line if as_json else show_event
     try:

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import click
 
-from smtp_edge.admin.health import (
+from smtp_edge.admin.client.health import (
     UNKNOWN,
     WORDS,
     Bounds,

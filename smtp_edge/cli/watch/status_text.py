@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from smtp_edge.admin.health import ONE_COPY, SENDS_NOTHING
+from smtp_edge.admin.client.health import ONE_COPY, SENDS_NOTHING
 from smtp_edge.admin.wording import count_deliveries, name_hop, reword_routing
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, size
 

@@ -15,8 +15,8 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from router.decision import Hop, HopKind
-from smtp_edge.client.attempt import AttemptResult, DeliveryJob
-from smtp_edge.queue.entry import DeliveryState
+from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.ledger import Ledger
 from smtp_edge.simulation.relay import SimulatedRelay

@@ -16,14 +16,14 @@ from typing import assert_never
 from msgspec.structs import replace as replace_settings
 
 from router.policy import RouteTable
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.copies.feed import ASK_MIN_S
-from smtp_edge.copies.record import load_record
-from smtp_edge.queue.classify import ROUTES_FILE
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql.export import export_mail, import_mail
+from smtp_edge.core.queue.classify import ROUTES_FILE
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.sql.export import export_mail, import_mail
+from smtp_edge.features.copies.feed import ASK_MIN_S
+from smtp_edge.features.copies.record import load_record
 from smtp_edge.simulation.faults.audit import MEMO_S, Audit
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.schedule import Fault, FaultKind

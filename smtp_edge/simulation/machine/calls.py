@@ -1,6 +1,6 @@
 """Simulates the gRPC calls with which relays store second copies of their queued mail at other relays.
 
-This module implements `smtp_edge.copies.cluster.Cluster` on the simulated network that also carries gossip. A
+This module implements `smtp_edge.features.copies.cluster.Cluster` on the simulated network that also carries gossip. A
 connection behaves like TCP: each direction keeps its order, and data that is sent while the network is cut arrives
 after the cut has ended. When a process ends, its connections are reset, unless its machine has lost power.
 """
@@ -16,8 +16,8 @@ from typing import Any, Protocol
 
 from gossip.linkstate import NodeId
 from gossip.status import Standing
-from smtp_edge.copies.cluster import CALL_TIMEOUT_S, RefusedError
-from smtp_edge.copies.keeper import Keeper
+from smtp_edge.features.copies.cluster import CALL_TIMEOUT_S, RefusedError
+from smtp_edge.features.copies.keeper import Keeper
 from smtp_edge.simulation.gossip.adapters import SimulatedGossip
 from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, Network
 from smtp_edge.simulation.machine.process import Process
@@ -79,7 +79,7 @@ class _Wire:
 class _Call:
     """One simulated streaming gRPC call between two relays.
 
-    It implements the interface `Stream` of `smtp_edge.copies`.
+    It implements the interface `Stream` of `smtp_edge.features.copies`.
     """
 
     def __init__(self, connection: SimulatedConnection, serve: Callable[[Keeper, _Call], Awaitable[None]]) -> None:

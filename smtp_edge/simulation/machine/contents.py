@@ -12,13 +12,13 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.copies.kept_queue import SUFFIX
-from smtp_edge.copies.second_copies import FOLDER
-from smtp_edge.queue.classify import UNROUTABLE
-from smtp_edge.queue.entry import Claim, DeliveryState
-from smtp_edge.queue.spool import SPOOL
-from smtp_edge.queue.sql.read import list_deliveries
-from smtp_edge.queue.sql.rows import FINAL_STATES
+from smtp_edge.base.storage.spool import SPOOL
+from smtp_edge.core.queue.classify import UNROUTABLE
+from smtp_edge.core.queue.entry import Claim, DeliveryState
+from smtp_edge.core.queue.sql.read import list_deliveries
+from smtp_edge.core.queue.sql.rows import FINAL_STATES
+from smtp_edge.features.copies.kept_queue import SUFFIX
+from smtp_edge.features.copies.second_copies import FOLDER
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.smtp.message import Parcel, read_bounced
 

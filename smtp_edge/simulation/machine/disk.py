@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip.linkstate import NodeId
-from smtp_edge.queue.folder.layout import DATABASE
-from smtp_edge.queue.sql.peer_offers import FILE as OFFERS
+from smtp_edge.core.queue.folder.layout import DATABASE
+from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
 
 COMMIT_S = 0.002
 """The duration of a commit on a healthy disk."""

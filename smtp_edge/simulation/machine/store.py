@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.queue.sql.group_commit import Job, JobResult
-from smtp_edge.queue.sqlite.copied import CopiedStore, CopyingWriter
-from smtp_edge.queue.sqlite.store import SQLiteStore
-from smtp_edge.queue.sqlite.writer import DiskReserve, SQLiteWriter
+from smtp_edge.core.queue.sql.group_commit import Job, JobResult
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.queue.sqlite.writer import DiskReserve, SQLiteWriter
+from smtp_edge.features.copies.store import CopiedStore, CopyingWriter
 from smtp_edge.simulation.machine.disk import Disk, DiskFault
 
 LOG_PAGES_MAX = 64

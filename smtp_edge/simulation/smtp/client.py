@@ -14,13 +14,13 @@ from typing import Protocol
 
 from router.decision import Hop, HopKind, OutcomeKind
 from router.reading import Stage
-from smtp_edge.client.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
-from smtp_edge.client.connection.reply_stream import WITHHELD
-from smtp_edge.client.transaction.result import STAGES, find_fault
+from smtp_edge.base.smtp.peer_extension import parse_backlogs
+from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.connection.reply_stream import WITHHELD
+from smtp_edge.core.send.transaction.result import STAGES, find_fault
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
-from smtp_edge.smtp.peer_extension import parse_backlogs
 
 ROUND_TRIPS = 2
 """The network round trips that a pipelined SMTP transaction takes, including the reply to the final dot."""

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
-from smtp_edge.client.attempt import DeliveryJob
+from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.host import ModelledHost
 from smtp_edge.simulation.smtp.server import EnvelopeReplies

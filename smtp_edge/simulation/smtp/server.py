@@ -9,8 +9,8 @@ import random
 from dataclasses import dataclass, field
 
 from router.decision import Hop
-from smtp_edge.client.attempt import DeliveryJob
-from smtp_edge.client.transaction.result import choose_worst, find_closing
+from smtp_edge.core.send.attempt import DeliveryJob
+from smtp_edge.core.send.transaction.result import choose_worst, find_closing
 from smtp_edge.reply import Reply
 
 CONNECTIONS_MAX = 50

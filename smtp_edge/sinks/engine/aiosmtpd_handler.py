@@ -20,9 +20,9 @@ from typing import Any, NoReturn
 import structlog
 from aiosmtpd import handlers, smtp
 
+from smtp_edge.base.runtime.async_methods import check_async, is_async
 from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
 from smtp_edge.reply import Reply, clean_text
-from smtp_edge.runtime.async_methods import check_async, is_async
 from smtp_edge.sinks.api import Delivery, Disconnect, Message, Reject, Sink, TempFail, Verdict
 
 log = structlog.get_logger()

@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.section import convert_like
+from smtp_edge.base.runtime.async_methods import check_async
+from smtp_edge.base.runtime.late_import import import_named
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings, sink_names
-from smtp_edge.runtime.async_methods import check_async
-from smtp_edge.runtime.late_import import import_named
+from smtp_edge.config.values.section import convert_like
 from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
 from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSink, is_handler
 from smtp_edge.sinks.engine.chain import OWN_ADDRESS_EVENTS, TEMPFAIL, Binding, SinkError
@@ -25,31 +25,33 @@ from smtp_edge.sinks.engine.commands import check_sole, find_fault
 from smtp_edge.sinks.engine.rules import RuleError, parse_rule
 
 ENTRY_POINTS = "smtpmesh.sinks"
+PACKAGE, FORMER_PACKAGE = "smtp_edge.features.applications.", "smtp_edge.applications."
+"""Where the built-in sinks are, and where earlier releases had them. `use` may name a class in either place."""
 BUILT_IN = {
-    "aliases": "smtp_edge.applications.aliases.sink:Aliases",
-    "applier": "smtp_edge.applications.replication.applier:Applier",
-    "archive": "smtp_edge.applications.archive:Archive",
-    "authres": "smtp_edge.applications.authres.sink:AuthRes",
-    "clamav": "smtp_edge.applications.clamav.sink:ClamAV",
-    "disclaimer": "smtp_edge.applications.disclaimer.sink:Disclaimer",
-    "dkim": "smtp_edge.applications.dkim:DKIM",
-    "etrn": "smtp_edge.applications.etrn:ETRN",
-    "exec": "smtp_edge.applications.exec:Exec",
-    "header_checks": "smtp_edge.applications.header_checks:HeaderChecks",
-    "lists": "smtp_edge.applications.lists.sink:Lists",
-    "maildir": "smtp_edge.applications.maildir.sink:Maildir",
-    "milter": "smtp_edge.applications.milter.sink:Milter",
-    "mtahooks": "smtp_edge.applications.mtahooks:MTAHooks",
-    "ratelimit": "smtp_edge.applications.ratelimit:RateLimit",
-    "recipients": "smtp_edge.applications.recipients:Recipients",
-    "replicate": "smtp_edge.applications.replication.replicate:Replicate",
-    "restrictions": "smtp_edge.applications.restrictions.sink:Restrictions",
-    "rewrite": "smtp_edge.applications.rewrite:Rewrite",
-    "sql": "smtp_edge.applications.sql:Sql",
-    "srs": "smtp_edge.applications.srs:SRS",
-    "transport": "smtp_edge.applications.transport:Transport",
-    "webhook": "smtp_edge.applications.webhook:Webhook",
-    "xclient": "smtp_edge.applications.xclient:XClient",
+    "aliases": "smtp_edge.features.applications.aliases.sink:Aliases",
+    "applier": "smtp_edge.features.applications.replication.applier:Applier",
+    "archive": "smtp_edge.features.applications.archive:Archive",
+    "authres": "smtp_edge.features.applications.authres.sink:AuthRes",
+    "clamav": "smtp_edge.features.applications.clamav.sink:ClamAV",
+    "disclaimer": "smtp_edge.features.applications.disclaimer.sink:Disclaimer",
+    "dkim": "smtp_edge.features.applications.dkim:DKIM",
+    "etrn": "smtp_edge.features.applications.etrn:ETRN",
+    "exec": "smtp_edge.features.applications.exec:Exec",
+    "header_checks": "smtp_edge.features.applications.header_checks:HeaderChecks",
+    "lists": "smtp_edge.features.applications.lists.sink:Lists",
+    "maildir": "smtp_edge.features.applications.maildir.sink:Maildir",
+    "milter": "smtp_edge.features.applications.milter.sink:Milter",
+    "mtahooks": "smtp_edge.features.applications.mtahooks:MTAHooks",
+    "ratelimit": "smtp_edge.features.applications.ratelimit:RateLimit",
+    "recipients": "smtp_edge.features.applications.recipients:Recipients",
+    "replicate": "smtp_edge.features.applications.replication.replicate:Replicate",
+    "restrictions": "smtp_edge.features.applications.restrictions.sink:Restrictions",
+    "rewrite": "smtp_edge.features.applications.rewrite:Rewrite",
+    "sql": "smtp_edge.features.applications.sql:Sql",
+    "srs": "smtp_edge.features.applications.srs:SRS",
+    "transport": "smtp_edge.features.applications.transport:Transport",
+    "webhook": "smtp_edge.features.applications.webhook:Webhook",
+    "xclient": "smtp_edge.features.applications.xclient:XClient",
 }
 """Maps the name of each built-in sink, as written in the setting `use`, to the import path of its class."""
 
@@ -183,7 +185,7 @@ def _check_commands(where: str, sink: Sink, section: SinkSettings, *, answers: b
 def find_class(use: str) -> type[Any]:
     """Import the sink class or aiosmtpd handler class that `use` names. Raises SinkError."""
     try:
-        found = import_named(BUILT_IN.get(use, use), ENTRY_POINTS)
+        found = import_named(BUILT_IN.get(use, use).replace(FORMER_PACKAGE, PACKAGE), ENTRY_POINTS)
     except (ImportError, AttributeError, ValueError) as error:
         raise SinkError(
             f"no such sink: neither built in ({', '.join(BUILT_IN)}) nor an entry point of {ENTRY_POINTS} nor "

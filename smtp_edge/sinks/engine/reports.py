@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from smtp_edge.runtime.breadcrumbs import working_on
+from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome, Sink
 from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts

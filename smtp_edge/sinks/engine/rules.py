@@ -26,8 +26,8 @@ from dataclasses import dataclass
 
 from router.addresses import canonical_domain
 from router.patterns import ADDRESSES, HOSTS, NULL_SENDER, TEXTS, USERS, PatternSet
-from smtp_edge.config.networks import Networks
-from smtp_edge.config.types import parse_network
+from smtp_edge.config.values.networks import Networks
+from smtp_edge.config.values.types import parse_network
 from smtp_edge.envelope import Client, Recipient
 
 _AT_CONNECT = ("listener", "client")

@@ -24,9 +24,9 @@ from functools import partial
 
 import structlog
 
+from smtp_edge.base.storage.errors import StoreError, StoreFull
+from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Recipient
-from smtp_edge.queue.errors import StoreError, StoreFull
-from smtp_edge.queue.spool import MailDataLost
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSession, HandlerSink

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import datetime
 
+from smtp_edge.base.smtp.dot_stuffing import Unstuff
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.sinks.message.message import Content, Headers
-from smtp_edge.smtp.dot_stuffing import Unstuff
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,9 +21,13 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 from router.addresses import canonical_domain, unquote
+from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.smtp.address import parse_mailbox
+from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_stuffed
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.smtp.transfer_encoding import split_pieces
+from smtp_edge.base.storage.spool import read_whole
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Notify, Recipient
-from smtp_edge.queue.spool import read_whole
-from smtp_edge.runtime.content_thread import run_in_content_thread
 from smtp_edge.sinks.message.fields import Field, Header, join_header, make_field, split_header
 from smtp_edge.sinks.message.mime import content_of, media_type_of, with_content
 from smtp_edge.sinks.message.new_body import BodyWriter as Writer
@@ -40,10 +44,6 @@ from smtp_edge.sinks.message.protection import (
     detect_type,
     drop_signatures,
 )
-from smtp_edge.smtp.address import parse_mailbox
-from smtp_edge.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_stuffed
-from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
-from smtp_edge.smtp.transfer_encoding import split_pieces
 
 CHUNK_BYTES = 64 * 1024
 MODIFIED = "X-smtpmesh-Modified"

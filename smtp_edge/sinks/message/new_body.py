@@ -13,11 +13,11 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Protocol
 
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.smtp.transfer_encoding import split_pieces
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.spool import read_spooled
 from smtp_edge.envelope import BodyType, MailData
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.spool import read_spooled
-from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
-from smtp_edge.smtp.transfer_encoding import split_pieces
 
 CHUNK_BYTES = 64 * 1024
 MEMORY_BYTES_MAX = 100 * 1024
@@ -32,7 +32,7 @@ Source = bytes | Iterable[bytes] | AsyncIterable[bytes]
 
 
 class BodyWriter(Protocol):
-    """A spool file that is being written (`smtp_edge.queue.spool.SpoolWriter`)."""
+    """A spool file that is being written (`smtp_edge.base.storage.spool.SpoolWriter`)."""
 
     def write(self, chunk: bytes) -> None:
         """Append bytes to the file. Raises StoreError."""

@@ -13,9 +13,9 @@ from contextlib import ExitStack, contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
-from smtp_edge.copies import states
-from smtp_edge.copies.kept_queue import KeptQueue
-from smtp_edge.queue.sql import insert, transfer
+from smtp_edge.core.queue.sql import insert, transfer
+from smtp_edge.features.copies import states
+from smtp_edge.features.copies.kept_queue import KeptQueue
 
 _GIVEN_UP = (
     "connection.execute(\"SELECT 1 FROM delivery WHERE queue_id = ? AND (last_reply LIKE 'taken over by %'"

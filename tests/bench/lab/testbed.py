@@ -20,8 +20,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from gossip.pki.identity import Authority
-from smtp_edge.demo.cluster import SOURCE_ROOT, DemoProcess, issue_identity
-from smtp_edge.demo.relay_watch import AdminCalls, LogReader
+from smtp_edge.tools.demo.cluster import SOURCE_ROOT, DemoProcess, issue_identity
+from smtp_edge.tools.demo.relay_watch import AdminCalls, LogReader
 from tests.bench.lab.namespaces import Halves, call_inside
 from tests.e2e.releases import from_release
 

@@ -1,7 +1,7 @@
 """Who knows what of each message: a sender and a receiver as processes, their notes, and the account of both.
 
-The account is the demo's (smtp_edge/demo/ledger.py): lost is what was answered 250 and is not there, and every second
-copy has a reason (who was killed between which two things), or it is unexplained.
+The account is the demo's (smtp_edge/tools/demo/ledger.py): lost is what was answered 250 and is not there, and every
+second copy has a reason (who was killed between which two things), or it is unexplained.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from smtp_edge.demo.ledger import Arrival, Kill, Ledger, Submission, build_ledger
+from smtp_edge.tools.demo.ledger import Arrival, Kill, Ledger, Submission, build_ledger
 from tests.bench.lab.bars import Row, bar
 from tests.bench.relays.ground import Queue
 from tests.bench.relays.own import environment

@@ -17,7 +17,7 @@ from typing import Self
 from tests.bench.lab.account import descendants, open_account
 from tests.bench.relays.contender import Contender, Place, RelayError
 from tests.bench.relays.own import environment
-from tests.unit.smtp_edge.client.certificates import issue
+from tests.unit.smtp_edge.core.send.certificates import issue
 
 PORT, SINK_PORT = 2525, 2600
 """Of a loopback that nobody else is on (ground.py)."""

@@ -529,7 +529,7 @@ Global___Memo: _TypeAlias = Memo  # noqa: Y015
 
 @_typing.final
 class QueueMemo(_message.Message):
-    """The body of a memo: the mail that waits in the author's queue. See smtp_edge/queue/sql/queue_memo.py."""
+    """The body of a memo: the mail that waits in the author's queue. See smtp_edge/core/queue/sql/queue_memo.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

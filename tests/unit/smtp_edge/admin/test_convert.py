@@ -23,7 +23,7 @@ from gossip.linkstate import (
 )
 from gossip.status import MemberState, MemberStatus
 from router.decision import Candidate, CandidateVerdict, Decision, Explanation, Hop, HopKind, HopState, RouteRow
-from smtp_edge.admin import convert
+from smtp_edge.admin.responses import convert
 from tests.unit.smtp_edge.admin.views import STATS
 
 CANDIDATE = Candidate(

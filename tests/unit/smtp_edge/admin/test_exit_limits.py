@@ -9,7 +9,7 @@ from router.engine import RoutingEngine
 from router.limits.limit import parse_limit
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
-from smtp_edge.admin.convert import convert_limits
+from smtp_edge.admin.responses.convert import convert_limits
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import NOW, PEER
 

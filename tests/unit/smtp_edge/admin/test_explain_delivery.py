@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from router.decision import CandidateVerdict, RouteQuery
-from smtp_edge.admin.explain_delivery import NEEDS, describe_need
+from smtp_edge.admin.responses.explain_delivery import NEEDS, describe_need
 from tests.unit.router.example_meshes import CLASS, build_engine, refuse
 
 

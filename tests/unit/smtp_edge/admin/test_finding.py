@@ -13,21 +13,21 @@ import pytest
 from msgspec.structs import replace as replace_setting
 from structlog.testing import capture_logs
 
-from smtp_edge.admin.answers import Failure, NodeAnswer, describe_missing
-from smtp_edge.admin.client import AdminClient
-from smtp_edge.admin.finding.ask import find_mail, find_timeline, gather_report
-from smtp_edge.admin.finding.merge import find_delay_s, merge_records
-from smtp_edge.admin.finding.times import parse_period
-from smtp_edge.queue.classify import EXPANSION
-from smtp_edge.queue.entry import DeliveryState, HistoryNote, NewEntry
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.sql.transfer import decode_data
-from smtp_edge.senders.held_mail import STOPPED
+from smtp_edge.admin.client.answers import Failure, NodeAnswer, describe_missing
+from smtp_edge.admin.client.connection import AdminClient
+from smtp_edge.admin.client.merge import find_delay_s, merge_records
+from smtp_edge.admin.client.search import find_mail, find_timeline, gather_report
+from smtp_edge.admin.client.times import parse_period
+from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.sql.transfer import decode_data
+from smtp_edge.features.senders.held_mail import STOPPED
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import PEER, FakeView, Served, make_identity
 from tests.unit.smtp_edge.cli.test_commands import ask, show
-from tests.unit.smtp_edge.queue.builders import build_end, build_new
-from tests.unit.smtp_edge.queue.finding_contract import build_refused
+from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
+from tests.unit.smtp_edge.core.queue.finding_contract import build_refused
 
 NOW = datetime(2026, 3, 4, 12, 0, tzinfo=timezone(timedelta(hours=1)))
 """A Wednesday."""

@@ -24,15 +24,15 @@ from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState
 from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
 from smtp_edge import __version__
-from smtp_edge.admin.metrics import CLASSES_MAX, build_families
-from smtp_edge.admin.metrics_sample import HOPS_MAX, HopSample, MetricsSample, read_sample
-from smtp_edge.admin.metrics_server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, MetricsError, MetricsServer
-from smtp_edge.lifecycle.reload import ActiveConfiguration
-from smtp_edge.queue.entry import ClassBacklog, QueueSummary
-from smtp_edge.queue.errors import StoreFault, StoreFaultKind
-from smtp_edge.runtime.counters import Counters
+from smtp_edge.admin.metrics.families import CLASSES_MAX, build_families
+from smtp_edge.admin.metrics.sample import HOPS_MAX, HopSample, MetricsSample, read_sample
+from smtp_edge.admin.metrics.server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, MetricsError, MetricsServer
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.storage.errors import StoreFault, StoreFaultKind
+from smtp_edge.core.queue.entry import ClassBacklog, QueueSummary
+from smtp_edge.setup.reload import ActiveConfiguration
 from tests.unit.smtp_edge.admin.views import NOW, STATS, FakeView, make_identity
-from tests.unit.smtp_edge.queue.builders import build_new
+from tests.unit.smtp_edge.core.queue.builders import build_new
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 SAMPLE = MetricsSample(

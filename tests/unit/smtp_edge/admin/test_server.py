@@ -16,10 +16,10 @@ from click.testing import CliRunner, Result
 
 from gossip.pki.identity import Authority, Identity
 from gossip.status import EventKind
-from smtp_edge.admin.server import AdminError
+from smtp_edge.admin.server.server import AdminError
 from smtp_edge.cli import cli
-from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.sql.rows import CORRUPT
+from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.sql.rows import CORRUPT
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.e2e import reflection_client

@@ -37,27 +37,27 @@ from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.refusals import Evidence, ExitRecord, Refusal
 from router.settings import RouterSettings
-from smtp_edge.admin.events import EventFeed
-from smtp_edge.admin.server import AdminServer
-from smtp_edge.client.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.admin.server.server import AdminServer
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.copies.status import CopiesStatus
-from smtp_edge.dispatch.class_queues import Attempt, QueuePosition, WaitingDelivery
-from smtp_edge.dispatch.context import Configuration, Context
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dsn import Reporter
-from smtp_edge.lifecycle.reload import ActiveConfiguration, ReloadReport
-from smtp_edge.queue.entry import Claim
-from smtp_edge.queue.queue_ids import QueueIds
-from smtp_edge.queue.retry_schedule import RetryPolicy
-from smtp_edge.queue.spool import Spool
-from smtp_edge.queue.sqlite.store import SQLiteStore
-from smtp_edge.runtime.counters import Counters
-from smtp_edge.runtime.overload_monitor import OverloadMonitor
-from smtp_edge.runtime.problems import Problems
+from smtp_edge.core.dispatch.class_queues import Attempt, QueuePosition, WaitingDelivery
+from smtp_edge.core.dispatch.context import Configuration, Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.features.copies.status import CopiesStatus
+from smtp_edge.node.events import EventFeed
+from smtp_edge.setup.reload import ActiveConfiguration, ReloadReport
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter

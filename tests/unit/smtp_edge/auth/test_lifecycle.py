@@ -9,8 +9,8 @@ from structlog.testing import capture_logs
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.lifecycle import start_authenticators, stop_authenticators
-from smtp_edge.config.listener_settings import AuthSettings
-from smtp_edge.config.section import parse_section
+from smtp_edge.config.sections.listeners import AuthSettings
+from smtp_edge.config.values.section import parse_section
 
 HERE = f"{__name__}:Noted"
 events: list[str] = []

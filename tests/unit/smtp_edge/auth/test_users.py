@@ -12,8 +12,8 @@ from smtp_edge.auth.backends import load_authenticator
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile, hash_password, verify_password
 from smtp_edge.cli import cli
-from smtp_edge.config.listener_settings import AuthSettings
-from smtp_edge.config.section import parse_section
+from smtp_edge.config.sections.listeners import AuthSettings
+from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Client
 
 CLIENT = Client("192.0.2.7", tls="TLSv1.3")

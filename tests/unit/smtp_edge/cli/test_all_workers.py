@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner, Result
 from structlog.testing import capture_logs
 
-from smtp_edge.admin.answers import NodeAnswer
+from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.cli import cli
 from smtp_edge.cli.shared.all_nodes import combine_json
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import FakeView, Served, make_identity
-from tests.unit.smtp_edge.queue.builders import build_new
+from tests.unit.smtp_edge.core.queue.builders import build_new
 
 CONFIG = """
 [node]

@@ -16,11 +16,11 @@ from router.policy import DestinationClass, RouteTable
 from smtp_edge import __version__
 from smtp_edge.cli import cli
 from smtp_edge.cli.mail.queue_tables import show_message
-from smtp_edge.queue.entry import DeliveryState
+from smtp_edge.core.queue.entry import DeliveryState
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.e2e import reflection_client
 from tests.unit.smtp_edge.admin.views import PEER, Served
-from tests.unit.smtp_edge.queue.builders import build_deferral, build_new
+from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new
 
 
 def ask(served: Served, *words: str) -> Result:

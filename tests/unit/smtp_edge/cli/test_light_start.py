@@ -68,7 +68,9 @@ def test_check_config_needs_no_grpc() -> None:
 
 @pytest.mark.slow
 def test_checking_a_configuration_writing_a_sink_and_exporting_mail_need_no_networkx() -> None:
-    modules = "smtp_edge.lifecycle.preflight, smtp_edge.sinks.testing, smtp_edge.supervisor, smtp_edge.cli.mail.offline"
+    modules = (
+        "smtp_edge.setup.preflight, smtp_edge.sinks.testing, smtp_edge.daemon.supervisor, smtp_edge.cli.mail.offline"
+    )
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'proto'}"}
     command = [sys.executable, "-c", f"import sys, {modules}; print('networkx' in sys.modules)"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from smtp_edge.admin.metrics import build_families
+from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.cli import cli
 from tests.unit.smtp_edge.admin.test_metrics import SAMPLE
 

@@ -9,8 +9,8 @@ import pytest
 
 from smtp_edge.config.diff import ConfigurationDiff, compare, find_files, hold_back
 from smtp_edge.config.routes import find_other_machines
-from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.section import parse_section
 
 HOSTS = [{"name": "a", "host": "192.0.2.1"}, {"name": "b", "host": "192.0.2.2"}]
 ROUTES = [{"name": "one", "domains": ["one.test"], "via": ["a"]}, {"name": "rest", "via": ["b"]}]

@@ -17,8 +17,8 @@ from smtp_edge.config.routes import (
     find_classes,
     limit_sizes,
 )
-from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import ListenerSettings, NodeSettings, RouteSettings, Settings, SmartHostSettings
+from smtp_edge.config.values.section import parse_section
 
 
 def settings(**hosts: dict[str, object]) -> Settings:

@@ -14,28 +14,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from router.policy import Submission
-from smtp_edge.applications.aliases.sink import AliasTable
-from smtp_edge.applications.archive import Archive
-from smtp_edge.applications.etrn import ETRN
-from smtp_edge.applications.lists.addresses import ListDirectory
-from smtp_edge.applications.maildir.names import MailboxLayout
-from smtp_edge.applications.ratelimit import RateLimit
-from smtp_edge.applications.recipients import RecipientList
-from smtp_edge.applications.rewrite import RewriteTable
 from smtp_edge.auth.senders import SenderMap
-from smtp_edge.client.connection.addresses import FloorTable
-from smtp_edge.client.tls.policy import Level
 from smtp_edge.config.routes import build_table
-from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.core.queue.classify import Classifier
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.receive.policy.access_rules import AccessRules, AccessStage, ClientFacts
+from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
+from smtp_edge.core.send.connection.addresses import FloorTable
+from smtp_edge.core.send.tls.policy import Level
 from smtp_edge.envelope import Client, Envelope, Recipient
-from smtp_edge.queue.classify import Classifier
-from smtp_edge.queue.selection import Selection
-from smtp_edge.server.policy.access_rules import AccessRules, AccessStage, ClientFacts
-from smtp_edge.server.policy.relay_policy import RelayPolicy
+from smtp_edge.features.applications.aliases.sink import AliasTable
+from smtp_edge.features.applications.archive import Archive
+from smtp_edge.features.applications.etrn import ETRN
+from smtp_edge.features.applications.lists.addresses import ListDirectory
+from smtp_edge.features.applications.maildir.names import MailboxLayout
+from smtp_edge.features.applications.ratelimit import RateLimit
+from smtp_edge.features.applications.recipients import RecipientList
+from smtp_edge.features.applications.rewrite import RewriteTable
 from smtp_edge.sinks.engine.rules import MessageFacts, parse_rule
-from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered
-from tests.unit.smtp_edge.queue.builders import build_new
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
+from tests.unit.smtp_edge.core.queue.builders import build_new
 
 CLIENT = Client("192.0.2.7")
 

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.applications.aliases.sink import AliasTable
-from smtp_edge.applications.recipients import RecipientList
-from smtp_edge.applications.rewrite import RewriteTable
 from smtp_edge.auth.senders import SenderMap
+from smtp_edge.base.runtime.watched_files import FileOwner
+from smtp_edge.base.tables.file import watch_table
 from smtp_edge.config import tables
 from smtp_edge.config.tables import TableError, load_table
-from smtp_edge.runtime.watched_files import FileOwner
-from smtp_edge.tables.file import watch_table
+from smtp_edge.features.applications.aliases.sink import AliasTable
+from smtp_edge.features.applications.recipients import RecipientList
+from smtp_edge.features.applications.rewrite import RewriteTable
 
 
 @pytest.mark.parametrize(

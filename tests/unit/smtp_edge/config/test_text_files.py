@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.applications.aliases.sink import Aliases
 from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import hash_password, read_users
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.config.text_files import TextFileError, decode_text, explain_blanks, explain_pem, read_password
-from tests.unit.smtp_edge.server.listening import write_certificate
+from smtp_edge.features.applications.aliases.sink import Aliases
+from tests.unit.smtp_edge.core.receive.listening import write_certificate
 
 SAVED = {
     "byte-order mark": lambda text: b"\xef\xbb\xbf" + text.encode(),

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.control import crashing_mail
 from smtp_edge.control.crashing_mail import REASON, CrashingMail
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.queue.entry import DeliveryState
-from smtp_edge.queue.selection import Selection
-from smtp_edge.runtime.problems import Problems
-from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, until
-from tests.unit.smtp_edge.queue.builders import build_new
+from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.selection import Selection
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, until
+from tests.unit.smtp_edge.core.queue.builders import build_new
 
 
 @pytest.fixture

@@ -8,11 +8,11 @@ from typing import cast
 
 from gossip.linkstate import NodeId
 from smtp_edge.control.doubtful_transfers import end_received
-from smtp_edge.dispatch.class_queues import WaitingDelivery
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.queue.entry import Claim, DeliveryState
-from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_new
-from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
+from smtp_edge.core.dispatch.class_queues import WaitingDelivery
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.entry import Claim, DeliveryState
+from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_new
+from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 
 DEAD = NodeId("d" * 32)
 DOUBT = f"peer:{DEAD}"

@@ -17,7 +17,7 @@ from router.settings import RouterSettings
 from smtp_edge.control import overrides as operations_module
 from smtp_edge.control.overrides import OrderError, Overrides
 from smtp_edge.control.overrides_file import OrdersError, StoredOverrides, load_orders
-from tests.unit.smtp_edge.dispatch.fakes import until
+from tests.unit.smtp_edge.core.dispatch.fakes import until
 
 A, B = Hop.parse("host:a"), Hop.parse("host:b")
 START = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)

@@ -13,17 +13,17 @@ import pytest
 from structlog.testing import capture_logs
 
 from router.decision import OutcomeKind
-from smtp_edge.client.attempt import AttemptResult
-from smtp_edge.config.event_settings import NAME
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.sections.events import NAME
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder, QueueOrderError, QueueOrderResult
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.queue.entry import Claim, DeliveryState, OperatorDecision
-from smtp_edge.queue.errors import StoreError
-from smtp_edge.queue.selection import FIRST, Selection
+from smtp_edge.core.queue.entry import Claim, DeliveryState, OperatorDecision
+from smtp_edge.core.queue.selection import FIRST, Selection
+from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
-from tests.unit.smtp_edge.dispatch.fakes import Bench, Ordered, message, until
-from tests.unit.smtp_edge.queue.builders import AT, build_deferral, build_new
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_new
 
 PEER = "b" * 32
 

@@ -8,12 +8,12 @@ from datetime import timedelta
 import pytest
 
 from smtp_edge.control.queue_transitions import OrderAction, QueueTransition, decide
-from smtp_edge.dispatch.settlement import Reporting
-from smtp_edge.dsn import Reporter
+from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.envelope import Notify
-from smtp_edge.queue.entry import Claim, DeliveryState, Settlement
-from smtp_edge.queue.retry_schedule import RetryPolicy
-from tests.unit.smtp_edge.queue.builders import AT, IDS, build_new
+from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_new
 
 REPORTING = Reporting(
     RetryPolicy(first_s=10, factor=2, max_s=3600, lifetime_s=432000, delay_notice_s=14400),

@@ -12,14 +12,14 @@ import pytest
 from gossip.transport.recall import Recalled
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.restored_queue import begin_run, order_hold
-from smtp_edge.queue.classify import EXPANSION
-from smtp_edge.queue.entry import Claim, DeliveryState, RestoredMail
-from smtp_edge.queue.selection import Selection
-from smtp_edge.queue.sql.export import export_mail, import_mail
-from smtp_edge.queue.sqlite.store import SQLiteStore
-from smtp_edge.queue.store import StoreError
-from tests.unit.smtp_edge.queue.builders import AT, IDS, build_deferral, build_end, build_new
-from tests.unit.smtp_edge.queue.test_sqlite_store import build_store
+from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.core.queue.entry import Claim, DeliveryState, RestoredMail
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.sql.export import export_mail, import_mail
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.queue.store import StoreError
+from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_deferral, build_end, build_new
+from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 
 
 class Relay:

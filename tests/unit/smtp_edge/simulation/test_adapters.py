@@ -16,11 +16,11 @@ from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, Out
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
-from smtp_edge.client.attempt import AttemptResult, DeliveryTarget
-from smtp_edge.client.delivery_client import DeliveryClient
 from smtp_edge.config.settings import NodeSettings, Settings, SmartHostSettings
-from smtp_edge.dispatch.dispatcher import Dispatcher
-from smtp_edge.dispatch.routing_shell import DeliveryTargets, RoutingShell
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.routing.routing_shell import DeliveryTargets, RoutingShell
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.simulation import GossipWorld, SimulatedGossip, WorldClock, run
 from smtp_edge.simulation.machine.loop import NothingDueError
 from smtp_edge.sinks.engine.chain import SinkChain

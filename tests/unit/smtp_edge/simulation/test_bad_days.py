@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.admin.explain_delivery import DeliveryContext, explain_delivery
-from smtp_edge.config.reply_settings import ReplySettings
-from smtp_edge.queue.entry import MessageHistory
+from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_delivery
+from smtp_edge.config.sections.replies import ReplySettings
+from smtp_edge.core.queue.entry import MessageHistory
 from smtp_edge.simulation import HostReply, Mesh, read_mesh
 from smtp_edge.simulation.smtp.host import Stage
 from smtpmesh.admin.v1 import admin_pb2 as pb

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.client.attempt import DeliveryJob
+from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.simulation import HostReply, Mesh, MeshError
 from smtp_edge.simulation.scenario import build, load_mesh, load_scenario

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from smtp_edge.cli import cli
-from smtp_edge.config.section import parse_section
+from smtp_edge.config.values.section import parse_section
 from smtp_edge.simulation.live import LiveError, LiveMesh, read_live, write_toml
 from smtp_edge.simulation.scenario import EventSection, MeshFile, RelaySection, ScenarioFile, build
 from smtpmesh.admin.v1 import admin_pb2 as pb

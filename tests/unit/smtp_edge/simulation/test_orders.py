@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.queue.entry import DeliveryState
+from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.recording import replay
 from smtp_edge.simulation.scenario import build, load_mesh, load_scenario

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from smtp_edge.copies.states import Verdict
-from smtp_edge.queue.sql import insert
+from smtp_edge.core.queue.sql import insert
+from smtp_edge.features.copies.states import Verdict
 from smtp_edge.simulation import InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.schedule import FaultKind
 from smtp_edge.simulation.search import Experiment, describe_failure
@@ -91,7 +91,7 @@ def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monk
 
 @pytest.mark.slow
 def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.queue.sql.claim.void_claims", lambda connection, *_: forget_all(connection))
+    monkeypatch.setattr("smtp_edge.core.queue.sql.claim.void_claims", lambda connection, *_: forget_all(connection))
     experiment = Experiment(lambda: build_pair(seed=3), 4, 8, kinds=["kill", "clock_step"])
     failed = experiment.run()
     shrunk = experiment.shrink(failed)
@@ -101,7 +101,7 @@ def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pyt
 
 
 def test_the_loss_of_a_disk_is_no_excuse_while_a_keeper_has_copies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.copies.keeper.judge_orphans", lambda *_, **__: Verdict.DROP)
+    monkeypatch.setattr("smtp_edge.features.copies.keeper.judge_orphans", lambda *_, **__: Verdict.DROP)
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.destroy("a", at=4)
         with pytest.raises(InvariantError, match="is on no disk"):

@@ -14,14 +14,14 @@ from aiosmtpd import handlers
 from aiosmtpd.smtp import MISSING, SMTP
 from structlog.testing import capture_logs
 
-from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings, SmartHostSettings
-from smtp_edge.server.listeners.listener import SharedListenerOptions
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.bindings import check_exits, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkError
 from smtp_edge.sinks.testing import ask, deliver, running
-from tests.unit.smtp_edge.server.listening import HOSTNAME, QUEUE, RawClient, chain_of, open_listener
+from tests.unit.smtp_edge.core.receive.listening import HOSTNAME, QUEUE, RawClient, chain_of, open_listener
 
 MAIL = b"Subject: x\r\n\r\n..dot\r\n"
 MESSAGE = MAIL + b"."

@@ -9,16 +9,16 @@ import time
 import pytest
 import structlog
 
-from smtp_edge.config.section import parse_section
+from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.config.settings import SinkSettings
+from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Recipient
-from smtp_edge.runtime.error_text import describe_error
 from smtp_edge.sinks.api import PRIORITY_MAX, Avoid, NextHop, Route, RouteRequest, Sink, Unreachable, offload
 from smtp_edge.sinks.engine.bindings import digest_of, load_bindings
 from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError
 from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 from smtp_edge.sinks.loop_watchdog import steps
-from tests.unit.smtp_edge.dispatch.fakes import Ordered
+from tests.unit.smtp_edge.core.dispatch.fakes import Ordered
 
 HERE = "tests.unit.smtp_edge.sinks.test_bindings"
 

@@ -10,19 +10,19 @@ from pathlib import Path
 import pytest
 
 from gossip.pki.identity import Authority
-from smtp_edge.config.section import parse_section
 from smtp_edge.config.settings import SinkSettings
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.core.receive.session.protocol import ProtocolState
+from smtp_edge.core.receive.session.session import HTTP_VERBS
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Reply
-from smtp_edge.server.session.protocol import ProtocolState
-from smtp_edge.server.session.session import HTTP_VERBS
 from smtp_edge.sinks.api import Command, Message, Sink, Verb, Verdict
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain, SinkError
 from smtp_edge.sinks.engine.commands import BUILT_IN_KEYWORDS, BUILT_IN_VERBS
 from smtp_edge.sinks.engine.explain import explain, parse_facts
-from tests.unit.smtp_edge.server.fuzz_harness import TLS, SessionOrdeal
-from tests.unit.smtp_edge.server.listening import (
+from tests.unit.smtp_edge.core.receive.fuzz_harness import TLS, SessionOrdeal
+from tests.unit.smtp_edge.core.receive.listening import (
     HOSTNAME,
     QUEUE,
     SharedListenerOptions,

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.storage.spool import Spool
+from smtp_edge.core.receive.data.writer import find_header_end
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Recipient
-from smtp_edge.queue.spool import Spool
-from smtp_edge.server.data.writer import find_header_end
 from smtp_edge.sinks.message.message import Content, Message, rewrite
-from smtp_edge.smtp.dot_stuffing import DotStuffing, Unstuff
 
 ENVELOPE = Envelope("sue@example.net", (Recipient("ann@example.org"),))
 MAIL = b"Received: a\r\nSubject: one\r\nX-A: 1\r\nSUBJECT: two\r\n\r\nHello\r\n.dot\r\n..\r\n"

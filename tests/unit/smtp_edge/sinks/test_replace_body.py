@@ -22,10 +22,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.applications.dkim import DKIM
+from smtp_edge.base.smtp.dot_stuffing import Unstuff
+from smtp_edge.base.storage.errors import StoreFull
+from smtp_edge.base.storage.spool import Spool
 from smtp_edge.envelope import BodyType, Client, Envelope, ReceivedMessage, Recipient
-from smtp_edge.queue.errors import StoreFull
-from smtp_edge.queue.spool import Spool
+from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.engine.chain import ACCEPT, Binding, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
@@ -33,7 +34,6 @@ from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, CrlfConverter, Ne
 from smtp_edge.sinks.message.protection import ProtectedError, Signed
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from smtp_edge.sinks.testing import ask
-from smtp_edge.smtp.dot_stuffing import Unstuff
 from tests.long_form import FULL
 from tests.unit.smtp_edge.sinks.test_message import inline, spooled
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.core.receive.session.session import SmtpSession
 from smtp_edge.envelope import Client, Envelope, Recipient
-from smtp_edge.server.session.session import SmtpSession
 from smtp_edge.sinks.api import (
     Accept,
     Discard,
@@ -28,8 +28,8 @@ from smtp_edge.sinks.engine import session_hooks as screen_module
 from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.server import fuzz_harness
-from tests.unit.smtp_edge.server.listening import (
+from tests.unit.smtp_edge.core.receive import fuzz_harness
+from tests.unit.smtp_edge.core.receive.listening import (
     HOSTNAME,
     INLINE_BYTES_MAX,
     QUEUE,

@@ -1,0 +1,1 @@
+"""The handlers of the admin calls, with one module for each subject."""

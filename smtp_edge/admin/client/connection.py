@@ -1,0 +1,217 @@
+"""A blocking gRPC client through which `smtpmesh` commands call a node's admin service.
+
+A connection to a Unix socket or a loopback port is not encrypted and needs no certificate. A connection to any other
+address uses mutual TLS, with the certificates that the configuration file (`--config`) names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import socket
+import ssl
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+import grpc
+from google.protobuf import json_format
+
+from smtp_edge.admin.client.grpc_target import open_target
+from smtp_edge.config.values.endpoints import Endpoint, needs_certificates
+from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
+
+if TYPE_CHECKING:  # imported late at run time, because most calls use a local socket and need no certificates
+    from gossip.pki.identity import Identity
+
+TIMEOUT_S = 10.0
+CONNECT_TIMEOUT_S = 5.0
+FORWARD_MARGIN_S = 4.0
+"""How much longer than its timeout a forwarded call may take, so that the forwarding node can connect and report."""
+RESPONSE_BYTES_MAX = 256 * 1024 * 1024
+"""The largest response that is accepted. A cluster may have many nodes, links and classes."""
+SERVICE = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
+_METHODS = admin_pb2.DESCRIPTOR.services_by_name["Admin"].methods_by_name
+NOT_FOUND = "NOT_FOUND"
+USER_HEADER = "smtpmesh-user"
+"""The gRPC metadata key under which the client sends the name of the user who runs the command."""
+READER_HEADER = "smtpmesh-reader"
+"""The gRPC metadata key with which a node marks a call that it forwards for a caller who may only read."""
+NODE_HEADER = "smtpmesh-node"
+"""The gRPC metadata key under which a node sends its name when it has accepted a streaming call."""
+OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX),
+    ("grpc.max_reconnect_backoff_ms", 1000),  # the page notices soon that a node is back
+    ("grpc.keepalive_time_ms", 20_000),  # detects a dead node on a stream that may be silent for days
+    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),  # gRPC waits for the longer of this and the keepalive timeout
+]
+
+
+class ClusterFiles(Protocol):
+    """The certificate and key files that are needed for mutual TLS with the admin service of another machine."""
+
+    @property
+    def ca(self) -> Path: ...
+
+    @property
+    def certificate(self) -> Path: ...
+
+    @property
+    def key(self) -> Path: ...
+
+
+class UnreachableError(Exception):
+    """The node's admin service does not answer. The exception's text tells the operator what to check."""
+
+
+class CallError(Exception):
+    """The node refused an admin call. The exception's text is the node's reason, and `code` names the gRPC status."""
+
+    def __init__(self, text: str, code: str = "") -> None:
+        super().__init__(text)
+        self.code = code
+
+
+class AdminClient:
+    """A gRPC connection to one node's admin service.
+
+    It uses mutual TLS if `cluster` is given, and no encryption otherwise.
+    """
+
+    def __init__(self, address: str, cluster: ClusterFiles | None) -> None:
+        self._address = address
+        self._target = contextlib.ExitStack()
+        if cluster is None:
+            self._channel = grpc.insecure_channel(self._target.enter_context(open_target(address)), options=OPTIONS)
+        else:
+            self._channel = _open_secure(address, cluster)
+        self._stub = admin_pb2_grpc.AdminStub(self._channel)
+        self._forwarding = admin_pb2_grpc.ForwardingStub(self._channel)
+
+    def __enter__(self) -> AdminClient:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._channel.close()
+        self._target.close()
+
+    def call(self, method: str, request: dict[str, Any], *, timeout_s: float = TIMEOUT_S) -> Any:
+        """Call the admin method named `method` and return the response. Raises UnreachableError or CallError."""
+        return self._invoke(getattr(self._stub, method), _build_request(method, request), timeout_s)
+
+    def forward(self, node_id: str, method: str, request: dict[str, Any], *, timeout_s: float = TIMEOUT_S) -> Any:
+        """Make an admin call at another member through this node. Raises UnreachableError or CallError."""
+        message = _build_request(method, request).SerializeToString()
+        wrapped = admin_pb2.ForwardRequest(node_id=node_id, method=method, request=message, timeout_s=timeout_s)
+        try:
+            answer = self._invoke(self._forwarding.Forward, wrapped, timeout_s + FORWARD_MARGIN_S)
+        except CallError as error:
+            if error.code != grpc.StatusCode.UNIMPLEMENTED.name:
+                raise
+            raise CallError("not asked: this node runs an older release, which forwards no calls", error.code) from None
+        if answer.code == grpc.StatusCode.UNAVAILABLE.name:
+            raise UnreachableError(f"did not answer: {answer.reason}")
+        if answer.code:
+            raise CallError(answer.reason, answer.code)
+        return getattr(admin_pb2, _METHODS[method].output_type.name).FromString(answer.response)
+
+    def _invoke(self, method: Any, message: Any, timeout_s: float) -> Any:
+        try:
+            return method(message, timeout=timeout_s, metadata=_user())
+        except grpc.RpcError as error:
+            code = error.code()
+            if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+                raise UnreachableError(_explain_silence(self._address)) from None
+            raise CallError(describe_refusal(code, error.details()), code.name) from None
+
+    def stream(self, method: str, request: dict[str, Any], on_open: Callable[[str], None]) -> Iterator[Any]:
+        """Call a streaming admin method, and yield its responses until the node ends the stream.
+
+        `on_open` is called with the node's name when the stream begins.
+        """
+        call, begun = getattr(self._stub, method)(_build_request(method, request)), False
+        try:
+            # A failing call may send empty metadata before its error, so only the node's name shows success.
+            name = dict(call.initial_metadata() or ()).get(NODE_HEADER)
+            if name is not None:
+                begun = True
+                on_open(str(name))
+            yield from call
+        except grpc.RpcError as error:
+            code = error.code()
+            if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
+                gone = f"{self._address} is gone: the node was killed, or the connection broke"
+                raise UnreachableError(gone if begun else _explain_silence(self._address)) from None
+            raise CallError(describe_refusal(code, error.details()), code.name) from None
+        finally:
+            call.cancel()
+
+
+def describe_refusal(code: grpc.StatusCode, details: str | None) -> str:
+    """Return the reason for a failed call in words for the operator, in place of the texts that gRPC itself writes."""
+    if code is grpc.StatusCode.UNIMPLEMENTED:
+        return "did not answer: it runs an older release, which lacks this call"
+    if code is grpc.StatusCode.UNKNOWN:  # an exception escaped, and gRPC quotes its class
+        return "the call failed because of an internal error; see the node's log"
+    return details or code.name.lower().replace("_", " ")
+
+
+def _build_request(method: str, request: dict[str, Any]) -> Any:
+    return json_format.ParseDict(request, getattr(admin_pb2, _METHODS[method].input_type.name)())
+
+
+def _user() -> tuple[tuple[str, str], ...]:
+    """Return the metadata that names the calling user in the node's log."""
+    try:
+        name = getpass.getuser()
+    except (OSError, KeyError):  # neither the environment nor the password database names the user
+        return ()
+    return ((USER_HEADER, name),) if name.isascii() and name.isprintable() else ()
+
+
+def _explain_silence(address: str) -> str:
+    if address.startswith("unix:"):
+        return f"no answer from {address}: is the node running, and may this user open its socket?"
+    refused = ", was the certificate refused" if needs_certificates(address) else ""
+    return f"no answer from {address}: is the node running, is this its admin.listen{refused}?"
+
+
+def _open_secure(address: str, cluster: ClusterFiles) -> grpc.Channel:
+    """Open a gRPC channel to `address` with mutual TLS.
+
+    The cluster's certificates name node ids, not addresses. The server's certificate is therefore fetched and checked
+    first, and the channel then requires the node id in that certificate.
+    """
+    from gossip.pki.identity import Identity, IdentityError
+
+    try:
+        identity = Identity.load(cluster.ca, cluster.certificate, cluster.key)
+        member = identity.member(_fetch_certificate(address, identity), at=datetime.now(UTC))
+    except IdentityError as error:
+        raise CallError(f"{address}: {error}") from error
+    except (OSError, ValueError) as error:
+        raise UnreachableError(_explain_silence(address)) from error
+    credentials = grpc.ssl_channel_credentials(identity.ca_pem, identity.key_pem, identity.certificate_pem)
+    options = [*OPTIONS, ("grpc.ssl_target_name_override", f"{member.node_id}.smtpmesh")]
+    return grpc.secure_channel(address, credentials, options=options)
+
+
+def _fetch_certificate(address: str, identity: Identity) -> bytes:
+    endpoint = Endpoint.parse(address)
+    context = identity.client_context()
+    context.set_alpn_protocols(["h2"])
+    with (
+        socket.create_connection((endpoint.host, endpoint.port), CONNECT_TIMEOUT_S) as plain,
+        context.wrap_socket(plain) as secured,
+    ):
+        certificate = secured.getpeercert(binary_form=True)
+    if certificate is None:
+        raise ssl.SSLError("no certificate")
+    return certificate

@@ -1,0 +1,165 @@
+"""Merges what several nodes answer to `Search` and `GetReport` into one list of messages, or one report.
+
+A message that crossed relays has a record at each of them, with different queue ids and one origin. The messages with
+which a list or an alias has replaced it count as its parts. These functions do no I/O; `ask.py` makes the calls.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
+
+from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+BY_URGENCY = ("held", "waiting", "bounced", "removed", "refused", "delivered", "passed", "expanded")
+"""The statuses of recipients. A message has the first of these that any of its recipients has."""
+RANKINGS = (
+    "senders",
+    "sender_domains",
+    "recipients",
+    "recipient_domains",
+    "bounce_reasons",
+    "deferral_reasons",
+    "refusal_reasons",
+    "refused_clients",
+)
+"""The fields of a report that list names with counts."""
+
+
+def cut_page(pages: Sequence[pb.SearchResponse], limit: int) -> tuple[list[pb.MailRecord], str]:
+    """Return the records of the newest `limit` messages in the nodes' pages, and the position of the next page.
+
+    Records are left for the next page if some node has not searched as far back yet, so that the order holds.
+    """
+    searched_to = max((page.before for page in pages), default="")
+    records = [record for page in pages for record in page.records if record.queue_id >= searched_to]
+    records.sort(key=attrgetter("queue_id"), reverse=True)
+    origins: set[str] = set()
+    for number, record in enumerate(records):
+        origins.add(record.origin)
+        if len(origins) > limit:
+            return records[:number], records[number - 1].queue_id
+    return records, searched_to
+
+
+def merge_records(records: Iterable[pb.MailRecord], before: str = "") -> list[pb.FoundMessage]:
+    """Group records into messages, newest first. Of two records with one node and queue id, the later one counts.
+
+    A message is left out if one of its matching records is not below the position `before`, because an earlier page
+    has shown it.
+    """
+    by_origin = defaultdict[str, list[pb.MailRecord]](list)
+    for record in {(record.node_name, record.queue_id): record for record in records}.values():
+        by_origin[record.origin].append(record)
+    for group in by_origin.values():
+        group.sort(key=lambda record: (record.relays_before, record.queue_id, _rank_owner(record)))
+    expanded = {f"{EXPANSION} {record.queue_id}": record.origin for group in by_origin.values() for record in group}
+    for origin in sorted(by_origin, key=lambda origin: by_origin[origin][0].queue_id, reverse=True):
+        if (parent := expanded.get(by_origin[origin][0].client, origin)) in by_origin and parent != origin:
+            by_origin[parent] += by_origin.pop(origin)
+    messages = [
+        _build_message(group)
+        for group in by_origin.values()
+        if not (before and any(record.matches and record.queue_id >= before for record in group))
+    ]
+    return sorted(messages, key=attrgetter("id"), reverse=True)
+
+
+def list_expansions(records: Iterable[pb.MailRecord], parents: Iterable[pb.MailRecord]) -> list[pb.MailRecord]:
+    """Return the records that carry one of `parents` on to the targets of an alias, and are not notices about it."""
+    clients = {f"{EXPANSION} {parent.queue_id}" for parent in parents}
+    return [record for record in records if record.client in clients]
+
+
+def _build_message(records: list[pb.MailRecord]) -> pb.FoundMessage:
+    _drop_repeated_outcomes(records)
+    first = records[0]
+    message = pb.FoundMessage(id=first.origin.rpartition("/")[2], first=first, records=records)
+    message.first.subject = next((record.subject for record in records if record.subject), "")
+    outcomes = [outcome for record in reversed(records) for outcome in record.outcomes]
+    if outcomes:
+        outcome = min(outcomes, key=lambda outcome: _rank(outcome.status))
+        message.status, message.node_name = outcome.status, outcome.node_name
+        message.outcome.CopyFrom(outcome)
+        message.mixed = any(other.status not in (outcome.status, "expanded", "passed") for other in outcomes)
+    message.timeline.extend(_merge_events(records))
+    for record in (message.first, *message.records):
+        record.ClearField("events")
+    return message
+
+
+def _drop_repeated_outcomes(records: Sequence[pb.MailRecord]) -> None:
+    """Remove the second copy of each outcome from before a takeover, which both the old and the new owner report."""
+    reporters: dict[tuple[str, ...], str] = {}
+    for record in records:
+        for number, one in reversed(list(enumerate(record.outcomes))):
+            key = record.queue_id, one.node_name, one.status, one.reply, *one.recipients
+            if reporters.setdefault(key, record.node_name) != record.node_name:
+                del record.outcomes[number]
+
+
+def _rank(status: str) -> int:
+    return BY_URGENCY.index(status) if status in BY_URGENCY else 0  # a newer node may know more statuses
+
+
+def _rank_owner(record: pb.MailRecord) -> tuple[bool, int]:
+    """Return a sort key that puts the former owners of a message before the relay that has taken it over."""
+    has_moved = any((outcome.status, outcome.state) == ("passed", "failed") for outcome in record.outcomes)
+    return not has_moved, sum(event.event == "adopted" for event in record.events)
+
+
+def _merge_events(records: Sequence[pb.MailRecord]) -> list[pb.MailEvent]:
+    """Return the events relay by relay. Sorting all by time would put a delivery before the transfer that led to it.
+
+    After a takeover, two nodes have one queue id and the same early events, which are returned once.
+    """
+    by_id = defaultdict[str, list[pb.MailEvent]](list)
+    for record in records:
+        events = by_id[record.queue_id]
+        known = {(event.at, event.event, event.detail) for event in events}
+        events += [event for event in record.events if (event.at, event.event, event.detail) not in known]
+        if known:
+            events.sort(key=attrgetter("at"))
+    return [event for events in by_id.values() for event in events]
+
+
+def merge_reports(reports: Sequence[pb.GetReportResponse]) -> pb.GetReportResponse:
+    """Add up the nodes' reports about one period. A node counts only the mail that entered or left the mesh there."""
+    merged = pb.GetReportResponse()
+    if not reports:
+        return merged
+    for periods in zip(*(report.periods for report in reports), strict=False):
+        volumes = _add_volumes([period.volumes for period in periods])
+        merged.periods.add(start_unix_s=periods[0].start_unix_s, volumes=volumes)
+    merged.total.CopyFrom(_add_volumes([report.total for report in reports]))
+    merged.delay_bounds_s.extend(reports[0].delay_bounds_s)
+    merged.delay_counts.extend(map(sum, zip(*(report.delay_counts for report in reports), strict=False)))
+    for field in RANKINGS:
+        counts = Counter[str]()
+        for report in reports:
+            counts.update({item.name: item.count for item in getattr(report, field)})
+        for name, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
+            getattr(merged, field).add(name=name, count=count)
+    merged.counted_since = min((report.counted_since for report in reports if report.counted_since), default="")
+    return merged
+
+
+def _add_volumes(parts: Sequence[pb.Volumes]) -> pb.Volumes:
+    names = [field.name for field in pb.Volumes.DESCRIPTOR.fields]
+    return pb.Volumes(**{name: sum(getattr(part, name) for part in parts) for name in names})
+
+
+def find_delay_s(report: pb.GetReportResponse, share: float) -> float | None:
+    """Return a time within which at least `share` (0 to 1) of the report's deliveries were made, or None without any.
+
+    The result is one of the report's bounds, or infinity if the deliveries took longer than the last bound.
+    """
+    wanted, count = share * sum(report.delay_counts), 0
+    for bound_s, more in zip((*report.delay_bounds_s, math.inf), report.delay_counts, strict=False):
+        count += more
+        if count and count >= wanted:
+            return bound_s
+    return None

@@ -1,0 +1,139 @@
+"""Asks all nodes of a cluster for mail or for a report, and merges their answers. The commands and the page use this.
+
+The functions block, and never raise because of a node: the result has each node's answer or the reason for its absence.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Protocol
+
+from google.protobuf.json_format import MessageToDict
+
+from smtp_edge.admin.client.answers import NodeAnswer
+from smtp_edge.admin.client.merge import cut_page, list_expansions, merge_records, merge_reports
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+PAGE_MAX = 500
+"""The most messages on a page, which is also the most that a node returns at once."""
+SEARCH_S = 5.0
+"""After this time no further pages are requested from the nodes, and a shorter page is returned."""
+EXPANSIONS_MAX = 3
+"""How often a message is followed through lists and aliases. One relay expands nested aliases in one step."""
+
+
+class Nodes(Protocol):
+    """The nodes that are asked, such as a `smtp_edge.admin.client.cluster.Cluster`."""
+
+    def call(self, method: str, request: dict[str, Any], *, nodes: Collection[str] = ()) -> list[NodeAnswer]:
+        """Make an admin call at every node, or at the named ones."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """A page of messages, newest first, each with what all relays know of it."""
+
+    messages: Sequence[pb.FoundMessage]
+    before: str
+    """The position of the next page, or an empty string if there is none."""
+    answers: Sequence[NodeAnswer]
+    """Each node's last `SearchResponse`, or the reason why it gave none."""
+
+    @property
+    def _pages(self) -> list[pb.SearchResponse]:
+        return [answer.value for answer in self.answers if answer.value is not None]
+
+    @property
+    def finished_since(self) -> str:
+        """The time (RFC 3339) of the oldest finished message that any node remembers, or an empty string."""
+        return min((page.finished_since for page in self._pages if page.finished_since), default="")
+
+    @property
+    def refused_since(self) -> str:
+        """The time (RFC 3339) of the oldest refusal that any node remembers, or an empty string."""
+        return min((page.refused_since for page in self._pages if page.refused_since), default="")
+
+    @property
+    def keeps_subjects(self) -> bool:
+        """True if some node keeps the subjects of messages."""
+        return any(page.keeps_subjects for page in self._pages)
+
+
+def find_mail(
+    cluster: Nodes,
+    wanted: pb.MailFilter,
+    before: str = "",
+    limit: int = 50,
+    *,
+    nodes: Collection[str] = (),
+    with_events: bool = False,
+    recipients_max: int = 0,
+) -> Findings:
+    """Return up to `limit` messages and refusals below the position `before`, or the newest if that is empty.
+
+    A message is found if its record at any relay matches. The other relays are then asked for their records of it,
+    and of the messages that an alias has made of it. `nodes` limits the search to the nodes with these names.
+    """
+    asking, limit, until = _Asking(cluster, nodes), min(limit, PAGE_MAX), time.monotonic() + SEARCH_S
+    request = {"filter": MessageToDict(wanted), "with_events": with_events, "recipients_max": recipients_max}
+    records: list[pb.MailRecord] = []
+    origins: set[str] = set()
+    position = before
+    while True:
+        missing = limit - len(origins)
+        more, position = cut_page(asking.search({**request, "before": position, "limit": missing}), missing)
+        records += more
+        origins.update(record.origin for record in more)
+        if not position or len(origins) >= limit or time.monotonic() >= until:
+            break
+    records += asking.look_up(request, origins)
+    parents, request = list(records), {**request, "filter": {}}  # the targets of an alias have other addresses
+    for _ in range(EXPANSIONS_MAX):
+        expansions = asking.look_up(request, {queue_id for record in parents for queue_id in record.expanded_to})
+        parents = asking.look_up(request, {record.origin for record in list_expansions(expansions, parents)})
+        records += parents
+    return Findings(merge_records(records, before), position, list(asking.answers.values()))
+
+
+def find_timeline(cluster: Nodes, name: str, *, nodes: Collection[str] = ()) -> Findings:
+    """Return the message that has this queue id at any relay, or this origin, with its `timeline`."""
+    return find_mail(cluster, pb.MailFilter(ids=[name]), nodes=nodes, with_events=True)
+
+
+def gather_report(
+    cluster: Nodes, since: datetime, until: datetime, step_s: int = 3600
+) -> tuple[pb.GetReportResponse, list[NodeAnswer]]:
+    """Return the sum of the nodes' reports about a period, and their answers."""
+    request = {"since_unix_s": since.timestamp(), "until_unix_s": until.timestamp(), "step_s": step_s}
+    answers = cluster.call("GetReport", request)
+    return merge_reports([answer.value for answer in answers if answer.value is not None]), answers
+
+
+class _Asking:
+    """The calls of one search. A node that has failed is not asked again, so that its timeout passes only once."""
+
+    def __init__(self, cluster: Nodes, nodes: Collection[str]) -> None:
+        self._cluster, self._nodes = cluster, nodes
+        self.answers: dict[str, NodeAnswer] = {}
+
+    def look_up(self, request: dict[str, Any], names: Collection[str]) -> list[pb.MailRecord]:
+        """Return all records that have one of these origins or queue ids."""
+        ordered = sorted(names)
+        asked = (request | {"origins": ordered[start : start + PAGE_MAX]} for start in range(0, len(ordered), PAGE_MAX))
+        return [record for some in asked for page in self.search(some) for record in page.records]
+
+    def search(self, request: dict[str, Any]) -> list[pb.SearchResponse]:
+        """Call `Search`, and return the responses of the nodes that answered."""
+        failed = {name for name, answer in self.answers.items() if answer.failure is not None}
+        if failed and len(failed) == len(self.answers):
+            return []
+        nodes = [name for name in self.answers if name not in failed] if failed else self._nodes
+        answers = self._cluster.call("Search", request, nodes=nodes)
+        for answer in answers:
+            earlier = self.answers.get(answer.node, answer)  # naming a node must not make it a required one
+            self.answers[answer.node] = replace(answer, required=earlier.required)
+        return [answer.value for answer in answers if answer.value is not None]

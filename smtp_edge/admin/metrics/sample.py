@@ -1,0 +1,174 @@
+"""Takes a snapshot of all values that a node exports as Prometheus metrics.
+
+The values are read on the node's event loop when a scrape arrives. The node therefore needs no second set of counters,
+no thread sees a value while it changes, and metrics cost nothing between scrapes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import heapq
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from gossip.pki.expiry import CertificateEnd
+from gossip.status import GossipStats, MemberState
+from router.decision import HopKind, HopState
+from router.links.measured_link import MeasuredLink
+from smtp_edge.admin.node_view import NodeView
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
+from smtp_edge.core.queue.entry import QueueSummary
+from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
+from smtp_edge.setup.file_watcher import PROBLEM as FILE_PROBLEM
+from smtp_edge.setup.reload import NO_CONFIGURATION, ActiveConfiguration
+
+HOPS_MAX = 50
+"""The most next hops that appear in metrics under their own names. The rest are combined under the label `OTHER`."""
+OTHER = "other"
+SLICE = 500
+"""Number of links that are read before other work gets a turn on the event loop. That takes a few milliseconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class HopSample:
+    """The metrics of this node's link to one next hop, or the combined metrics of the hops beyond `HOPS_MAX`.
+
+    In a combined sample, counts are added, fractions are averaged, and there is no latency.
+    """
+
+    next_hop: str
+    """The id of the next hop, such as `host:NAME` or `peer:NODE_ID`."""
+    name: str
+    """The name of the next hop as operators see it, such as a peer's name instead of its node id."""
+    up: float
+    """1 if the link is up, and 0 if it is not. If the sample combines several links, the fraction that are up."""
+    availability: float
+    reliability: float
+    capacity_mps: float
+    latency_s: float | None
+    inflight: int
+    window: int
+    quota_used: float | None = None
+    """The share that is used of the hop's fullest quota; None if it has no quota."""
+    learned_mps: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MetricsSample:
+    """All values that the metrics of a node show, read for one scrape."""
+
+    node_id: str
+    name: str
+    cluster: str
+    uptime_s: float
+    counters: Counters
+    queue: QueueSummary
+    at: datetime
+    """The time at which the totals of the queue were read."""
+    gossip: GossipStats
+    members: Mapping[MemberState, int]
+    hops: tuple[HopSample, ...]
+    hop_states: Mapping[HopState, int]
+    watchers: int
+    draining: bool = False
+    copies: CopiesStatus = NO_COPIES
+    pressure: Overload = NO_OVERLOAD
+    readings: Readings = NOTHING_READ
+    pinned: int = 0
+    """The number of destination classes whose mail an operator has forced through one next hop with `smtpmesh pin`."""
+    plans: int = 0
+    """How often since its start the router has computed a plan for dividing the cluster's mail among next hops."""
+    shares_moved: int = 0
+    """How often a new routing plan changed a peer's or the exits' fraction of this node's mail by 0.1 or more."""
+    configuration: ActiveConfiguration = NO_CONFIGURATION
+    ends: tuple[CertificateEnd, ...] = ()
+    """The expiry dates of the certificates of the cluster, the listeners and the smart hosts, earliest first."""
+    unusable_files: int = 0
+    """The number of changed files, such as certificates, of which the previous content is still in use."""
+
+
+async def read_sample(view: NodeView) -> MetricsSample:
+    """Read all metrics of a node. Long lists are read in slices, so that mail does not wait for a scrape."""
+    hops, states = await _read_hops(view)
+    queue = await view.store.summary()
+    return MetricsSample(
+        node_id=view.identity.node_id,
+        name=view.settings.node.name,
+        cluster=view.identity.cluster,
+        uptime_s=view.uptime_s(),
+        counters=dataclasses.replace(view.counters),
+        queue=queue,
+        at=datetime.now(UTC),
+        gossip=view.gossip_stats(),
+        members=Counter(member.state for member in view.members()),
+        hops=hops,
+        hop_states=states,
+        watchers=view.events.subscriber_count,
+        draining=view.overrides.draining,
+        copies=view.copies(),
+        pressure=view.overload.pressure,
+        readings=view.overload.readings,
+        pinned=len(view.overrides.orders.pins),
+        plans=view.engine.planning.made,
+        shares_moved=view.engine.planning.churn,
+        configuration=view.configuration,
+        ends=view.certificate_ends(),
+        unusable_files=sum(problem.key.startswith(FILE_PROBLEM) for problem in view.problems.current()),
+    )
+
+
+async def _read_hops(view: NodeView) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
+    edges = view.engine.edges()
+    states = Counter(edge.breaker.state for edge in edges)
+    shown = heapq.nsmallest(HOPS_MAX, edges, key=_rank)
+    names = {edge.hop for edge in shown}
+    now = view.now()
+    hops = [_read_hop(edge, now) for edge in shown]
+    rest: list[HopSample] = []
+    for number, edge in enumerate(edges):
+        if edge.hop not in names:
+            rest.append(_read_hop(edge, now))
+        if number % SLICE == SLICE - 1:
+            await asyncio.sleep(0)
+    return (*hops, *_combine(rest)), states
+
+
+def _rank(edge: MeasuredLink) -> tuple[object, ...]:
+    """Return a sort key that puts smart hosts first, then busy links, then the most recently used."""
+    return edge.hop.kind is not HopKind.SMART_HOST, -edge.open_count, -edge.used_at, edge.hop.id
+
+
+def _read_hop(edge: MeasuredLink, now: float) -> HopSample:
+    quotas = edge.limiter.quotas if edge.limiter is not None else ()
+    return HopSample(
+        next_hop=edge.hop.id,
+        name=edge.label,
+        up=float(edge.breaker.state is HopState.UP),
+        availability=edge.availability.at(now),
+        reliability=edge.reliability.value,
+        capacity_mps=edge.capacity.at(now),
+        latency_s=edge.latency.peak,
+        inflight=edge.open_count,
+        window=edge.breaker.slots(edge.window.size, now),
+        quota_used=max((quota.used / quota.limit.count for quota in quotas), default=None),
+        learned_mps=edge.revealed.rate_milli / 1000 or None,
+    )
+
+
+def _combine(hops: list[HopSample]) -> Iterator[HopSample]:
+    if hops:
+        yield HopSample(
+            next_hop=OTHER,
+            name=OTHER,
+            up=sum(hop.up for hop in hops) / len(hops),
+            availability=sum(hop.availability for hop in hops) / len(hops),
+            reliability=sum(hop.reliability for hop in hops) / len(hops),
+            capacity_mps=sum(hop.capacity_mps for hop in hops),
+            latency_s=None,
+            inflight=sum(hop.inflight for hop in hops),
+            window=sum(hop.window for hop in hops),
+        )

@@ -1,0 +1,1 @@
+"""Builds the responses of admin calls from the state of a node."""

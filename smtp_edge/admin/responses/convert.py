@@ -1,0 +1,478 @@
+"""Converts a node's routes, members, queue entries and status into the protobuf messages of the admin API.
+
+This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import TypeVar
+
+from gossip.linkstate import LinkState, Load, NodeRecord, SessionStatus
+from gossip.pki.expiry import CertificateEnd, find_ending
+from gossip.status import GossipStats, MemberState, MemberStatus
+from router.decision import Candidate, Explanation, RouteRow
+from router.links.cluster_limits import describe_limits
+from router.links.measured_link import MeasuredLink
+from router.planning.plan_refresh import Planning
+from router.priority import WORDS
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
+from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOverrides
+from smtp_edge.core.dispatch.refusal_note import read_note, remove_note
+from smtp_edge.core.queue.entry import (
+    Claim,
+    ClassBacklog,
+    DeliveryState,
+    HistoryNote,
+    MessageHistory,
+    QueuedDelivery,
+    QueueSummary,
+)
+from smtp_edge.core.queue.selection import Damaged
+from smtp_edge.core.queue.sql.moved import EXPORTED, TAKEN_OVER
+from smtp_edge.features.copies.status import CopiesStatus
+from smtp_edge.node.events import SubscribedEvent
+from smtp_edge.setup.reload import ActiveConfiguration
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+T = TypeVar("T")
+
+STATES = {0: "unknown", 1: "up", 2: "suspect", 3: "half-open", 4: "down", 5: "draining"}
+
+
+def convert_candidate(candidate: Candidate) -> pb.NextHop:
+    """Convert the router's assessment of one possible next hop, including its score, to a protobuf message."""
+    message = pb.NextHop(
+        hop=candidate.hop.id,
+        label=candidate.label,
+        verdict=candidate.verdict.value,
+        reason=candidate.reason,
+        share=candidate.share,
+        gain=candidate.gain,
+        backlog_here=candidate.backlog_here,
+        backlog_there=candidate.backlog_there,
+        backlog_source=candidate.backlog_source,
+        availability=candidate.availability,
+        reliability=candidate.reliability,
+        capacity_mps=candidate.capacity_mps,
+        capacity_proven=candidate.capacity_proven,
+        window=candidate.window,
+        inflight=candidate.inflight,
+        state=candidate.state.value,
+        cost=candidate.cost,
+        site=candidate.site,
+    )
+    if candidate.backlog_age_s is not None:
+        message.backlog_age_s = candidate.backlog_age_s
+    if candidate.rank_here is not None:
+        message.rank_here = candidate.rank_here
+    if candidate.rank_there is not None:
+        message.rank_there = candidate.rank_there
+    if candidate.latency_s is not None:
+        message.latency_s = candidate.latency_s
+    if candidate.plan_share is not None:
+        message.plan_share = candidate.plan_share
+    return message
+
+
+def convert_limits(links: Iterable[MeasuredLink]) -> Iterator[pb.ExitLimit]:
+    """Yield each configured rate and quota of the links' next hops, with how much of it is in use."""
+    for link in links:
+        if link.limiter is None:
+            continue
+        hop, label = link.hop.id, link.label
+        for pace in link.limiter.paces:
+            yield pb.ExitLimit(hop=hop, label=label, limit=str(pace.limit), count=pace.limit.count, part=pace.part)
+        for quota in link.limiter.quotas:
+            yield pb.ExitLimit(hop=hop, label=label, limit=str(quota.limit), count=quota.limit.count, used=quota.used)
+
+
+def convert_plan(planning: Planning, now: float) -> pb.Plan | None:
+    """Convert the router's plan for dividing the cluster's mail among next hops. Return None if there is no plan."""
+    if planning.plan is None or not planning.plan.flows:
+        return None
+    return pb.Plan(
+        digest=planning.plan.problem.digest,
+        age_s=now - planning.made_at,
+        made=planning.made,
+        shares_moved=planning.churn,
+    )
+
+
+def convert_row(row: RouteRow) -> pb.RouteEntry:
+    """Convert the routing table's row for one destination class to a protobuf message."""
+    pin = row.decision.pin
+    return pb.RouteEntry(
+        class_id=row.class_id,
+        exits=list(row.exits),
+        next_hops=[convert_candidate(candidate) for candidate in row.decision.candidates],
+        rule=row.decision.rule,
+        backlog=row.backlog,
+        pinned_to=pin.hop.id if pin is not None else "",
+        pinned_s=pin.until - row.decision.now if pin is not None else 0.0,
+    )
+
+
+def convert_explanation(
+    address: str, matched_rule: str, exits: tuple[str, ...], explanation: Explanation
+) -> pb.ExplainResponse:
+    """Build the response that says where mail for `address` would go, and why."""
+    decision = explanation.decision
+    row = RouteRow(decision.class_id, exits, decision, max((c.backlog_here for c in decision.candidates), default=0))
+    return pb.ExplainResponse(
+        address=address,
+        class_id=decision.class_id,
+        matched_rule=matched_rule,
+        database_root=decision.view,
+        route=convert_row(row),
+        chosen=decision.chosen.id if decision.chosen is not None else "",
+        bound_mps=explanation.bound_mps,
+        bottleneck=list(explanation.bottleneck),
+        paths=list(explanation.paths),
+        site=decision.site,
+    )
+
+
+def convert_node(
+    node: NodeRecord,
+    member: MemberStatus,
+    *,
+    session: SessionStatus | None,
+    routes_digest: str,
+    sinks_digest: str,
+    names: Mapping[str, str],
+    at: datetime,
+    queue: Sequence[pb.ClassBacklog] | None = None,
+) -> pb.Node:
+    """Convert what a node advertises about itself, together with its state as the local node sees it.
+
+    `names` maps node ids to names. `queue` is given only when `node` is the local node, and counts all of its waiting
+    mail. For other nodes only the advertised figures are known, which leave out deferred mail.
+    """
+    info = node.info
+    own = member.state is MemberState.SELF
+    return pb.Node(
+        node_id=node.node_id,
+        name=info.name,
+        zone=info.zone,
+        gossip_address=info.gossip_address,
+        mesh_address=info.mesh_address,
+        software=info.software,
+        self=own,
+        session=session is not None and session.up,
+        age_s=0.0 if own else node.age_s,
+        version=f"{node.version.epoch}.{node.version.sequence}",
+        draining=info.draining,
+        overloaded=info.overloaded,
+        no_transit=info.no_transit,
+        routes_digest=info.routes_digest,
+        routes_differ=info.routes_digest != routes_digest,
+        sinks_digest=info.sinks_digest,
+        sinks_differ=info.sinks_digest != sinks_digest,
+        backlogs=_convert_load(node.load, queue),
+        accept_capacity_mps=node.load.accept_capacity_mmps / 1000,
+        state=member.state.value,
+        since_s=member.since_s,
+        sources=[
+            pb.NodeName(node_id=source, name=name)
+            for name, source in sorted((names.get(source, ""), source) for source in member.sources)
+        ],
+        reason=member.reason,
+        root=member.root,
+        in_sync=member.in_sync,
+        lag_s=member.lag_ms / 1000 if member.lag_ms is not None else None,
+        round_trip_s=member.round_trip_ms / 1000 if member.round_trip_ms is not None else None,
+        tags=list(info.tags),
+        admin_address=info.admin_address,
+        waiting=convert_waiting(member, at) if queue is None else queue,
+        duplicate_reporters=[
+            pb.NodeName(node_id=reporter, name=names.get(reporter, "")) for reporter in member.duplicate_reporters
+        ],
+    )
+
+
+def convert_lost(member: MemberStatus, at: datetime) -> pb.Node:
+    """Build the member list's entry for a dead node that is still listed because it had undelivered mail.
+
+    Gossip no longer has any records of such a node.
+    """
+    return pb.Node(
+        node_id=member.node_id,
+        name=member.name,
+        state=member.state.value,
+        since_s=member.since_s,
+        age_s=member.since_s,
+        waiting=convert_waiting(member, at),
+    )
+
+
+def convert_copies(copies: CopiesStatus) -> pb.SecondCopies:
+    """Convert the replication status: which relay has copies of this node's mail, and whose copies are here."""
+    return pb.SecondCopies(wanted=copies.wanted, keeper=copies.keeper, asks=copies.asks, owners=copies.owners)
+
+
+def find_by_queue(by_queue: Mapping[str, T], node: str) -> T | None:
+    """Return a node's value from a mapping whose keys are queue names, or None if it has none.
+
+    A queue is named after its node, except that the queue of a first worker such as `mx1-1` is named `mx1`.
+    """
+    return by_queue.get(node, by_queue.get(node.removesuffix("-1")))
+
+
+def convert_taken_over(node: str, heirs: Mapping[str, Mapping[str, int]]) -> Iterator[pb.Takeover]:
+    """Yield, for each dead relay, the number of its messages that the node named `node` has taken over.
+
+    `heirs` maps the name of each dead relay to the numbers of messages that other relays took, by their queue names.
+    """
+    for name, taken in heirs.items():
+        if count := find_by_queue(taken, node):
+            yield pb.Takeover(node_name=name, messages=count)
+
+
+def show_heirs(node: pb.Node, heirs: Mapping[str, Mapping[str, int]]) -> None:
+    """If other relays have taken over the mail of `node`, list them in it and clear its outdated queue figures.
+
+    `heirs` maps the name of each dead relay to the numbers of messages that other relays took. The entry of the local
+    node is never changed.
+    """
+    found = find_by_queue(heirs, node.name)
+    if found and not node.self:
+        node.ClearField("waiting")
+        node.ClearField("backlogs")
+        node.heirs.extend(pb.Takeover(node_name=name, messages=count) for name, count in found.items())
+
+
+def convert_waiting(member: MemberStatus, at: datetime) -> list[pb.ClassBacklog]:
+    """Convert the amounts of undelivered mail, by destination class, that a cluster member last advertised."""
+    now_s = at.timestamp()
+    return [
+        pb.ClassBacklog(class_id=item.class_id, count=item.count, oldest_s=max(0.0, now_s - item.oldest_at))
+        for item in member.waiting
+    ]
+
+
+def convert_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[pb.EndingCertificate]:
+    """Convert those certificates in `ends` that expire so soon after `at` that an operator has to renew them."""
+    return [
+        pb.EndingCertificate(not_after=convert_time(end.not_after), days_left=end.days_left(at), text=end.describe(at))
+        for end in find_ending(ends, at)
+    ]
+
+
+def _convert_load(load: Load, queue: Sequence[pb.ClassBacklog] | None) -> list[pb.ClassBacklog]:
+    """Convert an advertised load. If `queue` is given, its figures, which include deferred mail, are used instead."""
+    found = {item.class_id: pb.ClassBacklog(class_id=item.class_id) for item in load.classes}
+    for item in load.classes:
+        found[item.class_id].ingress_mps = item.ingress_mmps / 1000
+        if queue is None:
+            found[item.class_id].count, found[item.class_id].oldest_s = item.backlog_count, item.oldest_s
+    for waiting in queue or ():
+        found.setdefault(waiting.class_id, pb.ClassBacklog()).MergeFrom(waiting)
+    return [found[class_id] for class_id in sorted(found)]
+
+
+def convert_link(node: NodeRecord, link: LinkState, names: Mapping[str, str]) -> pb.Link:
+    """Convert the advertised measurements of a link from `node` to one of its next hops to a protobuf message."""
+    return pb.Link(
+        origin=node.node_id,
+        origin_name=node.info.name,
+        hop=link.hop,
+        hop_label=names.get(link.hop.partition(":")[2], link.hop.partition(":")[2]),
+        state=STATES[int(link.status)],
+        availability=link.availability_permille / 1000,
+        reliability=link.reliability_permille / 1000,
+        capacity_mps=link.capacity_mmps / 1000,
+        latency_s=link.latency_us / 1e6,
+        samples=link.samples,
+        cost=link.cost,
+        classes=list(link.classes),
+        age_s=node.age_s,
+        tags=list(link.tags),
+        tls=link.tls.name.lower(),
+        size_bytes_max=link.size_bytes_max,
+        learned_limits=describe_limits(link.revealed),
+    )
+
+
+def convert_stats(stats: GossipStats) -> pb.GetGossipStatsResponse:
+    return pb.GetGossipStatsResponse(
+        frames_sent=stats.frames_sent,
+        frames_received=stats.frames_received,
+        bytes_sent=stats.bytes_sent,
+        bytes_received=stats.bytes_received,
+        records=stats.records,
+        originated=stats.originated,
+        events=stats.events,
+        sessions=stats.sessions,
+        sessions_wanted=stats.sessions_wanted,
+        members=stats.members,
+        unreachable=stats.unreachable,
+        database_records=stats.database_records,
+        stones=stats.tombstones,
+        outbox_records=stats.outbox_records,
+        eager_sessions=stats.eager_sessions,
+        own_lag_s=stats.local_lag_s,
+        patience=stats.timeout_factor,
+        damped=stats.damped,
+        quarantined=stats.quarantined,
+        epoch=stats.epoch,
+        root=stats.root,
+    )
+
+
+def convert_event(item: SubscribedEvent) -> pb.WatchEventsResponse:
+    named, event = item.named, item.named.event
+    return pb.WatchEventsResponse(
+        at=convert_time(named.at),
+        kind=event.kind.value,
+        node=pb.NodeName(node_id=event.node_id, name=named.node_name),
+        text=event.text,
+        peer=pb.NodeName(node_id=event.peer, name=named.peer_name) if event.peer is not None else None,
+        lost=item.lost,
+    )
+
+
+def convert_backlogs(classes: Iterable[ClassBacklog], at: datetime) -> list[pb.ClassBacklog]:
+    """Convert the totals of each destination class in this node's queue to protobuf messages."""
+    return [
+        pb.ClassBacklog(
+            class_id=item.class_id,
+            count=item.count,
+            deferred=item.deferred,
+            oldest_s=max(0.0, (at - item.oldest_at).total_seconds()) if item.oldest_at else 0.0,
+        )
+        for item in classes
+    ]
+
+
+def convert_summary(summary: QueueSummary, at: datetime) -> pb.GetQueueResponse:
+    """Convert the totals of the whole queue to a protobuf message."""
+    return pb.GetQueueResponse(
+        classes=convert_backlogs(summary.classes, at),
+        held=summary.held,
+        relayed=summary.relayed,
+        failed=summary.failed,
+        expired=summary.expired,
+        moved=summary.moved,
+        corrupt=summary.corrupt,
+        bytes_stored=summary.bytes_stored,
+    )
+
+
+def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery:
+    """Convert a queued delivery to a protobuf message with at most `recipients_max` recipients (0 means all)."""
+    entry, delivery = claim.entry, claim.delivery
+    note = read_note(delivery.last_reply)
+    return pb.QueuedDelivery(
+        queue_id=delivery.queue_id,
+        copy=delivery.copy,
+        class_id=delivery.class_id,
+        state=delivery.state.value,
+        stage=name_departure(delivery),
+        sender=entry.envelope.sender,
+        recipients=[recipient.address for recipient in delivery.recipients[: recipients_max or None]],
+        recipient_count=len(delivery.recipients),
+        size_bytes=entry.data.size_bytes,
+        received_at=convert_time(entry.received_at),
+        next_attempt_at=convert_time(delivery.next_attempt_at),
+        attempts=delivery.attempts,
+        last_hop=delivery.last_hop,
+        last_reply=remove_note(delivery.last_reply),
+        about=note.reading.about if note is not None else "",
+        in_doubt_hop=delivery.in_doubt_hop,
+        priority=WORDS[delivery.priority],
+        trace=list(entry.trace),
+    )
+
+
+def name_departure(delivery: QueuedDelivery) -> str:
+    """Return `taken over` or `exported` if a delivery has gone to another queue, and otherwise an empty string.
+
+    The stored state of such a delivery is `failed`, although nothing has failed.
+    """
+    if delivery.state is not DeliveryState.FAILED:
+        return ""
+    words = {TAKEN_OVER: "taken over", EXPORTED: "exported"}
+    return next((word for prefix, word in words.items() if delivery.last_reply.startswith(prefix)), "")
+
+
+def convert_damaged(item: Damaged) -> pb.DamagedDelivery:
+    """Convert the record of a queued delivery whose stored data is damaged to a protobuf message."""
+    return pb.DamagedDelivery(
+        queue_id=item.queue_id,
+        copy=item.copy,
+        class_id=item.class_id,
+        received_at=convert_time(item.received_at),
+        reason=item.reason,
+    )
+
+
+def convert_history(history: MessageHistory) -> pb.GetMessageResponse:
+    """Convert a queued message, with its deliveries and the events in its history, to a protobuf message."""
+    entry = history.entry
+    return pb.GetMessageResponse(
+        queue_id=entry.queue_id,
+        origin=entry.origin,
+        sender=entry.envelope.sender,
+        received_at=convert_time(entry.received_at),
+        expires_at=convert_time(entry.expires_at),
+        size_bytes=entry.data.size_bytes,
+        client=entry.client,
+        deliveries=[convert_delivery(Claim(entry, delivery, 0)) for delivery in history.deliveries],
+        history=[_convert_note(note) for note in history.notes],
+    )
+
+
+def _convert_note(note: HistoryNote) -> pb.HistoryNote:
+    return pb.HistoryNote(
+        at=convert_time(note.at), event=note.event, hop=note.hop, reply=note.reply, detail=note.detail
+    )
+
+
+def convert_order(order: OverrideOrder | None) -> pb.Order | None:
+    """Convert the record of which operator ordered a drain or a pin, and when."""
+    return pb.Order(at=convert_time(order.at), by=order.by) if order is not None else None
+
+
+def convert_pin(class_id: str, pin: PinOrder) -> pb.PinnedClass:
+    return pb.PinnedClass(
+        class_id=class_id, hop=pin.hop, until=convert_time(pin.until_at), order=convert_order(pin.order)
+    )
+
+
+def convert_orders(orders: StoredOverrides) -> pb.Orders:
+    """Convert the operator's orders that are in effect: drains, and pins of a class to one next hop."""
+    return pb.Orders(
+        drain=convert_order(orders.drain),
+        hosts=[pb.HostDrain(host=name, order=convert_order(order)) for name, order in sorted(orders.hosts.items())],
+        pins=[convert_pin(class_id, pin) for class_id, pin in sorted(orders.pins.items())],
+    )
+
+
+def convert_configuration(configured: ActiveConfiguration) -> pb.Configuration:
+    """Build the protobuf message that says when the settings were loaded, and what the last reload could not apply."""
+    return pb.Configuration(
+        since=convert_time(configured.at), needs_restart=configured.restart, mistakes=configured.mistakes
+    )
+
+
+def convert_overload(monitor: OverloadMonitor) -> pb.Room:
+    """Convert the measurements that say how much more mail the node can accept."""
+    return pb.Room(
+        headroom_permille=monitor.pressure.headroom_permille,
+        overloaded=monitor.pressure.overloaded,
+        reason=monitor.pressure.reason,
+        trouble=monitor.readings.trouble,
+        free_bytes=monitor.readings.free_bytes,
+        entries=monitor.readings.entries,
+        memory_bytes=monitor.readings.memory_bytes,
+        open_files=count_open(),
+        open_files_max=find_client_limit(),
+    )
+
+
+def convert_time(at: datetime | None) -> str:
+    """Format a time as in RFC 3339. Return an empty string for None."""
+    return at.isoformat(timespec="milliseconds").replace("+00:00", "Z") if at is not None else ""

@@ -1,0 +1,234 @@
+"""Builds the answer of `smtpmesh why`, which explains why a message is still in the queue.
+
+The answer gives the reason for the delay, what happens next, and what must change before each next hop can get the
+message. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from datetime import datetime
+
+from router.decision import EXITS_REFUSE, Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
+from smtp_edge.admin.responses import convert
+from smtp_edge.admin.wording import duration, reword_hold
+from smtp_edge.core.dispatch.class_queues import QueuePosition
+from smtp_edge.core.dispatch.expand.expansion import FAILURES_MAX
+from smtp_edge.core.dispatch.refusal_note import describe_reply, read_note
+from smtp_edge.core.dispatch.settle.settlement import label_fate
+from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
+from smtp_edge.core.queue.selection import Damaged
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+PARTLY_BOUNCED = "partly bounced"
+"""What is shown in place of the state `relayed` if some recipients of a delivery have bounced."""
+NEEDS = {
+    CandidateVerdict.CHOSEN: "",
+    CandidateVerdict.OUTRANKED: "its turn",
+    CandidateVerdict.NO_GAIN: "a smaller backlog than this node, or a shorter way to an exit",
+    CandidateVerdict.NO_SLOT: "room for another message",
+    CandidateVerdict.EDGE_DOWN: "to answer the next probe",
+    CandidateVerdict.IN_TRACE: "nothing helps",
+    CandidateVerdict.BACKING_OFF: "a short pause",
+    CandidateVerdict.REFUSING: "to take such mail again",
+    CandidateVerdict.POLICY: "another route, or another policy of this one",
+    CandidateVerdict.NO_PATH: "a path to an exit that does not lead back here",
+    CandidateVerdict.NO_TRANSIT: "to accept mail for other nodes again",
+    CandidateVerdict.DRAINING: "the end of its drain (`smtpmesh host undrain`)",
+    CandidateVerdict.PINNED_ELSEWHERE: "the end of the pin (`smtpmesh unpin`)",
+    CandidateVerdict.NOT_DUE: "the time of the next attempt",
+}
+"""For each verdict of the router on a next hop, a text that says what must change before the hop gets the message."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryContext:
+    """The facts about the running node that are needed to explain why one delivery is still in the queue."""
+
+    at: datetime
+    position: QueuePosition | None
+    """Where the delivery waits in the dispatcher's memory, and why. None if it is only on disk."""
+    decision: Decision | None
+    """What the router would decide if the delivery were attempted now. None if the delivery is not to be routed."""
+    in_memory: int
+    """How many deliveries of this delivery's destination class the dispatcher has in memory."""
+    expanders: tuple[str, ...] = ()
+    """The names of the sinks (plug-ins) that would expand the delivery's mailing list or alias into recipients."""
+
+    @property
+    def expander(self) -> str:
+        """A phrase for the operator, such as `sink aliases`, that names the sinks that expand the list or alias."""
+        return f"sink {' or '.join(self.expanders)}" if self.expanders else "a sink that is no longer bound"
+
+
+def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> pb.DeliveryReason:
+    """Explain to an operator why one delivery of a message is in its current state, and what happens next."""
+    answer, following = _explain(history, delivery, context)
+    shown = convert.convert_delivery(Claim(history.entry, delivery, 0))
+    if context.position is not None:
+        shown.stage, shown.reason = context.position.stage, context.position.reason
+    fates = _find_fates(history, delivery)
+    if delivery.state is DeliveryState.RELAYED and fates:
+        shown.stage, answer = PARTLY_BOUNCED, f"{PARTLY_BOUNCED}; the other recipients were {answer}"
+    answer = "; ".join([answer, *fates])
+    reason = pb.DeliveryReason(delivery=shown, answer=answer, next=following)
+    if context.decision is not None:
+        row = RouteRow(delivery.class_id, (), context.decision, 0)
+        reason.site = context.decision.site
+        reason.route.CopyFrom(convert.convert_row(row))
+        reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)
+    return reason
+
+
+def _find_fates(history: MessageHistory, delivery: QueuedDelivery) -> list[str]:
+    """Describe the recipients of a delivery that have bounced, and those that got different replies last time."""
+    label = label_fate(delivery.copy)
+    last_at = next((note.at for note in reversed(history.notes) if note.event in ("attempt", "relayed")), None)
+    notes = [note for note in history.notes if note.detail.startswith(label)]
+    found = [f"bounced for {note.detail.removeprefix(label)}" for note in notes if note.event in ("failed", "expired")]
+    waiting = [note for note in notes if note.event in ("deferred", "held") and note.at == last_at]
+    if len(waiting) > 1 and not delivery.state.final:  # a single reply is shown as the delivery's last one
+        found += [f"{note.event} for {note.detail.removeprefix(label)}" for note in waiting]
+    return found
+
+
+def explain_damage(item: Damaged) -> pb.DeliveryReason:
+    """Explain to an operator that a delivery's stored data is damaged, and how to fix that."""
+    way_out = f"`smtpmesh queue retry {item.queue_id}`, or delete it with `smtpmesh queue remove {item.queue_id}`"
+    return pb.DeliveryReason(
+        delivery=pb.QueuedDelivery(
+            queue_id=item.queue_id, copy=item.copy, class_id=item.class_id, state="damaged", reason=item.reason
+        ),
+        answer=f"it is damaged and cannot be delivered: {item.reason}",
+        next=f"nothing until you restore what is missing and run {way_out}",
+    )
+
+
+def describe_need(candidate: Candidate) -> pb.HopNeed:
+    """Return a text that says what must change before a next hop gets the message.
+
+    The text is empty for the hop that would get the message now.
+    """
+    verdict = candidate.verdict
+    if verdict in (CandidateVerdict.CHOSEN, CandidateVerdict.OUTRANKED) and candidate.state is HopState.REFUSING:
+        verdict = CandidateVerdict.REFUSING  # the exit is due to be tested
+    need = NEEDS[verdict]
+    if need and candidate.reason and verdict is not CandidateVerdict.NO_GAIN:  # that reason says the same
+        need = f"{need}: {candidate.reason}"
+    return pb.HopNeed(hop=candidate.hop.id, label=candidate.label, need=need)
+
+
+def _explain(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> tuple[str, str]:
+    if delivery.class_id == EXPANSION and not delivery.state.final:
+        return _explain_expansion(history, delivery, context)
+    match delivery.state:
+        case DeliveryState.HELD:
+            return _explain_hold(history), f"nothing, until `smtpmesh queue release {delivery.queue_id}`"
+        case DeliveryState.DEFERRED:
+            return _explain_deferral(delivery), _explain_next(history, delivery, context)
+        case DeliveryState.QUEUED:
+            text = f"it is on disk: {context.in_memory} deliveries of its class are in memory before it"
+            return text, "it is loaded when there is room in memory, the oldest first"
+        case DeliveryState.CLAIMED:
+            return _explain_claim(context)
+        case DeliveryState.RELAYED | DeliveryState.FAILED | DeliveryState.EXPIRED:
+            return _explain_end(history, delivery), "nothing: this node has finished with it"
+
+
+def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> tuple[str, str]:
+    """Explain a delivery to a list or an alias whose sink has not named the recipients yet."""
+    asked = f"{context.expander} has to name the recipients of this list or alias"
+    match delivery.state:
+        case DeliveryState.HELD:
+            way_out = f"repair the sink, then run `smtpmesh queue release {delivery.queue_id}`"
+            return f"{asked}; {_explain_hold(history, ':')}", f"nothing by itself: {way_out}"
+        case DeliveryState.DEFERRED if delivery.attempts:
+            when = f"it is asked again {_when(delivery, context.at)}"
+            left = f"after {FAILURES_MAX} failures the message is held for an operator"
+            times = "once" if delivery.attempts == 1 else f"{delivery.attempts} times"
+            return f"{asked}; it was asked {times}: {delivery.last_reply or 'no answer'}", f"{when}; {left}"
+        case DeliveryState.DEFERRED:
+            return asked, f"it is asked {_when(delivery, context.at)}"
+        case DeliveryState.CLAIMED if context.position is not None and context.position.stage == "resting":
+            return f"{asked}; it was asked {context.position.for_s:.0f} s ago", "its answer decides"
+        case DeliveryState.CLAIMED if context.position is not None:
+            return f"{asked}; {context.position.reason}", "the sink is asked after the messages before it"
+        case _:
+            return f"{asked}; the message is on disk", "it is loaded when there is room in memory"
+
+
+def _explain_hold(history: MessageHistory, then: str = "") -> str:
+    note = next((note for note in reversed(history.notes) if note.event == "held" and note.detail), None)
+    if note is None:
+        return "it is held"
+    return f"it is held since {convert.convert_time(note.at)}{then} {reword_hold(note.detail)}"
+
+
+def _explain_deferral(delivery: QueuedDelivery) -> str:
+    last, note = describe_reply(delivery.last_reply) or "no reply", read_note(delivery.last_reply)
+    if note is not None and note.in_run:
+        last += "; it does not bounce while the host refuses other mail too"
+    if note is not None and note.stay_at:
+        last += f"; it is retried only at {_name(note.stay_at)}"
+        last += ", which has refused its content before" if note.about is not note.reading.about else ""
+    if not delivery.attempts or last.startswith(EXITS_REFUSE):
+        return f"no next hop has accepted it: {last}"
+    if not (delivery.last_reply or delivery.last_hop):
+        return f"another relay handed it over after attempt {delivery.attempts}, and the next one is not due yet"
+    where = f" at {_name(delivery.last_hop)}" if delivery.last_hop else ""
+    doubt = f"; {_name(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
+    return f"attempt {delivery.attempts}{where} ended with: {last}{doubt}"
+
+
+def _explain_next(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> str:
+    when = _when(delivery, context.at)
+    over_s = (history.entry.expires_at - context.at).total_seconds()
+    after = (
+        f"; returned to the sender after {duration(over_s)}"
+        if over_s > 0
+        else "; then it expires and is returned to the sender"
+    )
+    sooner = ", or as soon as a next hop of its class recovers" if context.decision is not None else ""
+    return f"attempt {delivery.attempts + 1} {when}{sooner}{after}"
+
+
+def _when(delivery: QueuedDelivery, at: datetime) -> str:
+    due_at = delivery.next_attempt_at
+    return "now" if due_at is None or due_at <= at else f"in {duration((due_at - at).total_seconds())}"
+
+
+def _explain_claim(context: DeliveryContext) -> tuple[str, str]:
+    position = context.position
+    if position is None:
+        return "an attempt is beginning or ending at this moment", "ask again"
+    match position.stage:
+        case "attempted":
+            return f"{position.reason}, for {position.for_s:.1f} s", "its reply decides"
+        case "resting":
+            return position.reason, "it is routed again in a moment"
+        case _:
+            return position.reason, "it is sent as soon as a hop below accepts it; after some seconds it waits on disk"
+
+
+def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
+    if convert.name_departure(delivery):
+        return f"it was {delivery.last_reply}; `smtpmesh find --id {delivery.queue_id}` shows what became of it"
+    note = _last(history.notes, delivery)
+    hop = re.sub(f"^{HopKind.SMART_HOST.value}:", "smart host ", delivery.last_hop)
+    where = f" to {hop}" if hop and delivery.state is DeliveryState.RELAYED else ""
+    when = f" at {convert.convert_time(note.at)}" if note is not None else ""
+    _, found, about = note.detail.rpartition(" (about ") if note is not None and note.reply else ("", "", "")
+    last = describe_reply(delivery.last_reply) or "no reply"
+    return f"{delivery.state.value}{where}{when}: {last}{found + about if found and found not in last else ''}"
+
+
+def _last(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) -> HistoryNote | None:
+    hops = [note for note in notes if not delivery.last_hop or note.hop == delivery.last_hop]
+    return hops[-1] if hops else None
+
+
+def _name(hop_id: str) -> str:
+    """Return a smart host's name without the prefix of its id. The prefixes of other hops say what they are."""
+    return hop_id.removeprefix(f"{HopKind.SMART_HOST.value}:")

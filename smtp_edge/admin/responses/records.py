@@ -1,0 +1,222 @@
+"""Describes a message or refusal that a node has found, in the words of people who ask what became of their mail.
+
+The queue knows states such as "relayed", which may mean delivered, passed to a peer or expanded by a list. These
+functions tell them apart with the help of the message's history. They do no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from router.decision import HopKind
+from smtp_edge.admin.responses.convert import convert_time, name_departure
+from smtp_edge.admin.wording import name_hop, reword_hold
+from smtp_edge.core.dispatch.dsn import forwarded
+from smtp_edge.core.dispatch.refusal_note import remove_note
+from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
+from smtp_edge.core.queue.query import Condition, Query, Searchable, Status
+from smtp_edge.core.queue.queue_ids import read_time
+from smtp_edge.core.queue.sql.finding.messages import FoundMail
+from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+UNNAMED = "and others"
+"""Ends the recipients of an outcome if the history does not name all of them."""
+EVENTS_MAX = 500
+"""The most events of one record. Of a longer history the middle is left out."""
+_PEER = f"{HopKind.PEER.value}:"
+_READING = re.compile(r" \((about [a-z-]+(?:: .*)?)\)$")
+_FATE = re.compile(r"delivery \d+ to (.*?)( and \d+ more)?: (.*)")
+"""Matches the history line for some of a delivery's recipients, which `settle.settlement` writes."""
+_FORMER_OWNER = re.compile(r"from ([^\s,]+)")
+_DSN = re.compile(r"DSN (\S+) (.*)")
+"""Matches the history line for a bounce or another notice to the sender: its queue id, and its actions (RFC 3464)."""
+_EXPANDED = re.compile(r"by .* to \d+ recipients: ((?:\w{12,} ?)+)")
+_BACKLOG = re.compile(r"; backlog [^;]*$")
+"""Matches the end of a peer's reply, which is meant for the router."""
+
+
+def convert_refusal(refusal: FoundRefusal, node_name: str, *, with_events: bool) -> pb.MailRecord:
+    """Convert a refusal that the node `node_name` has sent."""
+    facts, at = refusal.facts, convert_time(read_time(refusal.queue_id))
+    recipients, reply = [packed[0] for packed in facts.recipients], "".join(facts.replies)
+    record = pb.MailRecord(
+        node_name=node_name,
+        queue_id=refusal.queue_id,
+        origin=refusal.queue_id,
+        received_at=at,
+        sender=facts.sender,
+        recipients=recipients,
+        recipient_count=refusal.recipient_count,
+        client=facts.client,
+        outcomes=[pb.MailOutcome(status=Status.REFUSED, recipients=recipients, reply=reply, node_name=node_name)],
+    )
+    if with_events:
+        detail = f"at {refusal.stage.upper()}, from {facts.client}"
+        record.events.add(at=at, node_name=node_name, event=Status.REFUSED, reply=reply, detail=detail)
+    return record
+
+
+def convert_mail(mail: FoundMail, node_name: str, names: Mapping[str, str], *, with_events: bool) -> pb.MailRecord:
+    """Convert a message of the node `node_name`. `names` has the names of the cluster's nodes by their ids."""
+    entry, facts = mail.entry, mail.facts
+    expansions = [_EXPANDED.fullmatch(note.detail) for note in mail.notes if note.event == Status.EXPANDED]
+    return pb.MailRecord(
+        node_name=node_name,
+        queue_id=mail.queue_id,
+        origin=entry.origin or mail.queue_id,
+        relays_before=len(entry.trace),
+        received_at=convert_time(entry.received_at),
+        sender=facts.sender,
+        recipients=[packed[0] for packed in facts.recipients],
+        recipient_count=len(facts.recipients),
+        message_id=facts.message_id,
+        subject=facts.subject,
+        client=facts.client,
+        size_bytes=entry.data.size_bytes,
+        outcomes=_list_outcomes(mail, node_name, names),
+        expanded_to=[queue_id for found in expansions if found for queue_id in found[1].split()],
+        events=_list_events(mail, node_name, names) if with_events else (),
+    )
+
+
+def narrow_recipients(record: pb.MailRecord, wanted: Condition, named: Condition, count_max: int) -> None:
+    """Remove the outcomes that concern no `wanted` recipient, and shorten all lists of recipients to `count_max`.
+
+    An empty condition wants all. The recipients that are `named` come first in each list.
+    """
+
+    def meets(condition: Condition, address: str) -> bool:
+        return Query((condition,)).matches(Searchable(recipients=[[address]]))
+
+    if wanted:
+        kept = [one for one in record.outcomes if any(to == UNNAMED or meets(wanted, to) for to in one.recipients)]
+        del record.outcomes[:]
+        record.outcomes.extend(kept)
+    for recipients in (record.recipients, *(outcome.recipients for outcome in record.outcomes)):
+        recipients[:] = sorted(recipients, key=lambda address: not meets(named, address))[:count_max]
+
+
+def _list_outcomes(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> Iterator[pb.MailOutcome]:
+    """Yield the outcome of each delivery, and of the recipients that ended earlier than their delivery or otherwise."""
+
+    def build(status: Status, addresses: Sequence[str], hop: str, reply: str, owner: str) -> pb.MailOutcome:
+        return pb.MailOutcome(
+            status=status,
+            recipients=[address.encode(errors="replace").decode() for address in addresses],
+            hop=hop,
+            next_hop=name_hop(hop, names),
+            reply=_show_reply(reply, hop),
+            node_name=owner,
+        )
+
+    bounced, all_named, history = set[str](), True, _add_owners(mail.notes, node_name)
+    last_owners = {(note.hop, note.reply): owner for note, owner in history}
+    for note, owner in history:
+        if note.event == DeliveryState.FAILED and (fate := _FATE.fullmatch(note.detail)):
+            addresses, all_named = fate[1].split(", "), all_named and not fate[2]
+            bounced.update(addresses)
+            addresses += [UNNAMED] if fate[2] else []
+            yield build(Status.BOUNCED, addresses, note.hop, _READING.sub("", fate[3]), owner)
+    for delivery in mail.deliveries:
+        addresses = [recipient.address for recipient in delivery.recipients if recipient.address not in bounced]
+        if addresses:
+            hop = "" if name_departure(delivery) else delivery.last_hop  # the last attempt did not move the message
+            status, last = _find_status(delivery, mail.notes), (hop, delivery.last_reply)
+            owner = last_owners.get(last, node_name) if delivery.state is DeliveryState.RELAYED else node_name
+            outcome = build(status, addresses, *last, owner)
+            outcome.state = delivery.state
+            outcome.next_attempt_at = convert_time(delivery.next_attempt_at) if status is Status.WAITING else ""
+            yield outcome
+    known = bounced.union(recipient.address for delivery in mail.deliveries for recipient in delivery.recipients)
+    earlier = [recipient.address for recipient in mail.entry.envelope.recipients if recipient.address not in known]
+    relayed, owner = next((pair for pair in history if pair[0].event == DeliveryState.RELAYED), (None, ""))
+    if earlier and relayed is not None:
+        addresses = earlier if all_named else [UNNAMED]
+        yield build(_find_handover(relayed.hop), addresses, relayed.hop, relayed.reply, owner)
+
+
+def _add_owners(notes: Sequence[HistoryNote], node_name: str) -> list[tuple[HistoryNote, str]]:
+    """Pair each note with the name of the node that had the message then, which differs before a takeover."""
+    history = []
+    for note in reversed(notes):
+        history.append((note, node_name))
+        if note.event == "adopted" and (former := _FORMER_OWNER.match(note.detail)):
+            node_name = former[1]
+    return history[::-1]
+
+
+def _show_reply(reply: str, hop: str) -> str:
+    reply = reword_hold(remove_note(reply))
+    return _BACKLOG.sub("", reply) if hop.startswith(_PEER) else reply
+
+
+def _find_status(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Status:
+    if not delivery.state.final:
+        return Status.HELD if delivery.state is DeliveryState.HELD else Status.WAITING
+    if delivery.state is DeliveryState.RELAYED:
+        if delivery.class_id == EXPANSION and any(note.event == "expanded" for note in notes):
+            return Status.EXPANDED
+        if delivery.last_reply.startswith("2"):
+            return _find_handover(delivery.last_hop)
+        # Without a positive reply, the delivery was ended because another relay was found to have the message.
+        return Status.PASSED if any(note.event == DeliveryState.RELAYED for note in notes) else Status.DELIVERED
+    if name_departure(delivery):
+        return Status.PASSED
+    events = {note.event for note in notes}
+    was_refused = delivery.last_reply.startswith("5") and "bounced" in events
+    has_failed = was_refused or delivery.state is DeliveryState.EXPIRED
+    return Status.REMOVED if "removed" in events and not has_failed else Status.BOUNCED
+
+
+def _find_handover(hop: str) -> Status:
+    return Status.PASSED if hop.startswith(_PEER) else Status.DELIVERED
+
+
+def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> list[pb.MailEvent]:
+    """Return the arrival and the history of a message. What happened before a takeover bears the former node's name."""
+    entry, notes = mail.entry, mail.notes
+    arrived_at = read_time(mail.queue_id) or entry.received_at
+    if entry.trace:
+        arrival = HistoryNote(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
+    elif entry.client.startswith(forwarded.EXPANSION):
+        arrival = HistoryNote(arrived_at, "created", detail=f"as {mail.queue_id} by the {entry.client}")
+    else:
+        arrival = HistoryNote(arrived_at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")
+    if len(notes) > EVENTS_MAX:
+        kept = EVENTS_MAX // 2
+        gap = HistoryNote(notes[kept].at, "omitted", detail=f"{len(notes) - 2 * kept} more events")
+        notes = (*notes[:kept], gap, *notes[-kept:])
+    events = []
+    for note, owner in _add_owners([arrival, *map(_reword, notes)], node_name):
+        reading = _READING.search(note.detail)
+        events.append(
+            pb.MailEvent(
+                at=convert_time(note.at),
+                node_name=owner,
+                queue_id=mail.queue_id,
+                event=note.event,
+                next_hop=name_hop(note.hop, names),
+                reply=_show_reply(note.reply, note.hop),
+                reading=reading[1] if reading else "",
+                detail=reword_hold(note.detail[: reading.start()] if reading else note.detail),
+            )
+        )
+    return events
+
+
+def _reword(note: HistoryNote) -> HistoryNote:
+    """Replace the queue's own terms in a line of the history, whose stored form other code and releases read."""
+    if note.event == DeliveryState.RELAYED:
+        return replace(note, event=_find_handover(note.hop) if note.hop else Status.PASSED)
+    if fate := _FATE.fullmatch(note.detail):
+        return replace(note, detail=f"for {note.detail[fate.start(1) :]}")
+    if note.event != Status.BOUNCED or not (dsn := _DSN.fullmatch(note.detail)):
+        return note
+    if "failed" in dsn[2]:
+        return replace(note, detail=f"the bounce to the sender has the id {dsn[1]}")
+    actions = " and ".join(dsn[2].split())
+    return replace(note, event="notified", detail=f"message {dsn[1]} tells the sender that the mail is {actions}")

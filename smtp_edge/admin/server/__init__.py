@@ -1,0 +1,1 @@
+"""The gRPC servers at which admin calls arrive, from operators and from other members."""

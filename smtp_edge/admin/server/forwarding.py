@@ -1,0 +1,158 @@
+"""Passes an admin call on to another member of the cluster, at that member's gossip port.
+
+Requests and responses pass as bytes, so every unary call of the admin service can be forwarded, and the member decides
+what it allows (`roles.py`). The member sees this node's certificate. So that a caller gains no rights from that, the
+call is marked as read-only unless the caller may make changes here. The gossip port does not offer this service, so a
+call is never forwarded twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from gossip.linkstate import NodeId
+from gossip.status import MemberState
+from gossip.transport.client import open_channel
+from smtp_edge.admin.client.connection import (
+    READER_HEADER,
+    RESPONSE_BYTES_MAX,
+    SERVICE,
+    TIMEOUT_S,
+    USER_HEADER,
+    describe_refusal,
+)
+from smtp_edge.admin.node_view import NodeView
+from smtp_edge.admin.roles import NotAllowedError, Roles
+from smtp_edge.admin.wording import duration
+from smtpmesh.admin.v1 import admin_pb2 as pb
+from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
+
+if TYPE_CHECKING:
+    Context = grpc.aio.ServicerContext[Any, Any]
+
+CONNECT_S = 2.0
+"""How long a member may take to accept a connection."""
+WATCH_S = 0.25
+"""How often a waiting call checks whether gossip has given up on the member."""
+CALL_MAX_S = 300.0
+CALLS_MAX = 512
+"""The most calls that a node forwards at one time. Further calls fail, and may be retried."""
+AWAY = {
+    MemberState.UNREACHABLE: "unreachable for {}",
+    MemberState.LEFT: "stopped {} ago",
+    MemberState.REVOKED: "revoked {} ago",
+}
+"""The states in which a member is not called, each with the reason that the operator is given."""
+
+
+class NoAnswerError(Exception):
+    """A member does not answer. The exception's text says why."""
+
+
+class Forwarder:
+    """Calls the admin services of other members, and keeps one idle connection to each for the next call."""
+
+    def __init__(self, view: NodeView) -> None:
+        self._view = view
+        self._idle: dict[NodeId, tuple[tuple[str, bytes, bytes], grpc.aio.Channel]] = {}
+        """Each idle channel, with the address and the certificates that it was opened with."""
+        self._count = 0
+
+    async def forward(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> pb.ForwardResponse:
+        """Make the call that `request` describes. A failure is returned in the response."""
+        if self._count >= CALLS_MAX:
+            return pb.ForwardResponse(code="ABORTED", reason="too many calls are being forwarded; try again")
+        self._count += 1
+        try:
+            return pb.ForwardResponse(response=await self._call_while_present(request, metadata))
+        except NoAnswerError as error:
+            return pb.ForwardResponse(code="UNAVAILABLE", reason=str(error))
+        except grpc.aio.AioRpcError as error:
+            return pb.ForwardResponse(code=error.code().name, reason=describe_refusal(error.code(), error.details()))
+        finally:
+            self._count -= 1
+
+    async def close(self) -> None:
+        """Close the idle connections."""
+        while self._idle:
+            await self._idle.popitem()[1][1].close(None)
+
+    async def _call_while_present(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
+        """Make a call, and give up as soon as gossip does, which is much sooner than the call's timeout."""
+        node = NodeId(request.node_id)
+        self._demand_present(node)
+        call = asyncio.ensure_future(self._call(node, request, metadata))
+        try:
+            while not (await asyncio.wait([call], timeout=WATCH_S))[0]:
+                self._demand_present(node)
+            return call.result()
+        finally:
+            call.cancel()
+
+    def _demand_present(self, node: NodeId) -> None:
+        member = next((member for member in self._view.members() if member.node_id == node), None)
+        if member is None:
+            raise NoAnswerError("not a member of this cluster")
+        if member.state in AWAY:
+            raise NoAnswerError(AWAY[member.state].format(duration(member.since_s)))
+
+    async def _call(self, node: NodeId, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
+        identity = self._view.identity
+        address = next((session.address for session in self._view.sessions() if session.node_id == node), "")
+        opened_with = (address, identity.certificate_pem, identity.ca_pem)
+        before, channel = self._idle.pop(node, (None, None))
+        if channel is not None and before != opened_with:
+            await channel.close(None)
+        if channel is None or before != opened_with:
+            channel = open_channel(identity, node, address, receive_bytes_max=RESPONSE_BYTES_MAX)
+        timeout_s = min(request.timeout_s, CALL_MAX_S) if request.timeout_s > 0 else TIMEOUT_S
+        reusable = False
+        try:
+            await _connect(channel, address)
+            method: Any = channel.unary_unary(f"/{SERVICE}/{request.method}", None, None)
+            reusable = True
+            return bytes(await method(request.request, timeout=timeout_s, metadata=metadata))
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                raise NoAnswerError(f"no answer within {duration(timeout_s)}") from None
+            if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
+                reusable = False
+                raise NoAnswerError(f"the connection to {address} was lost") from None
+            raise
+        finally:
+            if reusable and node not in self._idle:
+                self._idle[node] = (opened_with, channel)
+            else:
+                await channel.close(None)
+
+
+class ForwardingService(pb_grpc.ForwardingServicer):
+    """Implements the gRPC service smtpmesh.admin.v1.Forwarding for the callers at one address."""
+
+    def __init__(self, forwarder: Forwarder, roles: Roles) -> None:
+        self._forwarder, self._roles = forwarder, roles
+
+    async def Forward(self, request: pb.ForwardRequest, context: Context) -> pb.ForwardResponse:
+        """Make an admin call at another member, with no more rights than the caller has here."""
+        if not (request.method.isascii() and request.method.isalnum()):
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{request.method!r} is not the name of a call")
+        try:
+            header = (USER_HEADER, self._roles.demand_operator(context).encode("ascii", "replace").decode())
+        except NotAllowedError:
+            header = (READER_HEADER, "1")
+        return await self._forwarder.forward(request, (header,))
+
+
+async def _connect(channel: grpc.aio.Channel, address: str) -> None:
+    """Wait until a channel is connected. Raises NoAnswerError as soon as one attempt has failed."""
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+                if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                    raise NoAnswerError(f"cannot connect to {address}")
+                await channel.wait_for_state_change(state)
+    except TimeoutError:
+        raise NoAnswerError(f"no answer from {address} within {duration(CONNECT_S)}") from None

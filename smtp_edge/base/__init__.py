@@ -1,0 +1,1 @@
+"""What all other parts build on: SMTP syntax, tables, spool files, logs and the event loop."""

@@ -1,0 +1,1 @@
+"""Logs, counters, the list of current problems, and the detection of overload."""

@@ -1,0 +1,192 @@
+"""Formats log events as JSON, plain text or coloured text. No line contains a control character."""
+
+from __future__ import annotations
+
+import json
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from enum import Enum
+from itertools import repeat
+from operator import contains
+from typing import Any, ClassVar
+
+import msgspec
+import structlog
+from structlog.typing import EventDict
+
+from smtp_edge.base.monitoring.error_text import tidy_error_text
+
+EVENT_WIDTH = 24
+"""Width to which event names are padded."""
+_PRINTABLE = bytes(range(32, 127))
+
+
+class Record(msgspec.Struct, frozen=True):
+    """The base class of typed log events, which are cheap enough to be logged for every message.
+
+    They have the level `info`. Each field must have a single type, and a list holds strings.
+    """
+
+    event: ClassVar[str]
+
+
+class LineFormat(ABC):
+    """The base class of log formats, which turn a structlog event into a line that includes the node's name.
+
+    For speed, the format is structlog's only processor.
+    """
+
+    def __init__(self, node: str) -> None:
+        self._node, self._stamp = node, LineTimestamp()
+
+    def __call__(self, _logger: object, level: str, event: EventDict) -> str:
+        if "reason" in event and isinstance(event["reason"], str):  # often the text of an exception
+            event["reason"] = tidy_error_text(event["reason"])
+        return self.render(level, event, time.time())
+
+    @abstractmethod
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        """Return the line for an event, which may be modified. `at` is in seconds since 1970."""
+
+    def render_all(self, records: Sequence[Record], times: Sequence[float]) -> list[str]:
+        """Return the lines for records of one class."""
+        return [
+            self.render("info", {**msgspec.structs.asdict(record), "event": record.event}, at)
+            for record, at in zip(records, times, strict=True)
+        ]
+
+
+class JsonFormat(LineFormat):
+    """The log format that writes each event as one JSON object on one line."""
+
+    _encode = json.JSONEncoder(default=str).encode
+
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        event["level"], event["timestamp"], event["node"] = level, self._stamp.at(at), self._node
+        exception = event.pop("exc_info", None)
+        line = self._encode(event)
+        if exception or "\\" in line or "\x7f" in line:  # without a backslash nothing needs escaping
+            event = escape(None, level, event)
+            if exception:
+                event = structlog.processors.format_exc_info(None, level, {**event, "exc_info": exception})
+            line = self._encode(event)
+        return line
+
+
+class TextFormat(LineFormat):
+    """The log format that writes `key=value` text without colours, for pipes and files."""
+
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        name, exception = event.pop("event", ""), event.pop("exc_info", None)
+        event["node"] = self._node
+        lines = [self._stamp.at(at) + _heading(level, name) + "".join([f" {k}={_show(v)}" for k, v in event.items()])]
+        if exception:
+            trace = structlog.processors.format_exc_info(None, level, {"exc_info": exception})["exception"]
+            # An exception may repeat a client's text, which must not pass for a log line of its own.
+            lines += [f"| {line}" for line in trace.split("\n")]
+        return "\n".join(map(_printable, lines))
+
+    def render_all(self, records: Sequence[Record], times: Sequence[float]) -> list[str]:
+        """Format records column by column, which avoids a Python loop over every value."""
+        first, count = records[0], len(records)
+        if count == 1:
+            return super().render_all(records, times)
+        parts: list[Iterable[str]] = [map(self._stamp.at, times)]
+        shared = _heading("info", first.event)
+        columns = zip(*map(msgspec.structs.astuple, records), strict=True)
+        for key, column in zip(first.__struct_fields__, columns, strict=True):
+            if column.count(column[0]) == count:
+                shared += f" {key}={_show(column[0])}"
+            else:
+                parts += repeat(f"{shared} {key}="), _show_all(column)
+                shared = ""
+        parts.append(repeat(f"{shared} node={_show(self._node)}"))
+        lines = list(map("".join, zip(*parts, strict=False)))
+        return lines if _is_plain("".join(lines)) else list(map(_printable, lines))
+
+
+class ColouredFormat(LineFormat):
+    """The log format that writes `key=value` text with colours, for terminals."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(node)
+        self._renderer = structlog.dev.ConsoleRenderer(pad_event_to=EVENT_WIDTH, sort_keys=False)
+
+    def render(self, level: str, event: EventDict, at: float) -> str:
+        event["node"], event["timestamp"] = self._node, self._stamp.at(at)
+        event.update({key: _spell(value) for key, value in event.items() if key != "exc_info"})
+        event = structlog.processors.add_log_level(None, level, event)
+        return self._renderer(None, level, escape(None, level, event))
+
+
+class LineTimestamp:
+    """Formats times as RFC 3339 in UTC with microseconds; caches the part up to the second."""
+
+    def __init__(self) -> None:
+        self._second, self._text = -1, ""
+
+    def at(self, now: float) -> str:
+        """Format a time that is given in seconds since 1970."""
+        second = int(now)
+        if second != self._second:
+            self._second, self._text = second, time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+        return f"{self._text}.{str(int((now - second) * 1_000_000)).zfill(6)}Z"
+
+
+def escape(_logger: object, _method: str, event: EventDict) -> EventDict:
+    """Escape the control characters in a log event's values, because they could move a terminal's cursor."""
+    for key, value in event.items():
+        if type(value) is str and not value.isprintable():
+            event[key] = _printable(value)
+    return event
+
+
+def _is_plain(text: str) -> bool:
+    """Return True for printable ASCII. This is faster than `isprintable` for long text."""
+    return text.isascii() and not text.encode().translate(None, _PRINTABLE)
+
+
+def _printable(text: str) -> str:
+    if text.isprintable():
+        return text
+    return "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in text)
+
+
+def _heading(level: str, name: str) -> str:
+    return f" [{level:<9}] {name:<{EVENT_WIDTH}}"
+
+
+def _needs_quotes(text: str) -> bool:
+    return " " in text or "=" in text or '"' in text or "'" in text
+
+
+def _show(value: object) -> str:
+    if type(value) is int or type(value) is float:
+        return repr(value)
+    text = value if type(value) is str else _spell(value)
+    return repr(text) if _needs_quotes(text) else text
+
+
+def _spell(value: object) -> str:
+    """Convert a value to text as a configuration file would have it: `true`, `a,b`, `key:value`, or nothing."""
+    if isinstance(value, list | tuple | set | frozenset):
+        return ",".join([item if type(item) is str else _spell(item) for item in value])
+    if isinstance(value, dict):
+        return ",".join(f"{key}:{_spell(item)}" for key, item in value.items())
+    if isinstance(value, Enum):
+        return _spell(value.value)
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _show_all(values: Sequence[Any]) -> Iterable[str]:
+    """Apply `_show` to a column of values, with shortcuts for columns where all or none need quotes."""
+    if type(values[0]) is int or type(values[0]) is float:
+        return map(repr, values)
+    if type(values[0]) is list:  # of strings, such as recipients
+        values = list(map(",".join, values))
+    elif type(values[0]) is not str:
+        return map(_show, values)
+    if all(map(contains, values, repeat(" "))):
+        return map(repr, values)
+    return map(_show, values) if _needs_quotes("".join(values)) else values

@@ -1,0 +1,201 @@
+"""Sets up structlog to write a node's log to standard error, as JSON or as text.
+
+Warnings and errors of libraries that use the standard `logging` module appear in the same format.
+
+A line that cannot be written, because the disk is full or the reader has gone, is dropped and counted. Logging never
+raises, because an exception could end a task after it has delivered a message and before it has recorded that.
+
+`info` and `debug` lines are collected for a moment and written together, because formatting and writing many lines
+costs little more than a few. Warnings and errors are written at once, after the lines before them. The events that are
+logged for every message (`record_writer`) are also formatted in batches, when they are written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any, ClassVar, Literal, TextIO
+
+import msgspec
+import structlog
+
+from smtp_edge.base.monitoring.log_formats import ColouredFormat, JsonFormat, LineFormat, Record, TextFormat
+
+LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+GATHER_S = 0.02
+BUSY_LINES, BUSY_GATHER_S = 10, 0.08
+"""Under load, log lines are collected for longer before they are written together.
+
+If `BUSY_LINES` lines have arrived after the usual wait, the wait is extended by `BUSY_GATHER_S`.
+"""
+GATHER_LINES_MAX = 500
+
+Deferred = tuple[Record, float]
+"""A log event that is formatted only when it is written, and the time at which it happened."""
+
+
+class Lossy:
+    """Wraps a text stream, and counts failed writes instead of raising an exception."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self.lost = 0
+        """Lines that could not be written."""
+
+    def write(self, text: str) -> int:
+        """Write the text to the stream. If that fails, increase `lost` instead of raising."""
+        try:
+            return self._stream.write(text)
+        except (OSError, ValueError):  # ValueError: it is closed
+            self.lost += 1
+            return len(text)
+
+    def flush(self) -> None:
+        """Flush the stream. If that fails, increase `lost` instead of raising."""
+        try:
+            self._stream.flush()
+        except (OSError, ValueError):
+            self.lost += 1
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+class Outlet:
+    """The logger that structlog wraps. It has a method for each level, and writes formatted lines in batches."""
+
+    def __init__(self, stream: Lossy) -> None:
+        self.stream = stream
+        self.format: LineFormat = TextFormat("")
+        self._lines: list[str | Deferred] = []
+        self._lock = threading.RLock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that will write the collected lines."""
+
+    def write_soon(self, line: str | Deferred) -> None:
+        """Collect a log line to be written shortly with others. If no event loop is running, write it at once."""
+        self._lines.append(line)
+        if len(self._lines) >= GATHER_LINES_MAX:
+            self.flush()
+        elif (loop := self._loop) is None or not loop.is_running():
+            self._flush_later()
+
+    def _flush_later(self) -> None:
+        try:
+            self._loop = loop = asyncio.get_running_loop()
+        except RuntimeError:
+            self.flush()
+        else:
+            loop.call_later(GATHER_S, self._flush_unless_busy, loop)
+
+    def _flush_unless_busy(self, loop: asyncio.AbstractEventLoop) -> None:
+        if len(self._lines) < BUSY_LINES:
+            self.flush()
+        else:
+            loop.call_later(BUSY_GATHER_S, self.flush)
+
+    def write_now(self, line: str) -> None:
+        """Write the line at once."""
+        self._lines.append(line)
+        self.flush()
+
+    def flush(self) -> None:
+        """Write the collected lines. Thread-safe."""
+        with self._lock:
+            self._loop = None
+            lines = self._lines[:]
+            del self._lines[: len(lines)]  # other threads append without the lock
+            if lines:
+                self.stream.write("\n".join(_compose(lines, self.format)) + "\n")
+                self.stream.flush()
+
+    debug = info = write_soon
+    warning = error = critical = exception = log = msg = write_now
+
+
+class _Reemit(logging.Handler):
+    """Passes records of the standard library's loggers to structlog."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        structlog.get_logger().log(
+            record.levelno, "library", logger=record.name, message=record.getMessage(), exc_info=record.exc_info
+        )
+
+
+class Leveled(structlog.BoundLoggerBase):
+    """A logger that checks the log level at each call, so that a change of the level also affects existing loggers."""
+
+    writes_info: ClassVar[bool] = False
+
+    def write_record(self, record: Record) -> None:
+        """Log a record at the level `info`. Its line is formatted when it is written."""
+        if Leveled.writes_info:
+            _OUTLET.write_soon((record, time.time()))
+
+
+def record_writer(log: Any) -> Callable[[Record], None]:
+    """Return a function that logs records at the level `info`.
+
+    In a node, their lines are formatted when they are written. If somebody else has configured structlog, as the
+    simulator does, the function calls `log.info`.
+    """
+    own = getattr(log, "write_record", None)
+    return own or (lambda record: log.info(record.event, **msgspec.structs.asdict(record)))
+
+
+def round_s(seconds: float, parts: int = 10_000) -> float:
+    """Round a duration to a multiple of 1/`parts` seconds. This is faster than `round`."""
+    return (seconds * parts + 0.5) // 1 / parts
+
+
+def _compose(lines: list[str | Deferred], form: LineFormat) -> list[str]:
+    """Return all lines as text, in order. Records of the same event are formatted together."""
+    groups = defaultdict[str, list[Deferred]](list)
+    for line in lines:
+        if isinstance(line, tuple):
+            groups[line[0].event].append(line)
+    texts = {event: iter(form.render_all(*zip(*group, strict=True))) for event, group in groups.items()}
+    return [next(texts[line[0].event]) if isinstance(line, tuple) else line for line in lines]
+
+
+_STEPS: list[structlog.typing.Processor] = []
+"""The processors of structlog. Loggers keep a reference to this list, so changing it affects all of them."""
+_OUTLET = Outlet(Lossy(sys.stderr))
+
+
+def flush_logs() -> None:
+    """Write the collected lines; call it before the process ends."""
+    _OUTLET.flush()
+
+
+atexit.register(flush_logs)
+
+
+def _choose_format(form: Literal["json", "console"], node: str) -> LineFormat:
+    if form == "json":
+        return JsonFormat(node)
+    return ColouredFormat(node) if sys.stderr.isatty() else TextFormat(node)
+
+
+def configure_logs(form: Literal["json", "console"], level: str, node: str) -> None:
+    """Configure logging for the process, at the start or later; `node` is on every line."""
+    _OUTLET.flush()
+    _OUTLET.stream, _OUTLET.format = Lossy(sys.stderr), _choose_format(form, node)
+    _STEPS[:] = [_OUTLET.format]
+    for name, method in vars(structlog.make_filtering_bound_logger(LEVELS[level])).items():
+        if not name.startswith("__"):
+            setattr(Leveled, name, method)
+    Leveled.writes_info = LEVELS[level] <= logging.INFO
+    structlog.configure(
+        processors=_STEPS,
+        wrapper_class=Leveled,
+        logger_factory=lambda *_: _OUTLET,
+        cache_logger_on_first_use=True,
+    )
+    logging.basicConfig(handlers=[_Reemit()], level=logging.WARNING, force=True)

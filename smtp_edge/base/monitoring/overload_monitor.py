@@ -1,0 +1,134 @@
+"""Measures free disk space, queue length and memory use twice a second, and refuses mail when they run out.
+
+The rules are in the module `overload`. Memory is measured only on Linux.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import structlog
+
+from smtp_edge.base.monitoring.overload import (
+    DISK_EASE,
+    NO_OVERLOAD,
+    NOTHING_READ,
+    Overload,
+    OverloadGauge,
+    OverloadLimits,
+    Readings,
+)
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.reply import NO_SPACE, Reply
+
+log = structlog.get_logger()
+
+SAMPLE_S = 0.5
+MEMORY_SHARE = 0.9
+"""Share of the memory of the machine or the control group that is allowed if queue.memory_bytes_max is 0."""
+NO_ROOM = NO_SPACE
+_STATM, _MEMINFO = Path("/proc/self/statm"), Path("/proc/meminfo")
+_GROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
+
+
+class OverloadMonitor:
+    """Measures the disk, queue and memory of one process, and calls `on_change` when its spare capacity changes.
+
+    `workers` is the number of processes that share the machine's memory. `entries` returns the number of undelivered
+    messages. `trouble` returns a description of the queue's storage failure, or an empty string, and `refusing` whether
+    the queue accepts no mail because of that failure.
+    """
+
+    def __init__(
+        self,
+        settings: QueueSettings,
+        data_dir: Path,
+        *,
+        workers: int = 1,
+        entries: Callable[[], int],
+        trouble: Callable[[], str],
+        refusing: Callable[[], bool] = lambda: True,
+        on_change: Callable[[Overload], None],
+        now: Callable[[], float],
+    ) -> None:
+        self._workers = workers
+        self._limits = build_limits(settings, workers)
+        self._gauge = OverloadGauge(self._limits)
+        self._data_dir, self._entries, self._trouble, self._refusing = data_dir, entries, trouble, refusing
+        self._on_change, self._now = on_change, now
+        self.pressure, self.readings = NO_OVERLOAD, NOTHING_READ
+
+    def configure(self, settings: QueueSettings) -> None:
+        """Use these settings from the next measurement on."""
+        self._limits = build_limits(settings, self._workers)
+        self._gauge.configure(self._limits)
+
+    def refuse(self, size_bytes: int) -> Reply | None:
+        """Return the reply that refuses a message of this size at MAIL, or None if the last measurement found room."""
+        if self.pressure.overloaded or self.readings.free_bytes - size_bytes < self._limits.free_bytes_min:
+            return NO_ROOM
+        return None
+
+    def is_disk_low(self) -> bool:
+        """Return True if the last measurement found so little free disk space that the node slows down its peers."""
+        return self.readings.free_bytes < DISK_EASE * self._limits.free_bytes_min
+
+    async def run(self) -> None:
+        """Measure disk, queue and memory every `SAMPLE_S` seconds, until cancelled."""
+        while True:
+            await asyncio.sleep(SAMPLE_S)
+            await self.measure()
+
+    async def measure(self) -> None:
+        """Measure disk, queue and memory once, and report a change. A disk that cannot be examined counts as failed."""
+        try:
+            free_bytes, memory_bytes = await asyncio.to_thread(self._read)
+            trouble, refusing = self._trouble(), self._refusing()
+        except OSError as error:
+            free_bytes, memory_bytes, trouble, refusing = 0, 0, f"node.data_dir: {error.strerror}", True
+        failed = bool(self.readings.trouble)
+        self.readings = Readings(free_bytes, self._entries(), memory_bytes, trouble, refusing)
+        before, self.pressure = self.pressure, self._gauge.read(self.readings, self._now())
+        if self.pressure.overloaded != before.overloaded:
+            level = log.error if self.pressure.overloaded else log.warning
+            level("node.overloaded" if self.pressure.overloaded else "node.has_room", reason=self.pressure.reason)
+        after = (self.pressure.overloaded, self.pressure.headroom_permille, bool(trouble))
+        if after != (before.overloaded, before.headroom_permille, failed):
+            self._on_change(self.pressure)
+
+    def _read(self) -> tuple[int, int]:
+        found = os.statvfs(self._data_dir)
+        return found.f_bavail * found.f_frsize, read_memory()
+
+
+def build_limits(settings: QueueSettings, workers: int = 1) -> OverloadLimits:
+    """Return the overload limits for one of `workers` processes."""
+    memory_bytes_max = settings.memory_bytes_max or int(MEMORY_SHARE * find_memory_limit() / workers)
+    return OverloadLimits(settings.free_bytes_min, settings.entries_max, memory_bytes_max)
+
+
+def read_memory() -> int:
+    """Return the resident memory of this process in bytes, or 0 if it is unknown."""
+    try:
+        return int(_STATM.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except (OSError, ValueError, IndexError):
+        return 0
+
+
+def find_memory_limit() -> int:
+    """Return the most memory that this process may use in bytes, or 0 if it is unknown."""
+    found = []
+    for path in _GROUP_LIMITS:
+        try:
+            found.append(int(path.read_text()))
+        except (OSError, ValueError):  # no such file, or "max"
+            continue
+    try:
+        line = next(line for line in _MEMINFO.read_text().splitlines() if line.startswith("MemTotal:"))
+        found.append(1024 * int(line.split()[1]))
+    except (OSError, StopIteration, ValueError, IndexError):
+        pass
+    return min(found, default=0)

@@ -1,0 +1,180 @@
+"""Reads what a negative SMTP reply is about, from its words, its status code and the command that it answers.
+
+The first of these that fits decides:
+
+    1  the operator's `[[reply]]` entries, in the order of the file
+    2  the entries in `table.toml`, beside this module
+    3  the enhanced status code (RFC 3463), together with the stage
+    4  otherwise the reply is about `unknown`
+
+A reading can be wrong. `router.refusals` corrects it by what happens to other mail.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+
+from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
+from smtp_edge.base.replies.phrases import Phrase, extract_words
+from smtp_edge.config.sections.replies import ReplySettings
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.reply import TEXT_MAX, Reply
+
+DAY_S = 86400.0
+UNITS_S = {"sec": 1.0, "min": 60.0, "hou": 3600.0, "hr": 3600.0, "day": DAY_S, "wee": 7 * DAY_S, "mon": 30 * DAY_S}
+"""The length of each unit of time in seconds, by the first letters of its name."""
+NAMED_MAX_S = 31 * DAY_S
+"""A longer period or wait in a reply is cut to this length."""
+SUGGESTED_WORDS_MAX = 8
+
+_UNIT = r"(sec(?:ond)?|min(?:ute)?|hour|hr|day|week|month)s?\b"
+_WAIT = re.compile(rf"\b(?:again|retry|wait|resets?)(?: later)?(?: in| after| for)? (?:(\d{{1,9}}) ?|an? |one ){_UNIT}")
+_PERIOD = re.compile(
+    rf"\b(?:(?:per|an?|one|this|the|every|each|last|in|within|messages|mails|emails|recipients) |(?=\d+ ?(?:hour|hr)))"
+    rf"(?:(\d{{1,9}}) ?)?{_UNIT}"
+)
+_PERIOD_WORDS = {"hourly": 3600.0, "daily": DAY_S, "today": DAY_S, "tomorrow": DAY_S, "24h": DAY_S}
+_PERIOD_WORDS |= {"weekly": 7 * DAY_S, "monthly": 30 * DAY_S}
+_STATUS_IN_TEXT = re.compile(r"^#?[45]\.(\d{1,3}\.\d{1,3})\b(?!\.\d)|\(#[45]\.(\d{1,3}\.\d{1,3})\)")
+"""Matches a status code that is not where RFC 2034 puts it, or whose first digit differs from that of the reply."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A `[[reply]]` entry that is ready to be matched against replies."""
+
+    settings: ReplySettings
+    phrases: tuple[Phrase, ...]
+    place: str
+    """The entry's place in node.toml, such as `reply[0]`; empty for an entry of the shipped table."""
+
+    @classmethod
+    def build(cls, settings: ReplySettings, place: str = "") -> Entry:
+        """Prepare the phrases of a `[[reply]]` section for matching."""
+        return cls(settings, tuple(map(Phrase, settings.text)), place)
+
+    def applies(self, code: int, stage: Stage, *, from_destination: bool, host: str) -> bool:
+        """Return True if the entry is meant for such a reply code, stage and server."""
+        entry = self.settings
+        return (
+            entry.hop in ("any", "mx" if from_destination else "host")
+            and (not entry.stage or stage in entry.stage)
+            and (not entry.hosts or host in entry.hosts)
+            and entry.class_ in (0, code // 100)
+            and not (stage is Stage.CONNECT and (entry.about in ABOUT_THE_MESSAGE or entry.about == "sender"))
+        )
+
+    def match(self, words: str, code: int, status: str) -> str:
+        """Describe the phrase or status code of this entry that a reply has, or return an empty string."""
+        found = next((f'"{text}"' for phrase in self.phrases if (text := phrase.find(words))), "")
+        found = found or (f"status {code // 100}.{status}" if status in self.settings.status else "")
+        return f"{found} of {self.place}" if found and self.place else found
+
+
+class ReplyReader:
+    """Reads negative replies with the operator's `[[reply]]` entries and the shipped table."""
+
+    def __init__(self, entries: Sequence[ReplySettings] = ()) -> None:
+        self._own = tuple(Entry.build(entry, f"reply[{number}]") for number, entry in enumerate(entries))
+
+    def read(
+        self,
+        reply: Reply,
+        stage: Stage,
+        *,
+        from_destination: bool = False,
+        host: str = "",
+        echoed: Collection[str] = (),
+    ) -> Reading:
+        """Return what a 4yz or 5yz reply is about.
+
+        `from_destination` is True for an MX host or an LMTP server, and `host` is the configured name of a smart host.
+        `echoed` has the lower-case domains and local parts of the envelope, which are not read as the server's words.
+        """
+        words, status = extract_words(reply.text[:TEXT_MAX], echoed), _find_status(reply)
+        for entry in (*self._own, *load_shipped()):
+            if entry.applies(reply.code, stage, from_destination=from_destination, host=host) and (
+                matched := entry.match(words, reply.code, status)
+            ):
+                return _build_reading(entry, matched, words, reply, stage, from_destination)
+        about = _read_status(reply.code, status, stage, from_destination)
+        matched = f"status {reply.code // 100}.{status}" if status else f"code {reply.code}"
+        return Reading(about, stage, reply.permanent, matched, from_destination=from_destination)
+
+    def is_operators(self, reading: Reading) -> bool:
+        """Return True if one of the operator's `[[reply]]` entries has led to a reading."""
+        return any(reading.matched.endswith(f" of {entry.place}") for entry in self._own)
+
+
+SHIPPED_READER = ReplyReader()
+"""A reader without entries of an operator."""
+
+
+@cache
+def load_shipped() -> tuple[Entry, ...]:
+    """Return the entries of the shipped table. The file is read at the first call."""
+    table = tomllib.loads(files(__package__).joinpath("table.toml").read_text("utf-8"))
+    return tuple(Entry.build(parse_section(ReplySettings, entry)) for entry in table["reply"])
+
+
+def suggest_entry(text: str) -> str:
+    """Return a `[[reply]]` section for node.toml that matches a reply with this text, or "" if it has no words.
+
+    The phrase is the longest run of words without digits, since those are often different in every reply.
+    """
+    runs = [run.split() for run in re.split(r"\S*\d\S*", extract_words(text))]
+    phrase = " ".join(max(runs, key=len)[:SUGGESTED_WORDS_MAX])
+    choices = "or: sender, address, rate, host, content, recipient"
+    return phrase and f'[[reply]]\nabout = "account"  # {choices}\ntext = ["{phrase}"]'
+
+
+def _build_reading(entry: Entry, matched: str, words: str, reply: Reply, stage: Stage, destination: bool) -> Reading:
+    about, period = About(entry.settings.about), entry.settings.period
+    period_s, wait_s = 0.0, _count_seconds(_WAIT.search(words))
+    if about in ABOUT_A_LIMIT or period:
+        period_s = _find_period_s(_WAIT.sub(" ", words)) or UNITS_S.get(period[:3], 0.0)
+    if about is About.RATE and period_s >= DAY_S and not destination and not entry.place:
+        about = About.ACCOUNT  # slowing down does not help against a quota that lasts until tomorrow
+    return Reading(about, stage, reply.permanent, matched, period_s, wait_s, period == "session", destination)
+
+
+def _find_period_s(words: str) -> float:
+    named = (_PERIOD_WORDS[word] for word in words.split() if word in _PERIOD_WORDS)
+    return _count_seconds(_PERIOD.search(words)) or next(named, 0.0)
+
+
+def _count_seconds(found: re.Match[str] | None) -> float:
+    """Convert a match of an optional number and a unit of time into seconds. No match gives 0."""
+    return min(NAMED_MAX_S, int(found[1] or 1) * UNITS_S[found[2][:3]]) if found else 0.0
+
+
+def _find_status(reply: Reply) -> str:
+    """Return the enhanced status code of a reply without its first digit, or an empty string."""
+    if reply.status:
+        return reply.status[2:]
+    found = _STATUS_IN_TEXT.search(reply.text)
+    return (found[1] or found[2]) if found else ""
+
+
+def _read_status(code: int, status: str, stage: Stage, from_destination: bool) -> About:
+    """Read a reply by its status code (RFC 3463 section 3).
+
+    Except in its reply to RCPT, a smart host may mean our own mailbox by the subjects "address" and "mailbox".
+    """
+    subject = status.partition(".")[0]
+    if stage is Stage.CONNECT or code == 421:
+        return About.HOST
+    if status in ("1.7", "1.8") or (stage is Stage.MAIL and subject == "1"):
+        return About.SENDER
+    if status in ("3.4", "2.3", "5.3"):
+        return About.SIZE
+    if subject in ("1", "2") and (stage is Stage.RCPT or (from_destination and stage is not Stage.MAIL)):
+        return About.RECIPIENT
+    if subject == "6":
+        return About.CONTENT
+    return About.HOST if code < 500 and subject in ("3", "4") else About.UNKNOWN

@@ -1,0 +1,1 @@
+"""Helpers for the event loop and the process: background tasks, timeouts, late imports and watched files."""

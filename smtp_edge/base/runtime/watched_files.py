@@ -1,0 +1,157 @@
+"""Keeps values that come from files, such as certificates, passwords and tables, up to date while a node runs.
+
+A `Watched` value is built again when one of its files changes. Files are compared by `stat`, which follows symbolic
+links, so a link that certbot or Kubernetes points at a new file counts as a change. If the new content cannot be used,
+the previous value stays. That covers a file that is missing for a moment, and a certificate whose key has not been
+replaced yet.
+
+The node asks each `FileOwner` for its values and checks them every few seconds (`smtp_edge.setup.file_watcher`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import structlog
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+Version = tuple[tuple[int, ...], ...]
+
+RETRY_S = 30.0
+"""The time after which files that could not be used are read again although they have not changed."""
+EMPTY_S = 2.0
+"""The time for which an emptied file is taken to be in the middle of being rewritten, as by `command > file`."""
+
+
+class Watched(Generic[T]):
+    """A value that `load` builds from files, and builds again when they change.
+
+    The constructor calls `load` and lets its exception pass. Later calls run in a thread, and an exception then only
+    sets `fault`. Empty entries of `paths` are ignored. `kind` is the first word of the log events.
+    """
+
+    def __init__(self, load: Callable[[], T], *paths: Path | str | None, kind: str = "file") -> None:
+        self.paths = tuple(Path(path) for path in paths if path)
+        self._load, self._kind = load, kind
+        self._loaded = self._seen = self.find_version()
+        self._failed_at = 0.0
+        self._reading: asyncio.Task[None] | None = None
+        self.value = load()
+        """The result of the last successful `load`."""
+        self.fault = ""
+        """Why the present content of the files is not in use, or an empty string if it is."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called on the event loop after `value` has been replaced by a different one."""
+        self.find_warning: Callable[[T], str] = lambda _: ""
+        """Returns the `warning` for a value."""
+
+    def __str__(self) -> str:
+        return " and ".join(map(str, self.paths))
+
+    @property
+    def warning(self) -> str:
+        """The part of the files that `value` leaves out, such as a wrong line, or an empty string."""
+        return self.find_warning(self.value)
+
+    def describe_fault(self) -> str:
+        """Return `fault` with the names of the files, unless it names one already."""
+        return self.fault if any(str(path) in self.fault for path in self.paths) else f"{self}: {self.fault}"
+
+    async def current(self) -> T:
+        """Return the value. If a file has changed, wait until it has been read again.
+
+        A file that has only just been emptied is not read yet, because an empty table would refuse mail for good.
+        """
+        version = self.find_version()
+        if self._reading is not None or (version != self._loaded and not any(map(_is_just_emptied, version))):
+            await self.read()
+        return self.value
+
+    async def check(self, version: Version) -> None:
+        """Read changed files once two checks in a row have seen the same `version`, so that a writer can finish."""
+        settled, self._seen = version == self._seen, version
+        if settled and (version != self._loaded or (self.fault and time.monotonic() - self._failed_at >= RETRY_S)):
+            await self.read()
+
+    async def read(self) -> None:
+        """Read the files now, or wait for the reading that is under way."""
+        if self._reading is None:
+            self._reading = asyncio.create_task(self._read())
+        await asyncio.shield(self._reading)  # one caller's time limit must not lose the change for the others
+
+    def find_version(self) -> Version:
+        """Return a value that changes whenever one of the files is written, replaced or given other permissions."""
+        return tuple(map(_find_version, self.paths))
+
+    async def _read(self) -> None:
+        try:
+            self._loaded = await asyncio.to_thread(self.find_version)
+            value = await asyncio.to_thread(self._load)
+        except Exception as error:  # the `load` of a user's sink may raise anything
+            reason = _describe(error.__cause__ if isinstance(error.__cause__, OSError) else error)
+            if reason != self.fault:
+                log.error(f"{self._kind}.not_read", path=str(self), reason=reason)
+            self.fault, self._failed_at = reason, time.monotonic()
+        else:
+            changed = value != self.value
+            self.value, self.fault = value, ""
+            log.info(f"{self._kind}.read", path=str(self))
+            if changed:
+                self.on_change()
+        finally:
+            self._reading = None
+
+
+class FileOwner:
+    """The base class of sinks, authenticators and other parts that use files which the node should watch."""
+
+    watched_files: Sequence[Watched[Any]] = ()
+    """The values that the node keeps up to date for as long as this object is in use."""
+
+    def watch_files(self, load: Callable[[], T], *paths: Path | str | None, kind: str = "file") -> Watched[T]:
+        """Call `load` now, and again in a thread whenever one of the files has changed. Use the result's `value`.
+
+        An exception of the first call passes to the caller. After a later one the previous value stays in use, and
+        `smtpmesh health` shows the exception's text.
+        """
+        watched = Watched(load, *paths, kind=kind)
+        if watched.paths:
+            self.watched_files = (*self.watched_files, watched)
+        return watched
+
+    def list_file_warnings(self) -> list[str]:
+        """Return the warnings about the content of the watched files, each once."""
+        return sorted({watched.warning for watched in self.watched_files if watched.warning})
+
+
+def _find_version(path: Path) -> tuple[int, ...]:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return ()
+    return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
+
+
+def _is_just_emptied(version: tuple[int, ...]) -> bool:
+    if not version:
+        return False
+    _, changed_ns, size_bytes, _ = version
+    return size_bytes == 0 and abs(time.time() - changed_ns / 1e9) < EMPTY_S
+
+
+def _describe(error: BaseException) -> str:
+    if isinstance(error, OSError) and error.filename:
+        return f"{error.filename}: {error.strerror}"
+    if getattr(error, "reason", None) in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+        return "the key does not belong to the certificate"
+    if isinstance(error, ssl.SSLError):
+        return "a certificate or key is missing, incomplete or encrypted"
+    return str(error) or "the content is not valid"

@@ -1,0 +1,324 @@
+"""Converts a message for a server that lacks 8BITMIME or SMTPUTF8, or refuses lines above 998 octets. Pure.
+
+    what the server refuses            what it gets instead
+    8-bit text                         quoted-printable (RFC 6152 section 3)
+    other 8-bit or binary parts        base64
+    long lines in a body               quoted-printable or base64
+    long or UTF-8 header fields        see `header_encoding`
+
+Only the parts and fields that need it are changed. That may break a DKIM signature; `Conversion.breaks` says so.
+CannotConvert is raised for a local part beyond ASCII, which only its own host could spell differently, for
+multipart/signed, whose signature would break, and for a message beyond the limits below.
+
+Time and memory are linear in the size of the message. That can still be seconds, so convert in a thread. The work is
+done in small pieces, which lets the event loop run meanwhile (see `transfer_encoding`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
+from smtp_edge.base.smtp.header_encoding import (
+    LINE_BYTES_MAX,
+    CannotConvert,
+    convert_address,
+    encode_field,
+    find_keyword,
+    find_parameter,
+    guess_charset,
+)
+from smtp_edge.base.smtp.transfer_encoding import (
+    PIECE_BYTES,
+    decode_quoted_printable,
+    encode_base64,
+    encode_quoted_printable,
+    rewrap_base64,
+    split_pieces,
+)
+
+__all__ = [
+    "ANY_TEXT",
+    "CONVERTED_BYTES_MAX",
+    "LINE_BYTES_MAX",
+    "SEVEN_BIT",
+    "CannotConvert",
+    "Capabilities",
+    "Conversion",
+    "FormCheck",
+    "convert_address",
+    "convert_message",
+    "convert_stuffed",
+]
+
+CONVERTED_BYTES_MAX = 64 * 1024 * 1024
+"""The largest message that callers should convert. Conversion needs several times the message's size in memory."""
+PARTS_DEPTH_MAX = 50
+"""The deepest nesting of MIME parts that is converted. It bounds the recursion, and how often a byte is scanned."""
+PARTS_COUNT_MAX = 10_000
+HEADER_BYTES_MAX = 1024 * 1024
+"""The largest header of a message or MIME part that is converted."""
+
+_FIELD_NAME = re.compile(rb"([!-9;-~]{1,900})[ \t]*:")
+_FIELD_END = re.compile(rb"\r\n(?![ \t])")
+_DELIMITER_END = re.compile(rb"(--)?[ \t]*(\r\n|\Z)")
+_FIELD_BLOCKS = ("message/delivery-status", "message/disposition-notification", "message/feedback-report")
+"""The media types whose body consists of header fields, and must not get a transfer encoding."""
+_PLAIN_BYTES = bytes(byte if byte < 0x80 else ord("?") for byte in range(256)).translate(
+    bytes.maketrans(b"\0\r\n", b"   ")
+)
+"""A table for `bytes.translate` that makes any line 7-bit text."""
+_ASCII = bytes(range(0x80))
+
+
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """Whether a receiving SMTP server accepts 8-bit bodies, UTF-8 header fields and long lines."""
+
+    eight_bit: bool = False
+    utf8_header: bool = False
+    line_bytes_max: int = LINE_BYTES_MAX
+    """The longest line that the server accepts, without its CRLF; 0 for no limit."""
+
+    def take(self, data: bytes | memoryview) -> bool:
+        """Return True if these body lines can be sent unchanged."""
+        check = FormCheck(self)
+        return all(map(check.feed, split_pieces(data))) and check.finish()
+
+    def take_lines(self, data: bytes) -> bool:
+        """Return True if no line is too long."""
+        start = 0
+        while 0 < self.line_bytes_max < len(data) - start:
+            end = data.rfind(b"\r\n", start, start + self.line_bytes_max + 2)
+            if end < 0:
+                return False
+            start = end + 2
+        return True
+
+
+SEVEN_BIT = Capabilities()
+ANY_TEXT = Capabilities(eight_bit=True, line_bytes_max=0)
+"""A server that takes 8-bit text in lines of any length, but neither binary data nor UTF-8 header fields."""
+
+
+class FormCheck:
+    """Checks whether a server can take text that arrives in chunks without conversion."""
+
+    def __init__(self, server: Capabilities) -> None:
+        self._server = server
+        self._line = b""
+        """The end of the previous chunk, as far as the next chunk can make it an overlong line or a CRLF."""
+
+    def feed(self, chunk: bytes) -> bool:
+        """Return False if the text needs conversion because of this chunk. Do not call this again after that."""
+        server, data = self._server, self._line + chunk
+        text = data.removesuffix(b"\r")
+        self._line = data[max(text.rfind(b"\n") + 1, len(text) - server.line_bytes_max) :]
+        return (server.eight_bit or text.isascii()) and server.take_lines(text) and _is_text(text)
+
+    def finish(self) -> bool:
+        """Return False if the text ends in a bare CR."""
+        return not self._line.endswith(b"\r")
+
+
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """A message after conversion for a server that lacks 8BITMIME or SMTPUTF8, or that refuses long lines."""
+
+    content: bytes
+    breaks: tuple[str, ...] = ()
+    """The kinds of signature, such as DKIM, that the conversion has made invalid."""
+
+
+def convert_message(content: bytes, server: Capabilities) -> Conversion:
+    """Convert a message (CRLF lines, not dot-stuffed) to a form that the server accepts. Raises CannotConvert."""
+    whole = memoryview(content)
+    converted = b"".join(_Converter(server).convert_entity(whole, 0, is_message=True))
+    signed = converted != content and _find(_split(whole)[0], b"dkim-signature") is not None
+    return Conversion(converted, ("DKIM",) if signed else ())
+
+
+def convert_stuffed(stuffed: bytes, server: Capabilities) -> Conversion:
+    """Convert dot-stuffed mail data. The result is dot-stuffed too, and ends in CRLF. Raises CannotConvert."""
+    unstuff = Unstuff()
+    conversion = convert_message(b"".join([*map(unstuff.feed, split_pieces(stuffed)), unstuff.finish()]), server)
+    end = b"" if conversion.content.endswith(b"\r\n") else b"\r\n"  # only binary mail can lack it
+    return replace(conversion, content=b"".join([*map(DotStuffing().feed, split_pieces(conversion.content)), end]))
+
+
+class _Converter:
+    """Converts the parts of one message. Parts are views of the message, so nesting does not multiply the memory."""
+
+    def __init__(self, server: Capabilities) -> None:
+        self._server = server
+        self._parts_count = 0
+
+    def convert_entity(
+        self, content: memoryview, depth: int, *, is_message: bool = False, default_kind: str = "text/plain"
+    ) -> Iterator[bytes]:
+        """Yield the converted header and body of a message or a part. `default_kind` applies without Content-Type."""
+        self._count_part(depth)
+        fields, blank, body = _split(content)
+        pieces, encoding = self._convert_body(fields, body, depth, default_kind)
+        for field in fields:
+            if not (encoding and _name(field) == b"content-transfer-encoding"):
+                yield self._convert_field(field)
+        if encoding:
+            if is_message and _find(fields, b"mime-version") is None:
+                yield b"MIME-Version: 1.0\r\n"
+            if _find(fields, b"content-type") is None and default_kind == "text/plain":
+                yield f"Content-Type: text/plain; charset={guess_charset(*split_pieces(body))}\r\n".encode()
+            yield f"Content-Transfer-Encoding: {encoding}\r\n".encode()
+        yield b"\r\n" if encoding else blank
+        yield from pieces
+
+    def _count_part(self, depth: int) -> None:
+        self._parts_count += 1
+        if depth > PARTS_DEPTH_MAX or self._parts_count > PARTS_COUNT_MAX:
+            raise CannotConvert("the message has too many parts, or they are nested too deeply")
+
+    def _convert_body(
+        self, fields: list[bytes], body: memoryview, depth: int, default_kind: str
+    ) -> tuple[Iterable[bytes], str]:
+        """Return the body and its new transfer encoding, which is empty if the declared one stays."""
+        server = self._server
+        content_type = _find(fields, b"content-type") or default_kind
+        kind = find_keyword(content_type)
+        kind = kind if kind.count("/") == 1 else "text/plain"  # RFC 2045 section 5.2
+        boundary = find_parameter(content_type, "boundary").rstrip() if kind.startswith("multipart/") else ""
+        if server.take(body):
+            if not boundary or kind == "multipart/signed" or server.utf8_header or SEVEN_BIT.take(body):
+                return split_pieces(body), ""
+            return self._convert_parts(body, kind, boundary, depth + 1), ""  # headers of parts may still have UTF-8
+        if kind == "multipart/signed":
+            raise CannotConvert("the message is signed, and converting it would break the signature")
+        identity = "8bit" if server.eight_bit else "7bit"  # all that RFC 2045 section 6.4 allows around parts
+        if boundary:
+            return self._convert_parts(body, kind, boundary, depth + 1), identity
+        encoding = find_keyword(_find(fields, b"content-transfer-encoding") or "")
+        if encoding in ("base64", "quoted-printable") or not kind.startswith("message/"):
+            return _encode_body(body, kind, encoding)
+        if kind in _FIELD_BLOCKS:
+            return self._convert_blocks(body, depth + 1), identity
+        if kind == "message/rfc822":
+            return self.convert_entity(body, depth + 1, is_message=True), identity
+        if kind == "message/global":
+            with contextlib.suppress(CannotConvert):  # unlike message/rfc822, this type may be encoded as a whole
+                return list(self.convert_entity(body, depth + 1, is_message=True)), identity
+        return _encode_body(body, kind, encoding)
+
+    def _convert_parts(self, body: memoryview, kind: str, boundary: str, depth: int) -> Iterator[bytes]:
+        """Yield the converted parts of a multipart, with the delimiters, the preamble and the epilogue."""
+        delimiter = b"--" + boundary.encode("utf-8", "surrogateescape")
+        if not (boundary.isascii() and boundary.isprintable()) or len(delimiter) + 2 > LINE_BYTES_MAX:
+            raise CannotConvert("a MIME boundary is longer than a line, or is not ASCII")
+        default_kind = "message/rfc822" if kind == "multipart/digest" else "text/plain"  # RFC 2046 section 5.1.5
+
+        def convert(text: memoryview) -> Iterable[bytes]:
+            return self.convert_entity(text, depth, default_kind=default_kind) if in_part else self._to_plain(text)
+
+        start, in_part = 0, False
+        for at in _find_lines(body, delimiter):
+            found = _DELIMITER_END.match(body, at + len(delimiter))
+            if found is None:
+                continue
+            end = max(start, at - 2)  # the CRLF before a delimiter belongs to the delimiter
+            yield from convert(body[start:end])
+            yield bytes(body[end:at]) + delimiter + (found[1] or b"") + found[2]
+            start, in_part = found.end(), not found[1]
+            if not in_part:
+                break
+        yield from convert(body[start:])
+
+    def _convert_blocks(self, body: memoryview, depth: int) -> Iterator[bytes]:
+        """Yield the converted blocks of fields of a report, such as the delivery status in a bounce."""
+        while body:
+            self._count_part(depth)
+            fields, blank, body = _split(body)
+            yield from map(self._convert_field, fields)
+            yield blank
+            if not blank:
+                yield from self._to_plain(body)
+                return
+
+    def _convert_field(self, field: bytes) -> bytes:
+        server = self._server
+        if (server.utf8_header or field.isascii()) and server.take_lines(field) and _is_text(field):
+            return field
+        found = _FIELD_NAME.match(field)
+        return encode_field(found[1].decode(), field[found.end() :]) if found else _force_seven_bit(field)
+
+    def _to_plain(self, text: memoryview) -> Iterator[bytes]:
+        """Yield text that readers ignore, such as a preamble, in a form that the server accepts."""
+        if self._server.take(text):
+            yield from split_pieces(text)
+            return
+        for number, piece in enumerate(split_pieces(text)):
+            yield b"\r\n" * bool(number) + _force_seven_bit(piece).replace(b"\r\n--", b"\r\n__")
+
+
+def _encode_body(body: memoryview, kind: str, encoding: str) -> tuple[Iterable[bytes], str]:
+    """Return a body that has the media type `kind` and the transfer encoding `encoding` in a 7-bit encoding."""
+    if encoding == "base64":
+        return rewrap_base64(split_pieces(body)), "base64"
+    if "uue" in encoding:
+        raise CannotConvert("a uuencoded part has 8-bit text or overlong lines")
+    pieces = list(decode_quoted_printable(split_pieces(body)) if encoding == "quoted-printable" else split_pieces(body))
+    is_text = (kind.startswith("text/") or encoding == "quoted-printable") and all(map(_is_text, pieces))
+    # Quoted-printable triples each 8-bit byte, so base64 is shorter if more than a sixth of the bytes are such.
+    if is_text and (len(body) < PIECE_BYTES or 6 * sum(len(p.translate(None, _ASCII)) for p in pieces) < len(body)):
+        return encode_quoted_printable(pieces), "quoted-printable"
+    return encode_base64(pieces), "base64"
+
+
+def _is_text(data: bytes) -> bool:
+    """Return True if there is no NUL, and CR and LF occur only as CRLF."""
+    return b"\0" not in data and data.count(b"\r") == data.count(b"\n") == data.count(b"\r\n")
+
+
+def _force_seven_bit(text: bytes) -> bytes:
+    """Replace odd bytes and cut long lines. This loses information, so it is only for text that readers ignore."""
+    lines = (line.translate(_PLAIN_BYTES) for line in text.split(b"\r\n"))
+    return b"\r\n".join(
+        line[start : start + LINE_BYTES_MAX] for line in lines for start in range(0, len(line) or 1, LINE_BYTES_MAX)
+    )
+
+
+def _find_lines(text: memoryview, beginning: bytes) -> Iterator[int]:
+    """Yield the offset of each line that begins with `beginning`."""
+    if bytes(text[: len(beginning)]) == beginning:
+        yield 0
+    wanted = b"\r\n" + beginning
+    for start in range(0, len(text), PIECE_BYTES):
+        window, at = bytes(text[start : start + PIECE_BYTES + len(wanted) - 1]), -1
+        while (at := window.find(wanted, at + 1)) >= 0:
+            yield start + at + 2
+
+
+def _split(content: memoryview) -> tuple[list[bytes], bytes, memoryview]:
+    """Return the header fields, the empty line and the body. A line that is not a field also begins the body."""
+    fields, start = [], 0
+    header = content[:HEADER_BYTES_MAX]
+    while _FIELD_NAME.match(header, start) or (not start and bytes(header[:5]) == b"From "):  # as in an mbox file
+        found = _FIELD_END.search(header, start)
+        end = found.end() if found else len(header)
+        if end == HEADER_BYTES_MAX:
+            raise CannotConvert("a header is too large to be converted")
+        fields.append(bytes(header[start:end]))
+        start = end
+    blank = b"\r\n" if bytes(content[start : start + 2]) == b"\r\n" else b""
+    return fields, blank, content[start + len(blank) :]
+
+
+def _name(field: bytes) -> bytes:
+    found = _FIELD_NAME.match(field)
+    return found[1].lower() if found else b""
+
+
+def _find(fields: list[bytes], name: bytes) -> str | None:
+    """Return the unfolded value of the first field with this lower-case name."""
+    value = next((field.partition(b":")[2] for field in fields if _name(field) == name), None)
+    return None if value is None else value.replace(b"\r\n", b"").strip().decode("utf-8", "surrogateescape")

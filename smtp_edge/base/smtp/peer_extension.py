@@ -1,0 +1,156 @@
+"""Builds and parses `XSMTPMESH`, the SMTP extension that relays of a cluster use among themselves.
+
+It adds a message's identity, path and age to the MAIL command, and the receiver's queue lengths to the final reply:
+
+    250-XSMTPMESH STATE STRANGER PRIORITY REFUSAL SUBMITTER STREAM=BYTES
+    MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
+    250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT CLASS=COUNT
+
+XATTEMPTS, XDUE and XDELAYED describe mail that was deferred before. Each is sent only if its value is not zero or
+false, and only to a peer whose EHLO reply lists STATE. For STREAM see peer_stream.py.
+
+XSTRANGER is sent to a peer that lists STRANGER if the first relay's client was not allowed to relay. The peer then
+knows that the sender must not choose the route.
+
+A peer that lists PRIORITY gets `XPRIORITY=high` or `XPRIORITY=low` for such mail, and `XROUTE=NAME,NAME` with the
+routes that the message has selected by its listener or header at the first relay.
+
+A peer that lists REFUSAL gets `XREFUSAL=NOTE`, percent-encoded, for mail that may be retried only at the smart host
+that has refused it.
+
+A peer that lists SUBMITTER gets `XSUBMITTER=ADDRESS%20LOGIN`, percent-encoded, which names the first relay's client.
+
+The extension exists only on the mesh listener, where both ends have shown a certificate of the cluster.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from types import MappingProxyType
+from urllib.parse import quote, unquote
+
+from router.priority import NORMAL, PRIORITIES, WORDS
+from smtp_edge.config.values.types import NAME_PATTERN
+from smtp_edge.envelope import Transfer
+
+KEYWORD, STATE, STRANGER, PRIORITY, REFUSAL = "XSMTPMESH", "STATE", "STRANGER", "PRIORITY", "REFUSAL"
+SUBMITTER = "SUBMITTER"
+TRACE_MAX = 100
+"""Most entries in the list of relays that a message has visited. Routing stops forwarding it long before that."""
+TOKEN_MAX = 200
+NUMBER_MAX = 999_999_999
+BACKLOGS_MAX = 16
+NODE = r"[0-9a-f]{32}"
+TOKEN = rf"{NODE}/[0-9A-Za-z]{{1,32}}/[0-9A-Za-z.]{{1,120}}"
+
+NOTHING: Mapping[str, int] = MappingProxyType({})
+
+_TOKEN = re.compile(TOKEN)
+_MARK = re.compile(r"(?<!/)(?:\.h[0-9]+)+$")
+_NODE = re.compile(NODE)
+_ROUTE = re.compile(NAME_PATTERN)
+_NUMBER = re.compile(r"[0-9]{1,9}")
+_BACKLOG = re.compile(r"; backlog ([^;]*)$")
+_ITEM = re.compile(r"([^=\s]{1,260})=(\d{1,12})")
+
+
+class TransferFault(ValueError):
+    """Raised when another relay sends a malformed XSMTPMESH parameter, such as XTOKEN or XTRACE, with MAIL."""
+
+
+def mark_token(transfer: Transfer) -> str:
+    """Return the token by which a peer recognises a repeated transfer of a message, as it is sent in XTOKEN.
+
+    From the message's second transfer between relays on, `.h` and the number of visited relays are appended. This is
+    for peers of earlier releases, which take every token that they have seen for a repeat. Without the suffix, they
+    would drop a message that they passed on and now get back (see `smtp_edge.core.queue.sql.custody`).
+    """
+    return transfer.token if len(transfer.trace) < 2 else f"{transfer.token}.h{len(transfer.trace)}"
+
+
+def unmark_token(token: str) -> str:
+    """Return a received XTOKEN value without the suffix (`.h` and a number) that is added for older peers."""
+    return _MARK.sub("", token) if ".h" in token else token
+
+
+def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
+    """Return the XSMTPMESH parameters of MAIL, such as XTOKEN, for a message that is sent to another relay.
+
+    `features` is the text after XSMTPMESH in that relay's EHLO reply.
+    """
+    words = [f"XTOKEN={mark_token(transfer)}"]
+    if transfer.trace:
+        words.append(f"XTRACE={','.join(transfer.trace)}")
+    words.append(f"XAGE={transfer.age_s}")
+    if STATE in features.upper().split():
+        words += [f"XATTEMPTS={transfer.attempts}"] if transfer.attempts else []
+        words += [f"XDUE={transfer.due_s}"] if transfer.due_s else []
+        words += ["XDELAYED"] if transfer.delay_notified else []
+    if transfer.stranger and STRANGER in features.upper().split():
+        words.append("XSTRANGER")
+    if (transfer.priority or transfer.selected) and PRIORITY in features.upper().split():
+        words += [f"XPRIORITY={WORDS[transfer.priority]}"] if transfer.priority is not NORMAL else []
+        words += [f"XROUTE={','.join(transfer.selected)}"] if transfer.selected else []
+    if transfer.refusal and REFUSAL in features.upper().split():
+        words.append(f"XREFUSAL={quote(transfer.refusal)}")
+    if transfer.submitter and SUBMITTER in features.upper().split():
+        words.append(f"XSUBMITTER={quote(transfer.submitter)}")
+    return words
+
+
+def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
+    """Remove the parameters of a transfer from `parameters` and return the transfer, or None without XTOKEN.
+
+    Raises TransferFault if a value is malformed.
+    """
+    token = parameters.pop("XTOKEN", None)
+    trace = parameters.pop("XTRACE", None) or ""
+    age = _pop_number(parameters, "XAGE")
+    attempts, due = _pop_number(parameters, "XATTEMPTS"), _pop_number(parameters, "XDUE")
+    delayed = "XDELAYED" in parameters
+    parameters.pop("XDELAYED", None)
+    stranger = "XSTRANGER" in parameters
+    parameters.pop("XSTRANGER", None)
+    priority = PRIORITIES.get((parameters.pop("XPRIORITY", None) or "normal").lower())
+    routes = parameters.pop("XROUTE", None)
+    refusal = unquote(parameters.pop("XREFUSAL", None) or "")
+    submitter = unquote(parameters.pop("XSUBMITTER", None) or "")
+    if token is None:
+        return None
+    nodes = tuple(trace.split(",")) if trace else ()
+    if len(token) > TOKEN_MAX or not _TOKEN.fullmatch(token):
+        raise TransferFault("bad XTOKEN")
+    if len(nodes) > TRACE_MAX or not all(map(_NODE.fullmatch, nodes)):
+        raise TransferFault("bad XTRACE")
+    if priority is None:
+        raise TransferFault("bad XPRIORITY")
+    selected = tuple(routes.split(",")) if routes else ()
+    if not all(map(_ROUTE.fullmatch, selected)):
+        raise TransferFault("bad XROUTE")
+    return Transfer(
+        unmark_token(token), nodes, age, attempts, due, delayed, stranger, priority, selected, refusal, submitter
+    )
+
+
+def _pop_number(parameters: dict[str, str | None], name: str) -> int:
+    value = parameters.pop(name, None)
+    if not value:
+        return 0
+    if not _NUMBER.fullmatch(value):
+        raise TransferFault(f"bad {name}")
+    return int(value)
+
+
+def parse_backlogs(text: str) -> Mapping[str, int]:
+    """Return the queue lengths that another relay reports in the text of its final reply, by destination class."""
+    found = _BACKLOG.search(text)
+    return _parse_items(found[1]) if found is not None else NOTHING
+
+
+@lru_cache(maxsize=64)
+def _parse_items(text: str) -> Mapping[str, int]:
+    """Parse the `CLASS=COUNT` words of a reply. The result is cached, because a peer repeats them in each reply."""
+    items = [_ITEM.fullmatch(word) for word in text.split()[:BACKLOGS_MAX]]
+    return MappingProxyType({item[1]: int(item[2]) for item in items if item is not None})

@@ -1,0 +1,236 @@
+"""Writes and reads spool files, which hold the mail data of messages that are too large for a database row.
+
+    begin    creates a file in `spool/incoming`
+    write    appends to it, in constant memory
+    commit   renames it into `spool`: it is complete
+    abort    removes it
+
+    make_durable   syncs the file and `spool`: the bytes survive a power cut
+
+The store syncs a file just before it commits an entry that names it. Mail that the next hop accepts at once
+(cut_through.py) needs no sync. A crash before the commit leaves an orphan, which the store removes when it opens. An
+entry without its file cannot result from a crash.
+
+`write` is synchronous: it fills the page cache in microseconds, less than a thread would cost. What may wait for the
+disk (`commit`, `abort`, `discard`) runs in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import uuid
+from collections.abc import AsyncGenerator
+from pathlib import Path
+from typing import BinaryIO
+
+from smtp_edge.base.smtp.transfer_encoding import split_pieces
+from smtp_edge.base.storage.disk_faults import FULL_ERRORS
+from smtp_edge.base.storage.errors import StoreError, StoreFull
+from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
+
+SPOOL = "spool"
+INCOMING = "incoming"
+TRIAL = "trial"
+BUFFER_BYTES = 32 * 1024
+"""The size of the write buffer. Larger chunks are written without being copied into it."""
+TRIAL_BYTES = 256 * 1024
+"""Size of the test write after a disk error; larger than a commit, so that it also meets a quota."""
+
+
+class Spool:
+    """The spool files of one queue directory, which it shares with the store."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory.absolute() / SPOOL
+        self._incoming = self.path / INCOMING
+
+    def begin(self) -> SpoolWriter:
+        """Create the file for a message that is being received. Raises StoreFull or StoreError."""
+        name = uuid.uuid4().hex
+        try:
+            create_directories(self.path.parent)
+            return SpoolWriter(self._incoming / name, self.path / name)
+        except OSError as error:
+            raise translate_os_error(error, self._incoming) from error
+
+    async def discard(self, data: MailData) -> None:
+        """Remove the file of mail data that was not stored, if there is one."""
+        if data.path is not None:
+            await asyncio.to_thread(_unlink, data.path)
+
+
+class SpoolWriter:
+    """Writes the mail data of one incoming message to a spool file.
+
+    Finish with `commit` or `abort`. Otherwise the file stays until the next start removes it.
+    """
+
+    def __init__(self, incoming: Path, final: Path) -> None:
+        self._incoming, self._final = incoming, final
+        self.size_bytes = 0
+        self._file: BinaryIO = incoming.open("xb", buffering=BUFFER_BYTES)
+
+    def write(self, chunk: bytes) -> None:
+        """Append dot-stuffed mail data. After StoreFull or StoreError only `abort` is allowed."""
+        try:
+            self._file.write(chunk)
+        except OSError as error:
+            raise translate_os_error(error, self._incoming) from error
+        self.size_bytes += len(chunk)
+
+    async def commit(self, header: bytes) -> MailData:
+        """Complete the file. If that fails, the file is removed and StoreFull or StoreError is raised."""
+        try:
+            await asyncio.to_thread(self._commit)
+        except OSError as error:
+            await self.abort()
+            raise translate_os_error(error, self._incoming) from error
+        return MailData(self.size_bytes, path=self._final, header=header[:HEADER_KEPT_MAX])
+
+    async def abort(self) -> None:
+        """Remove the file. A second call does nothing."""
+        await asyncio.to_thread(self._abort)
+
+    def _commit(self) -> None:
+        self._file.close()
+        self._incoming.rename(self._final)
+
+    def _abort(self) -> None:
+        with contextlib.suppress(OSError):  # closing flushes, which can fail again on a full disk
+            self._file.close()
+        _unlink(self._incoming)
+        _unlink(self._final)
+
+
+async def write_whole(directory: Path, data: MailData) -> MailData:
+    """Write inline mail data to a spool file. Raises StoreFull or StoreError, and then leaves no file."""
+    writer = Spool(directory).begin()
+    try:
+        for piece in split_pieces(data.inline or b""):
+            writer.write(piece)
+            await asyncio.sleep(0)  # a bounce can have megabytes, which must not block the event loop
+    except BaseException:
+        await writer.abort()
+        raise
+    return await writer.commit(data.header)
+
+
+def read_whole(data: MailData, bytes_max: int) -> bytes | None:
+    """Return the dot-stuffed mail data, or None if it is larger than `bytes_max` or its file cannot be read."""
+    if data.size_bytes > bytes_max:
+        return None
+    if data.path is None:
+        return data.inline
+    try:
+        return data.path.read_bytes()
+    except OSError:
+        return None
+
+
+def create_directories(directory: Path) -> None:
+    """Create a queue directory with its folders, for this user only."""
+    directory.absolute().parent.mkdir(parents=True, exist_ok=True)
+    for path in (directory, directory / SPOOL, directory / SPOOL / INCOMING):
+        path.mkdir(mode=0o700, exist_ok=True)
+
+
+def remove_orphans(directory: Path, known: set[str]) -> int:
+    """Remove the spool files that are incomplete or not in `known`, and return their number."""
+    spool = directory.absolute() / SPOOL
+    orphans = [file for file in spool.glob("*") if file.is_file() and file.name not in known]
+    orphans += (spool / INCOMING).glob("*")
+    for file in orphans:
+        file.unlink(missing_ok=True)
+    return len(orphans)
+
+
+def try_disk(directory: Path) -> None:
+    """Write, sync and remove a test file. Raises OSError if the disk still fails."""
+    path = directory / SPOOL / INCOMING / TRIAL
+    try:
+        with path.open("wb") as file:
+            file.write(bytes(TRIAL_BYTES))
+            file.flush()
+            os.fsync(file.fileno())
+    finally:
+        _unlink(path)
+
+
+def make_durable(path: Path) -> None:
+    """Sync a complete file and its directory. Raises StoreFull or StoreError."""
+    try:
+        sync(path)
+        sync_directory(path.parent)
+    except OSError as error:
+        raise translate_os_error(error, path) from error
+
+
+def sync_directory(path: Path) -> None:
+    """Sync a directory, so that names created in it survive a power cut."""
+    sync(path, os.O_DIRECTORY)
+
+
+def sync(path: Path, flags: int = 0) -> None:
+    """Sync a file; it may have been written through another descriptor."""
+    number = os.open(path, os.O_RDONLY | flags)
+    try:
+        os.fsync(number)
+    finally:
+        os.close(number)
+
+
+def translate_os_error(error: OSError, path: Path) -> StoreError:
+    """Convert an OSError on a path to StoreFull or StoreError."""
+    kind = StoreFull if error.errno in FULL_ERRORS else StoreError
+    return kind(f"{path}: {error.strerror or error}")
+
+
+def _unlink(path: Path) -> None:
+    with contextlib.suppress(OSError):
+        path.unlink(missing_ok=True)
+
+
+# -- reading for an attempt --------------------------------------------------------------------------------------------
+
+
+class MailDataLost(Exception):
+    """Stored mail data cannot be read; `str()` says why. This is not the next hop's fault."""
+
+
+async def read_spooled(data: MailData, path: Path, chunk_bytes: int) -> AsyncGenerator[bytes, None]:
+    """Yield the mail data of a spool file in chunks.
+
+    Raises MailDataLost if the file is unreadable or has the wrong size. That may happen after the last chunk, so do not
+    send the final dot before the generator has ended: the next hop would accept a damaged message.
+    """
+    try:
+        with path.open("rb", buffering=0) as file:
+            number, at = file.fileno(), 0
+            whole = os.fstat(number).st_size == data.size_bytes
+            while whole and at < data.size_bytes:
+                size = min(chunk_bytes, data.size_bytes - at)
+                chunk = _read_cached(number, size, at) or await asyncio.to_thread(os.pread, number, size, at)
+                at += len(chunk)
+                whole = bool(chunk)
+                if chunk:
+                    yield chunk
+                if at < data.size_bytes:  # a cached read does not wait, so a large file would block the event loop
+                    await asyncio.sleep(0)
+    except OSError as error:
+        raise MailDataLost(f"its mail data cannot be read: {path.name}: {error.strerror}") from error
+    if not whole:
+        damage = f"{path.name} does not have the {data.size_bytes} bytes that were stored"
+        raise MailDataLost(f"its mail data is damaged: {damage}")
+
+
+def _read_cached(number: int, size: int, at: int) -> bytes:
+    """Read bytes at an offset without waiting for the disk. Return no bytes if they are not in the page cache."""
+    if not hasattr(os, "RWF_NOWAIT"):  # this Python was built for an old glibc
+        return b""
+    chunk = bytearray(size)
+    try:
+        count = os.preadv(number, [chunk], at, os.RWF_NOWAIT)
+    except OSError:  # EAGAIN: not in the cache; EOPNOTSUPP: unknown on this file system
+        return b""
+    return bytes(memoryview(chunk)[:count])

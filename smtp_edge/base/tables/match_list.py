@@ -1,0 +1,144 @@
+"""Lists of networks, domains or addresses, written as Postfix's `mynetworks` and `relay_domains` are.
+
+    192.0.2.0/24   example.org    a network, a domain or a pattern for addresses
+    /etc/postfix/networks         a file of further items, which is read again when it changes
+    cidr:/etc/postfix/clients     a table, which matches if it has the key, whatever the value
+    !192.0.2.7                    an exception; any item may be one
+
+The first item that matches decides.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import Literal
+
+from router.addresses import canonical_domain, split_address, unicode_domain, unquote
+from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
+from smtp_edge.base.runtime.watched_files import FileOwner, Watched
+from smtp_edge.base.tables.address_keys import list_address_keys
+from smtp_edge.base.tables.file import list_watched, watch_table
+from smtp_edge.base.tables.lookup import Tables
+from smtp_edge.config.tables import Line, TableError
+from smtp_edge.config.values.networks import Networks, parse_address
+from smtp_edge.config.values.table_names import classify_item, split_names
+from smtp_edge.config.values.types import parse_domain, parse_network
+
+ListKind = Literal["networks", "domains", "addresses"]
+
+FILES_NESTED_MAX = 5
+"""Most levels of files that name other files. This also ends a file that names itself."""
+COMMENT = re.compile(r"(?<![^\s,])#.*")
+"""Matches a comment in a file of items. A `#` inside an item does not begin one."""
+
+
+class MatchList(FileOwner):
+    """A list of networks, of domains or of mail addresses. Raises ValueError for a bad item, or OSError.
+
+    With `subdomains`, a domain also matches its subdomains (Postfix's `parent_domain_matches_subdomains`). Without it,
+    they are matched by `.example.org`.
+    """
+
+    def __init__(self, items: Iterable[str], kind: ListKind, *, subdomains: bool = False, depth: int = 0) -> None:
+        if isinstance(items, str):
+            raise ValueError(f"{kind} must be a list, not one text")
+        self._kind, self._subdomains, self._depth = kind, subdomains, depth
+        self._parts: list[tuple[bool, Networks | PatternSet | Tables | Watched[MatchList]]] = []
+        """The items, each after False if it is an exception. Adjacent networks or patterns are indexed together."""
+        for (wanted, form), group in groupby(map(str, items), classify_item):
+            texts = [item.lstrip("!") for item in group]
+            if form == "file":
+                self._parts += [(wanted, self._watch_file(text)) for text in texts]
+            elif form == "table":
+                self._parts += [(wanted, Tables(text)) for text in texts]
+            elif kind == "networks":
+                self._parts.append((wanted, Networks([parse_network(text) for text in texts])))
+            elif kind == "addresses":
+                self._parts.append((wanted, PatternSet.parse(ADDRESSES, texts)))
+            else:
+                domains = [DOMAINS.parse(parse_domain(text)) for text in texts]
+                below = [f"*.{domain}" for domain in domains if subdomains and "*" not in domain]
+                self._parts.append((wanted, PatternSet(DOMAINS, domains + below)))
+        tables = (part for _, part in self._parts if isinstance(part, Tables))
+        self.watched_files = list_watched(self, *tables)
+
+    def __bool__(self) -> bool:
+        return bool(self._parts)
+
+    async def matches(self, text: str) -> bool:
+        """Return True if an IP address, a domain or a mail address is in the list. Raises LookupFailed."""
+        if self._kind == "networks":
+            address = parse_address(text)
+            return address is not None and bool(await self._decide(str(address), [str(address)]))
+        keys = self._list_address_keys(text) if self._kind == "addresses" else self._list_domain_keys(text)
+        return bool(keys and await self._decide(text, keys))
+
+    def _list_domain_keys(self, text: str) -> list[str]:
+        domain = canonical_domain(text)
+        names = [domain, *list_parents(domain, dotted=not self._subdomains)] if domain else []
+        return list(dict.fromkeys(spelling for name in names for spelling in (name, unicode_domain(name))))
+
+    def _list_address_keys(self, address: str) -> list[str]:
+        """Return the keys that Postfix's access(5) tries for an address, and also `@domain` as in virtual(5)."""
+        if not address:
+            return [NULL_SENDER]
+        name, _, domain = split_address(address)
+        domains = self._list_domain_keys(domain)
+        own = [f"@{key}" for key in domains if not key.startswith(".")]
+        return [*list_address_keys(address, plus=""), *own, *domains, f"{unquote(name)}@"]
+
+    async def _decide(self, text: str, keys: Sequence[str]) -> bool | None:
+        """Return False if the first item that matches is an exception, True if it is not, and None without a match.
+
+        Networks and patterns are compared with `text`, and tables are searched for `keys`.
+        """
+        for wanted, part in self._parts:
+            if isinstance(part, Watched):
+                if (inner := await (await part.current())._decide(text, keys)) is not None:
+                    return inner == wanted
+            elif isinstance(part, Tables):
+                if await part.find(keys) is not None:
+                    return wanted
+            elif part.hold(text) if isinstance(part, Networks) else part.matches(text):
+                return wanted
+        return None
+
+    def _watch_file(self, path: str) -> Watched[MatchList]:
+        """Open a file of further items, whose warning is that of the tables that it names."""
+        watched = watch_table(self, path, self._parse_file)
+        watched.find_warning = lambda inner: "; ".join(inner.list_file_warnings())
+        return watched
+
+    def _parse_file(self, text: str) -> MatchList:
+        if self._depth >= FILES_NESTED_MAX:
+            raise TableError(f"files name each other more than {FILES_NESTED_MAX} levels deep")
+        items = []
+        for number, line in enumerate(text.split("\n"), 1):
+            try:
+                for item in split_names(COMMENT.sub("", line)):
+                    self._check_item(item)
+                    items.append(item)
+            except ValueError as error:
+                raise Line(number, line).refuse(str(error)) from None
+        try:
+            return MatchList(items, self._kind, subdomains=self._subdomains, depth=self._depth + 1)
+        except ValueError as error:
+            raise TableError(str(error)) from None
+
+    def _check_item(self, item: str) -> None:
+        """Raise ValueError for a bad network or pattern in a file, while the number of its line is known."""
+        if classify_item(item)[1] != "literal":
+            return
+        if self._kind == "networks":
+            parse_network(item.lstrip("!"))
+        elif self._kind == "addresses":
+            ADDRESSES.parse(item.lstrip("!"))
+        elif DOMAINS.parse(parse_domain(item.lstrip("!"))) == "*":  # it matches nothing in Postfix
+            raise ValueError("* is not a domain")
+
+
+def list_parents(domain: str, *, dotted: bool) -> list[str]:
+    """Return the domains above a domain, the nearest first. With `dotted`, each begins with a dot."""
+    return [domain[at + (not dotted) :] for at, sign in enumerate(domain) if sign == "." and at > 0]

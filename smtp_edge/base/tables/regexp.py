@@ -1,0 +1,184 @@
+"""`regexp:` and `pcre:` tables, whose rules are regular expressions (regexp_table(5), pcre_table(5)).
+
+Strangers choose the keys, and some patterns need years for some keys. A look-up therefore runs on the event loop only
+for `QUICK_S`. It then starts again in a thread for `MEDIUM_S`, and at last in another thread, where it fails after
+`SLOW_S`. A long header or a large table thus does not wait for the whole time of a pattern that runs away. As in
+Postfix, patterns are matched against bytes, so only ASCII letters have a case.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import regex
+
+from smtp_edge.base.tables.dialects import translate_pcre, translate_posix
+from smtp_edge.base.tables.rules import InvalidPattern, apply_rules, parse_rules, split_negation
+from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.base.tables.text import TextTable
+from smtp_edge.config.tables import Skip, skip_nothing
+from smtp_edge.config.values.table_names import TableName
+
+QUICK_S, MEDIUM_S, SLOW_S = 0.005, 0.1, 2.0
+"""The processor time that a look-up may use on the event loop, in the first thread, and in the second."""
+QUICK_KEY_CHARACTERS_MAX = 4096
+"""A longer key goes to a thread at once. The library looks at the clock the less often, the longer the key is."""
+_FLAGS = {"regexp": ("imx", "ix"), "pcre": ("imsxAEUX", "is")}
+"""For each type, its flags, and those that are on unless a rule names them."""
+_DELIMITED = re.compile(r"([^\sA-Za-z0-9])((?:\\.|(?!\1)[^\\])*)\1([^\s!]*)")
+_CAPTURE = re.compile(r"\$(?:\$|\{([^}]*)\}|\(([^)]*)\)|(\w*))", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class _Expression:
+    compiled: Any
+    negated: bool
+    longest: Any = None
+    """For POSIX, a slower form that prefers the longest match to the first. This matters only for captures."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Pattern:
+    expressions: tuple[_Expression, ...]
+    """One expression, or the two of the old form `/this/!/but not that/`."""
+    value: str
+
+
+class RegexpRules:
+    """The rules of a table whose type is `dialect`. Raises TableError."""
+
+    has_names = True
+
+    def __init__(self, text: str, dialect: str, skip: Skip = skip_nothing) -> None:
+        self._rules = parse_rules(text, partial(_parse_pattern, dialect), skip)
+
+    def list_values(self) -> list[str]:
+        """Return the values of all rules, with their captures not filled in."""
+        return [rule.pattern.value for rule in self._rules if rule.end is None]
+
+    def get(self, key: str) -> str | None:
+        """Return the value of the first rule that matches, or None. Raises TimeoutError."""
+        return self.get_each([key], SLOW_S)[0]
+
+    def get_each(self, keys: Sequence[str], limit_s: float) -> list[str | None]:
+        """Return the value of each key. Raises TimeoutError after `limit_s` of processor time."""
+        deadline = time.thread_time() + limit_s
+        encoded = (key.encode("utf-8", "surrogateescape") for key in keys)
+        return [apply_rules(self._rules, partial(_match, key, deadline)) for key in encoded]
+
+
+class RegexpTable(TextTable[RegexpRules]):
+    """A `regexp:` or `pcre:` table. Raises ValueError or OSError."""
+
+    def __init__(self, name: TableName) -> None:
+        super().__init__(name, lambda text, skip: RegexpRules(text, name.type, skip), takes_partial_keys=False)
+        self._medium, self._slow = ThreadPoolExecutor(1, "table"), ThreadPoolExecutor(1, "slow-table")
+
+    async def lookup(self, key: str) -> str | None:
+        return (await self.lookup_each([key]))[0]
+
+    async def lookup_each(self, keys: Sequence[str]) -> list[str | None]:
+        rules = await self.current()
+        try:
+            if all(len(key) <= QUICK_KEY_CHARACTERS_MAX for key in keys):
+                with contextlib.suppress(TimeoutError):
+                    return rules.get_each(keys, QUICK_S)
+            with contextlib.suppress(TimeoutError):
+                return await asyncio.wrap_future(self._medium.submit(rules.get_each, keys, MEDIUM_S))
+            return await asyncio.wrap_future(self._slow.submit(rules.get_each, keys, SLOW_S))
+        except (TimeoutError, MemoryError):
+            raise LookupFailed(f"the patterns need more than {SLOW_S:g} s, or too much memory") from None
+
+
+def _match(key: bytes, deadline: float, pattern: _Pattern) -> str | None:
+    """Return the value of a rule with its captures filled in, or None if it does not match. Raises TimeoutError."""
+    first, *others = pattern.expressions
+    found = _search(first.compiled, key, deadline)
+    if bool(found) == first.negated or any(bool(_search(e.compiled, key, deadline)) == e.negated for e in others):
+        return None
+    if first.longest is not None and found.end() < len(key):
+        found = _search(first.longest, key, deadline)
+
+    def fill(capture: re.Match[str]) -> str:
+        text: bytes = b"$" if capture.lastindex is None else found[int(capture[capture.lastindex])] or b""
+        return text.decode("utf-8", "surrogateescape")
+
+    return _CAPTURE.sub(fill, pattern.value)
+
+
+def _search(compiled: Any, key: bytes, deadline: float) -> Any:
+    """Search a key, and let other threads run meanwhile if that takes long. Raises TimeoutError.
+
+    Short searches keep the interpreter's lock, because getting it back from a busy event loop takes milliseconds.
+    """
+    left_s = deadline - time.thread_time()
+    if left_s <= 0:
+        raise TimeoutError
+    if len(key) <= QUICK_KEY_CHARACTERS_MAX:
+        try:
+            return compiled.search(key, concurrent=False, timeout=min(left_s, QUICK_S))
+        except TimeoutError:
+            if left_s <= QUICK_S:
+                raise
+    return compiled.search(key, concurrent=True, timeout=left_s)
+
+
+def _parse_pattern(dialect: str, text: str, is_condition: bool) -> _Pattern:
+    first, rest = _parse_expression(dialect, text)
+    expressions = [first]
+    if dialect == "regexp" and rest.startswith("!"):
+        second, rest = _parse_expression(dialect, rest)
+        expressions.append(second)
+    value = "" if is_condition else rest.strip()  # Postfix ignores text after the pattern of an `if`
+    for capture in _CAPTURE.finditer(value):
+        if capture.lastindex is not None:
+            number = capture[capture.lastindex]
+            if first.negated or not number.isdecimal() or not 1 <= int(number) <= first.compiled.groups:
+                raise ValueError(f"{capture[0]} is not a group of the pattern; write ${{1}} before text, and $$ for $")
+    return _Pattern(tuple(expressions), value)
+
+
+def _parse_expression(dialect: str, text: str) -> tuple[_Expression, str]:
+    """Parse the `!/pattern/flags` at the start of a text, and return it with the rest. Raises ValueError."""
+    negated, text = split_negation(text)
+    parts = _DELIMITED.match(text)
+    if parts is None:
+        raise ValueError("expected a pattern between delimiters and a value, such as: /^root@/ OK")
+    known, default = _FLAGS[dialect]
+    if unknown := parts[3].strip(known):
+        raise ValueError(f"{unknown[0]!r} is not a flag of a {dialect}: table; the flags are {known}")
+    on = {flag for flag in known if (default + parts[3]).count(flag) % 2}
+    written, rest = parts[2].encode().decode("latin-1"), text[parts.end() :]
+    captures = dialect == "regexp" and not negated and "$" in rest
+    try:
+        compiled, longest = _compile(dialect, written, on, captures=captures)
+    except ValueError as error:
+        raise InvalidPattern(str(error)) from None
+    return _Expression(compiled, negated, longest), rest
+
+
+def _compile(dialect: str, written: str, on: set[str], *, captures: bool) -> tuple[Any, Any]:
+    """Compile a pattern with the flags `on`, and with `captures` its POSIX form too. Raises ValueError."""
+    if dialect == "regexp":
+        source = translate_posix(written, extended="x" in on, multiline="m" in on)
+        options = "si" if "i" in on else "s"
+    else:
+        source = translate_pcre(written, ungreedy="U" in on, dollar_at_end_only="E" in on and "m" not in on)
+        options = "".join(on.intersection("imsx"))
+        if "A" in on:
+            source = rf"\A(?:{source}" + ("\n)" if "x" in on else ")")  # the line end closes a comment
+    flags = sum(getattr(regex, option.upper()) for option in options)
+    try:
+        compiled = regex.compile(source.encode("latin-1"), flags)
+        longest = regex.compile(source.encode("latin-1"), flags | regex.POSIX) if captures else None
+    except (regex.error, RecursionError, OverflowError) as error:
+        raise ValueError(f"the pattern is not valid: {getattr(error, 'msg', error)}") from None
+    return compiled, longest

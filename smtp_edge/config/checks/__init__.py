@@ -1,0 +1,1 @@
+"""Checks a configuration across its keys and sections. `configuration` runs the checks of all subjects."""

@@ -1,0 +1,79 @@
+"""Checks the [[smart_host]] sections whose `protocol` is a provider's HTTP API."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from importlib.util import find_spec
+from urllib.parse import urlsplit
+
+from smtp_edge.config.checks.oauth import find_url_fault
+from smtp_edge.config.providers import API_KEYS, API_PRESETS
+from smtp_edge.config.settings import SmartHostSettings
+from smtp_edge.config.values.endpoints import check_host
+from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.values.section import show_value
+
+SMTP_KEYS = (
+    *("host", "port", "mx_lookup", "socket", "sink", "tls", "certificate", "key", "password_without_tls"),
+    *("auth_mechanisms", "source", "helo", "messages_per_connection_max"),
+)
+_MAILBOX = {"user": "the mailbox that sends", "oauth": "the name of an [[oauth]] section"}
+REQUIRED = {
+    "ses": {"region": 'a region such as "eu-west-1"'},
+    "mailgun": {"domain": "the sending domain of the account", "password_file": "a file that holds only the API key"},
+    "graph": _MAILBOX,
+    "gmail": _MAILBOX,
+}
+"""The keys that each protocol needs, with what they are."""
+OPTIONAL = {
+    "ses": ("url", "aws_credentials", "aws_credentials_file"),
+    "mailgun": ("url",),
+    "graph": ("url", "other_recipients"),
+    "gmail": ("url", "other_recipients"),
+}
+
+
+def find_problems(key: str, host: SmartHostSettings) -> Iterator[Problem]:
+    """Yield the errors in a smart host to which the preset of its API has been applied. `key` names the section."""
+    protocol = f'protocol = "{host.protocol}"'
+    required = REQUIRED[host.protocol]
+    for name in (*SMTP_KEYS, *API_KEYS, "user", "password_file", "oauth"):
+        if name in host.given and name not in (*required, *OPTIONAL[host.protocol]):
+            yield Problem(f"{key}.{name}", f"has no effect with {protocol}; remove the key")
+    if host.provider not in ("", API_PRESETS[host.protocol].provider):
+        yield Problem(f"{key}.provider", f"cannot be combined with {protocol}; remove the key")
+    if host.elsewhere:
+        return
+    for name, what in required.items():
+        if not getattr(host, name):
+            yield Problem(f"{key}.{name}", f"is required with {protocol}: {what}")
+    if host.domain and not re.fullmatch(r"[\w-]+(\.[\w-]+)+", host.domain, re.ASCII):
+        yield Problem(f"{key}.domain", f'must be a domain such as "mg.example.org", not {show_value(host.domain)}')
+    if "url" in host.given and (fault := _find_url_fault(host.url)):
+        yield Problem(f"{key}.url", fault)
+    if host.protocol == "ses":
+        yield from _check_aws_credentials(key, host)
+
+
+def _find_url_fault(url: str) -> str:
+    if fault := find_url_fault(url):
+        return fault
+    if not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w~-][\w.~-]*)*", url, re.ASCII):
+        return 'must be like "https://HOST" or "https://HOST:PORT/PATH", without a user or a query'
+    try:
+        address = urlsplit(url)
+        check_host(address.hostname or "")
+        return "must not have the port 0" if address.port == 0 else ""
+    except ValueError as error:
+        return f"{show_value(url)} is not a URL: {error}"
+
+
+def _check_aws_credentials(key: str, host: SmartHostSettings) -> Iterator[Problem]:
+    if host.aws_credentials == "file" and host.aws_credentials_file is None:
+        text = 'is required with protocol = "ses", unless aws_credentials is "environment" or "auto"'
+        yield Problem(f"{key}.aws_credentials_file", text)
+    if host.aws_credentials != "file" and host.aws_credentials_file is not None:
+        yield Problem(f"{key}.aws_credentials_file", f'has no effect with aws_credentials = "{host.aws_credentials}"')
+    if host.aws_credentials == "auto" and find_spec("botocore") is None:
+        yield Problem(f"{key}.aws_credentials", "needs a library: pip install 'smtpmesh[aws]'")

@@ -1,0 +1,118 @@
+"""Checks which mail the [[route]] sections match: routes that never apply, and accounts that others can choose."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import permutations
+
+from router.addresses import canonical_domain
+from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
+from router.policy import ANY_WAY, MX_VIA, RouteTable
+from smtp_edge.config.routes import build_policy, build_table, find_accounts, lets_clients_relay
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.settings import RouteSettings, Settings
+from smtp_edge.config.values.problem import Problem
+
+
+def find_problems(settings: Settings) -> Iterator[Problem]:
+    """Yield the errors of routes for recipients, and of [[domain]] sections that do not each name one domain."""
+    for number, route in enumerate(settings.route):
+        if route.recipients:
+            yield from _check_recipients(f"route[{number}].recipients", route)
+    firsts: dict[str, int] = {}
+    for number, domain in enumerate(settings.domain):
+        parsed = DOMAINS.parse(domain.name)
+        if "*" in domain.name or parsed != canonical_domain(domain.name):
+            yield Problem(f"domain[{number}].name", f"{domain.name!r} is a pattern; write a [[domain]] for each domain")
+        first = firsts.setdefault(parsed, number)
+        if settings.domain[first].name != domain.name:
+            text = f"{domain.name!r} is another spelling of the name of domain[{first}]; keep one of the sections"
+            yield Problem(f"domain[{number}].name", text, depends_on=(f"domain[{first}]",))
+
+
+def find_warnings(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each pattern that an earlier route takes, and each route whose account others can use.
+
+    Another warning names each direct route whose policy also binds the mail of another route.
+    """
+    first: dict[tuple[bool, str], str] = {}
+    table = build_table(settings)
+    yield from _describe_shared_policies(table)
+    yield from _describe_accounts_by_header(settings, table)
+    for rule in table.rules:
+        personal = bool(rule.recipients)
+        takes_all = not replace(rule, recipients=()).conditional and (not personal or "*" in rule.domains)
+        for written in rule.recipients or rule.domains:
+            pattern = personal, (ADDRESSES if personal else DOMAINS).parse(written)
+            if first.get(pattern, rule.name) != rule.name:
+                yield f"route {rule.name} never matches {written}: route {first[pattern]} matches it first"
+            if takes_all:
+                first.setdefault(pattern, rule.name)
+        listeners = [item for item in settings.listener if not rule.listeners or item.name in rule.listeners]
+        for name in sorted(set(rule.listeners) - {"sendmail", *(item.name for item in listeners)}):
+            yield f"route {rule.name} names the listener {name}, which this node lacks; other nodes may have it"
+        doors = list(_describe_free_senders(listeners))
+        if doors and set(rule.senders) - {NULL_SENDER} and not (rule.users or rule.for_strangers):
+            yield (
+                f"route {rule.name} is chosen by MAIL FROM alone, so its account is open to {' and '.join(doors)}; "
+                "name its `users`, or let only users in and give the listener a `senders` file"
+            )
+
+
+def _check_recipients(key: str, route: RouteSettings) -> Iterator[Problem]:
+    domains = PatternSet.parse(DOMAINS, route.domains)
+    for written in route.recipients:
+        _, at, domain = ADDRESSES.parse(written).rpartition("@")
+        if not at and domain != "*":
+            yield Problem(key, f"{written!r} never matches; write an address with its domain")
+        elif "*" not in domain and not domains.matches(domain):
+            yield Problem(key, f"{written!r} never matches: its domain is not in this route's domains")
+    if MX_VIA in route.via and build_policy(route) != ANY_WAY:
+        text = (
+            'cannot be combined with via = ["mx"] and tags, tls_min, transit or users, because all mail for the MX '
+            "hosts of a domain has one policy; set them in a route for the domain"
+        )
+        yield Problem(key, text)
+
+
+def _describe_shared_policies(table: RouteTable) -> Iterator[str]:
+    """Describe each direct route whose policy binds the mail of a less strict route for the same domain."""
+    if not any(rule.direct and rule.conditional for rule in table.rules):
+        return
+    # A pattern such as *.example.org is looked up like a domain, and so stands for the domains that it matches.
+    patterns = {DOMAINS.parse(written) for rule in table.rules if rule.direct for written in rule.domains}
+    groups = {tuple((rule.name, rule.policy) for rule in table.list_direct_rules(pattern)) for pattern in patterns}
+    bound = {
+        name: other
+        for group in sorted(groups, key=repr)
+        for (name, policy), (other, other_policy) in permutations(group, 2)
+        if other_policy.combine(policy) != other_policy
+    }
+    for name, other in bound.items():
+        yield (
+            f"what route {name} demands (tls_min, tags, transit or users) also applies to the mail of route {other} "
+            "for the same domains, because all mail for the MX hosts of a domain has one policy"
+        )
+
+
+def _describe_accounts_by_header(settings: Settings, table: RouteTable) -> Iterator[str]:
+    """Describe each route whose account a client gets by writing a header field, and would not get otherwise."""
+    if not any(map(lets_clients_relay, settings.listener)):
+        return
+    reserved = find_accounts(settings) - {name for rule in table.rules if not rule.conditional for name in rule.via}
+    for rule in table.rules:
+        if rule.headers and not (rule.users or rule.senders or rule.listeners or reserved.isdisjoint(rule.via)):
+            yield (
+                f"route {rule.name} is chosen by a header field alone, so its account is open to every client that "
+                "may relay; name its `users` or `listeners`"
+            )
+
+
+def _describe_free_senders(listeners: Sequence[ListenerSettings]) -> Iterator[str]:
+    """Describe each group of clients that may relay with any sender address."""
+    for listener in listeners:
+        if (listener.auth or listener.auth_users) and listener.senders is None:
+            yield f"every user of listener {listener.name}"
+        if listener.allow_networks and not listener.auth_required:
+            yield f"every client in allow_networks of listener {listener.name}"

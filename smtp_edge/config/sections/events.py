@@ -1,0 +1,36 @@
+"""Defines the `[events]` section of node.toml, which names the HTTP endpoint for delivery events.
+
+Events wait in the queue like mail. The section therefore stands for a sink, a smart host and a route named `NAME`.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal, get_args
+
+from msgspec import Meta
+
+from smtp_edge.config.values.section import Section
+
+NAME = "delivery-events"
+DOMAIN = "events.0"
+"""The domain to which queued events are addressed. DNS cannot hold it, so listeners refuse mail for it."""
+CLIENT = "delivery events"
+"""What a queue entry with events has in place of a client's address. Mail from outside can never have this value."""
+EventType = Literal["relayed", "delivered", "deferred", "failed", "held"]
+
+
+class EventSettings(Section):
+    """[events]: the HTTP endpoint that gets a signed event when a recipient's mail leaves, waits or fails."""
+
+    url: str = ""
+    """The endpoint: https, or http to a loopback address. Empty = there are no events."""
+    secret_file: Path | None = None
+    """The file with the signing secret, `whsec_` and base64. With several lines, events are signed with each."""
+    ca_file: Path | None = None
+    """The authorities that may sign the endpoint's certificate. The default is those of the system."""
+    types: Annotated[tuple[EventType, ...], Meta(min_length=1)] = get_args(EventType)
+    timeout_s: Annotated[float, Meta(gt=0, le=120)] = 15.0
+    connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
+    waiting_max: Annotated[int, Meta(ge=1)] = 100_000
+    """New events are dropped while those of this many delivery attempts wait. They do not count as mail."""

@@ -1,0 +1,52 @@
+"""Defines the `[[sender_limit]]` sections of node.toml, which limit what each sender may send through the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import Annotated, Literal
+
+from msgspec import field
+
+from smtp_edge.config.values.problem import Problem, suggest
+from smtp_edge.config.values.section import Section
+from smtp_edge.config.values.sender_names import narrow_names, parse_name
+from smtp_edge.config.values.types import Limits
+
+SenderName = Annotated[str, parse_name]
+LIMITS_MAX = 20
+"""Most limits in all sections together. Each has its own counts."""
+
+
+class SenderLimitSettings(Section):
+    """[[sender_limit]]: how much each user, address, domain or client may send. All sections that match apply."""
+
+    limits: Limits
+    """What each sender may send through all relays together, such as `1000 recipients/day`."""
+    by: Literal["user", "sender", "domain", "client"] = "user"
+    """What is counted apart: each login, envelope address, domain of that address, or IP address (IPv6: each /64)."""
+    action: Literal["defer", "refuse", "hold"] = "defer"
+    """What happens to mail above a limit: the client gets 450 or 550, or the mail is held for the operator."""
+    only: tuple[SenderName, ...] = ()
+    """The senders to which the section applies. Empty = all."""
+    except_: tuple[SenderName, ...] = field(default=(), name="except")
+    """The senders to which the section does not apply."""
+    listeners: tuple[str, ...] = ()
+    """The names of the listeners whose mail is counted. Empty = all."""
+
+
+def find_problems(sections: Sequence[SenderLimitSettings], listeners: Collection[str]) -> Iterator[Problem]:
+    """Yield the mistakes in the `[[sender_limit]]` sections. `listeners` are the names of the listeners."""
+    if sum(len(section.limits) for section in sections) > LIMITS_MAX:
+        yield Problem("sender_limit", f"all sections together may have at most {LIMITS_MAX} limits")
+    for number, section in enumerate(sections):
+        place = f"sender_limit[{number}]"
+        if not section.limits:
+            yield Problem(f"{place}.limits", 'needs a limit, such as ["1000 recipients/day"]', depends_on=(place,))
+        for key, names in (("only", section.only), ("except", section.except_)):
+            for name in names:
+                if not narrow_names([name], section.by):
+                    yield Problem(f"{place}.{key}", f'{name} does not fit by = "{section.by}"', depends_on=(place,))
+        for name in section.listeners:
+            if name not in listeners:
+                text = f"no [[listener]] is named {name!r}; {suggest(name, listeners, 'names')}"
+                yield Problem(f"{place}.listeners", text, depends_on=("listener",))

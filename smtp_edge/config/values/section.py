@@ -1,0 +1,241 @@
+"""Parses TOML tables into immutable values, and reports every mistake in them.
+
+    class DnsSettings(Section):
+        servers: tuple[Annotated[str, parse_server], ...] = ()
+        timeout_s: Annotated[float, Meta(gt=0, le=60)] = 5
+
+A function in an annotation gets the value and returns what is stored. Its ValueError is shown to the user. Only the
+parser checks values: a section that code creates, or changes with `msgspec.structs.replace`, is not checked.
+
+msgspec describes the keys and checks their bounds. Its `convert` cannot do the whole job, as it stops at the first
+mistake. pydantic could, but it would take an eighth of the memory of every running node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union, dataclass_transform, get_args, get_origin
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import FieldInfo
+
+from smtp_edge.config.values.problem import Problem, suggest
+
+SHOWN_CHARACTERS_MAX = 60
+TRUTH = {
+    **dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True),
+    **dict.fromkeys(("0", "off", "f", "false", "n", "no"), False),
+}
+"""The strings that are accepted for true and false, because templates often write these in quotes."""
+REPLACED = {"xclient_networks": '[[sink]] with use = "xclient" and with = { networks = [...] }'}
+"""The replacement for each key of earlier releases that no longer exists."""
+_BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
+_ZEROS = re.compile(r"\.0+$")
+_WRONG: Any = object()
+"""The parser returns this marker in place of an invalid value, after it has recorded the error."""
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(msgspec.field,))  # subclasses are frozen, too
+class Section(msgspec.Struct, frozen=True):
+    """Base class of the immutable values into which TOML tables are parsed. Unknown keys are errors."""
+
+
+class Explicit(Section, kw_only=True):
+    """Base class of configuration sections that record which keys the file sets, as opposed to keys left at default."""
+
+    given: frozenset[str] = frozenset()
+    """The names of the fields that the file sets. This field is not a key of the file."""
+
+
+S = TypeVar("S", bound=Section)
+
+
+class SectionError(ValueError):
+    """Raised for a TOML table with invalid keys or values. `problems` lists all of them."""
+
+    def __init__(self, problems: list[Problem]) -> None:
+        super().__init__("\n".join(map(str, problems)))
+        self.problems = problems
+
+
+@functools.cache
+def list_keys(kind: type[Section]) -> Mapping[str, FieldInfo]:
+    """Return the fields of a section class in the order of their definition, indexed by their TOML key."""
+    return {item.encode_name: item for item in msgspec.structs.fields(kind) if item.name != "given"}
+
+
+def parse_section(kind: type[S], table: Mapping[str, Any]) -> S:
+    """Parse a table into a section. Raises SectionError."""
+    section, problems = salvage_section(kind, table, {})
+    if problems or section is None:
+        raise SectionError(problems)
+    return section
+
+
+def salvage_section(
+    kind: type[S], table: Mapping[str, Any], stand_ins: Mapping[str, Any]
+) -> tuple[S | None, list[Problem]]:
+    """Parse a table as far as possible, and return the section and the errors.
+
+    Invalid values are replaced by their defaults. A required key gets its value from `stand_ins`, and if it has none
+    there, its whole section counts as invalid.
+    """
+    parser = _Parser(stand_ins)
+    section = parser.parse(kind, table, "")
+    return None if section is _WRONG else section, parser.problems
+
+
+@dataclass(frozen=True, slots=True)
+class _Parser:
+    stand_ins: Mapping[str, Any]
+    problems: list[Problem] = field(default_factory=list)
+
+    def parse(self, kind: Any, value: object, place: str) -> Any:
+        """Convert a value to the type `kind`, or record the error and return `_WRONG`.
+
+        `place` is the value's name in the file, such as `listener[0].tls`.
+        """
+        try:
+            return self._convert(kind, value, place)
+        except ValueError as error:
+            self.problems.append(Problem(place, str(error)))
+            return _WRONG
+
+    def _convert(self, kind: Any, value: object, place: str) -> Any:
+        origin, arguments = get_origin(kind), get_args(kind)
+        if origin is Annotated:
+            converted = self._convert(arguments[0], value, place)
+            return converted if converted is _WRONG else _apply_rules(arguments[1:], converted, value)
+        if origin in (Union, UnionType):  # an optional key, or several types that a parser function converts
+            return self._convert(arguments[0], value, place) if NoneType in arguments and value is not None else value
+        if origin is tuple:
+            return self._convert_list(arguments[0], value, place)
+        if _is_section(kind):
+            return self._convert_table(kind, value, place)
+        return _convert_plain(kind, value)
+
+    def _convert_list(self, kind: Any, value: object, place: str) -> Any:
+        if not isinstance(value, list | tuple):
+            key = place.rpartition(".")[2]
+            if _is_section(kind):
+                raise ValueError(f"must be written [[{key}]], because there can be several, not [{key}]")
+            raise _must_be('a list: ["...", "..."]', value)
+        items = tuple(self.parse(kind, item, f"{place}[{number}]") for number, item in enumerate(value))
+        return _WRONG if any(item is _WRONG for item in items) else items
+
+    def _convert_table(self, kind: type[Section], table: object, place: str) -> Any:
+        if not isinstance(table, Mapping):
+            raise _must_be("a table", table)
+        keys, prefix = list_keys(kind), f"{place}." if place else ""
+        values = {item.name: self._find_value(item, table, prefix + key) for key, item in keys.items()}
+        self.problems.extend(Problem(prefix + key, _explain_unknown(key, keys)) for key in table if key not in keys)
+        right = {name: value for name, value in values.items() if value is not _WRONG}
+        if any(item.required and item.name not in right for item in keys.values()):
+            return _WRONG
+        return kind(**right, given=frozenset(right)) if issubclass(kind, Explicit) else kind(**right)
+
+    def _find_value(self, item: FieldInfo, table: Mapping[str, Any], place: str) -> Any:
+        value = _WRONG
+        if item.encode_name in table:
+            value = self.parse(item.type, table[item.encode_name], place)
+        elif item.required:
+            self.problems.append(Problem(place, "is required"))
+        return self.stand_ins.get(item.name, _WRONG) if value is _WRONG and item.required else value
+
+
+def _is_section(kind: object) -> bool:
+    return isinstance(kind, type) and issubclass(kind, Section)
+
+
+def _explain_unknown(key: str, keys: Mapping[str, FieldInfo]) -> str:
+    hint = f"use a {REPLACED[key]} instead" if key in REPLACED else suggest(key, keys, "keys")
+    return f"unknown key; {hint}"
+
+
+# -- single values: ValueError says what one must be -------------------------------------------------------------------
+
+
+def _convert_plain(kind: Any, value: object) -> Any:
+    if get_origin(kind) is Literal:
+        *others, last = map(repr, get_args(kind))
+        return _demand(value, value in get_args(kind), f"one of {', '.join(others)} or {last}")
+    if get_origin(kind) is dict:
+        return _demand(value, isinstance(value, dict), "a table")
+    if kind is Path:
+        return Path(_demand(value, isinstance(value, str | Path) and "\0" not in str(value), "a path in quotes"))
+    if kind is str:
+        return _demand(value, isinstance(value, str), "text in quotes")
+    return {bool: _convert_bool, int: _convert_int, float: _convert_float}[kind](value)
+
+
+def convert_like(default: object, value: object) -> object:
+    """Convert text, as variables give it, to a number or truth value if `default` is one. Leave all else unchanged."""
+    if isinstance(value, str) and isinstance(default, bool | int | float):
+        with contextlib.suppress(ValueError):
+            return _convert_plain(type(default), value)
+    return value
+
+
+def _convert_bool(value: object) -> bool:
+    if isinstance(value, str) and value.lower() in TRUTH:
+        return TRUTH[value.lower()]
+    return bool(_demand(value, value in (0, 1), "true or false"))
+
+
+def _convert_int(value: object) -> int:
+    if isinstance(value, int) or (isinstance(value, float) and value.is_integer()):
+        return int(value)
+    try:
+        return int(_ZEROS.sub("", value.strip()) if isinstance(value, str) else "")
+    except ValueError:
+        raise _must_be("a whole number", value) from None
+
+
+def _convert_float(value: Any) -> float:
+    try:
+        number = float(value)
+    except (ValueError, TypeError, OverflowError):
+        raise _must_be("a number", value) from None
+    if not math.isfinite(number):
+        raise _must_be("a finite number", value)
+    return number
+
+
+def _apply_rules(rules: tuple[Any, ...], value: Any, written: object) -> Any:
+    for rule in rules:
+        value = _check_bounds(rule, value, written) if isinstance(rule, Meta) else rule(value)
+    return value
+
+
+def _check_bounds(bounds: Meta, value: Any, written: object) -> Any:
+    try:
+        return msgspec.convert(value, Annotated[type(value), bounds])
+    except msgspec.ValidationError:
+        if bounds.max_length is not None:
+            raise ValueError(f"must have at most {bounds.max_length} items, not {len(value)}") from None
+        words = [f"{text} {limit}" for name, text in _BOUNDS.items() if (limit := getattr(bounds, name)) is not None]
+        raise _must_be(" and ".join(words), written) from None
+
+
+def _demand(value: object, fits: bool, wanted: str) -> Any:
+    if not fits:
+        raise _must_be(wanted, value)
+    return value
+
+
+def _must_be(wanted: str, value: object) -> ValueError:
+    return ValueError(f"must be {wanted}, not {show_value(value)}")
+
+
+def show_value(value: object) -> str:
+    """Format a value from the file for an error message, and shorten it if it is long."""
+    text = str(value).lower() if isinstance(value, bool) else repr(value)
+    return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."

@@ -1,0 +1,138 @@
+"""Names the senders of mail for limits and stops: by login, envelope address, domain or client.
+
+    user:alice            sender:alice@example.org
+    domain:example.org    client:192.0.2.7, client:2001:db8::/48
+
+Case and `+tags` are ignored, in logins too. People may leave the prefix out. Since a login can look like an address or
+a domain, such a name then stands for both.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from typing import NamedTuple
+
+from router.addresses import canonical_address, canonical_domain, fold_text
+from smtp_edge.config.values.networks import Networks, parse_address
+
+NAME_CHARACTERS_MAX = 320
+NULL_SENDER = "<>"
+KINDS = ("user", "sender", "domain", "client")
+EXAMPLES = "a login (alice), an address (alice@example.org), a domain (@example.org) or a client (192.0.2.7)"
+_LIKE_IPV4 = re.compile(r"\d+\.\d+\.[\d./:]+")
+"""Matches mistyped addresses too. Taken for a login, such a name would stop nobody and still report success."""
+
+
+class Sender(NamedTuple):
+    """Who has sent a message, in the form in which names are compared. A field is empty if it does not apply."""
+
+    user: str = ""
+    sender: str = ""
+    domain: str = ""
+    client: str = ""
+
+
+def identify(user: str, reverse_path: str, address: str) -> Sender:
+    """Return who has sent a message, given the login, the envelope sender and the client's IP address."""
+    sender = _fold_address(reverse_path) if reverse_path else NULL_SENDER
+    return Sender(_fold_user(user), sender, sender.rpartition("@")[2] if "@" in sender else "", address)
+
+
+def parse_name(text: str) -> str:
+    """Return the canonical form of a name as a person has typed it. Raises ValueError."""
+    name = _parse_once(text)
+    if _parse_once(name) != name:  # such as "@ a": when read again, the name would stand for another sender
+        raise ValueError(f"must be {EXAMPLES}")
+    return name
+
+
+def _parse_once(text: str) -> str:
+    text = text.strip()
+    if not text or len(text) > NAME_CHARACTERS_MAX or not text.isprintable() or "*" in text:
+        raise ValueError(f"must be {EXAMPLES}, without wildcards and of at most {NAME_CHARACTERS_MAX} characters")
+    kind, _, rest = text.partition(":")
+    if kind.lower() in KINDS:
+        return _parse_kind(kind.lower(), rest.strip())
+    if text.startswith("<"):
+        return _parse_kind("sender", text)
+    if text.startswith("@"):
+        return _parse_kind("domain", text)
+    if parse_address(text.partition("/")[0]) is not None or _LIKE_IPV4.fullmatch(text.rstrip(".")):
+        return _parse_kind("client", text)
+    if "@" in text:
+        return _fold_address(text)
+    return fold_text(text).rstrip(".") if "." in text.strip(".") else _parse_kind("user", text)
+
+
+def expand_name(name: str) -> tuple[str, ...]:
+    """Return the names with a prefix for which a canonical name stands."""
+    if name.partition(":")[0] in KINDS:
+        return (name,)
+    return f"user:{_fold_user(name)}", f"sender:{name}" if "@" in name else f"domain:{canonical_domain(name)}"
+
+
+def narrow_names(names: Iterable[str], by: str) -> list[str]:
+    """Return the names with a prefix that fit a limit which counts `by` user, sender, domain or client.
+
+    In a limit on logins, `news@example.org` is only the login, since every other user could claim that address.
+    """
+    kinds = ("sender:", "domain:") if by == "sender" else (f"{by}:",)
+    return [full for name in names for full in expand_name(name) if full.startswith(kinds)]
+
+
+class SenderNames:
+    """A set of canonical names, in which the sender of a message is found with a few look-ups."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._names = {full: name for name in names for full in expand_name(name)}
+        self._clients: dict[IPv4Network | IPv6Network, str] = {
+            ip_network(full.partition(":")[2]): name for full, name in self._names.items() if full.startswith("client:")
+        }
+        self._networks = Networks(list(self._clients))
+
+    def __bool__(self) -> bool:
+        return bool(self._names)
+
+    def find(self, sender: Sender) -> str:
+        """Return one of the names that cover the sender, or an empty string if none does."""
+        names = self._names
+        found = names.get(f"user:{sender.user}") or names.get(f"sender:{sender.sender}")
+        found = found or names.get(f"domain:{sender.domain}")
+        if not found and self._networks.hold(sender.client):
+            return self._clients[self._networks.find(parse_address(sender.client))[0]]
+        return found or ""
+
+
+def _parse_kind(kind: str, text: str) -> str:
+    if kind == "client":
+        try:
+            network = ip_network(text if "/" in text else parse_address(text) or text, strict=False)
+        except ValueError:
+            raise ValueError(f"{text!r} is neither an IP address nor a network such as 192.0.2.0/24") from None
+        return f"client:{network.network_address if network.num_addresses == 1 else network}"
+    if kind == "sender":
+        if text != NULL_SENDER and "@" not in text:
+            raise ValueError(f"{text!r} is not an address")
+        key = text if text == NULL_SENDER else _fold_address(text.removeprefix("<").removesuffix(">"))
+    else:
+        key = _fold_user(text) if kind == "user" else canonical_domain(text.lstrip("@"))
+    if not key.strip():
+        raise ValueError(f"must be {EXAMPLES}")
+    return f"{kind}:{key}"
+
+
+def _fold_user(user: str) -> str:
+    return _fold_address(user) if "@" in user else _strip_tag(fold_text(user))
+
+
+def _fold_address(address: str) -> str:
+    local, at, domain = canonical_address(address).rpartition("@")
+    return f"{_strip_tag(local)}{at}{domain}" if at else _strip_tag(domain)
+
+
+def _strip_tag(local: str) -> str:
+    """Cut off a `+tag`, and make the rest storable. A name that begins with `+`, such as a phone number, is kept."""
+    plain = local[:1] + local[1:NAME_CHARACTERS_MAX].partition("+")[0]
+    return plain if plain.isascii() else plain.encode("utf-8", "replace").decode()

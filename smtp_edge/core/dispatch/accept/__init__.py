@@ -1,0 +1,1 @@
+"""Takes a received message, and decides when its client gets 250."""

@@ -1,0 +1,613 @@
+"""Accepts the messages that SMTP clients have sent, and decides when a client gets 250 for its message.
+
+The client gets 250 only when somebody else has the message: either the next hop has accepted it (cut-through), or
+`MessageStore.put` has returned, which means that the entry is on stable storage. After any other reply the client is
+still responsible.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Protocol, TypedDict
+
+import structlog
+
+from router.policy import NO_SENDER, DestinationClass, Submission
+from router.priority import NORMAL, Priority
+from smtp_edge.base.smtp.missing_fields import build_missing
+from smtp_edge.base.smtp.received import build_received
+from smtp_edge.base.storage.errors import NextHopRefusal
+from smtp_edge.base.storage.spool import SpoolWriter
+from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.expand.originator import Originator, group
+from smtp_edge.core.dispatch.refusal_note import receive_note
+from smtp_edge.core.queue.classify import (
+    EXPANSION,
+    OWN_CLASSES,
+    REFUSED,
+    Classifier,
+    Groups,
+    choose_priority,
+    routed_bytes,
+    split_token,
+)
+from smtp_edge.core.queue.entry import IS_CLAIMED, Claim, DeliveryState, NewEntry, QueuedDelivery, QueueEntry, Stored
+from smtp_edge.core.queue.fair_share import find_lane
+from smtp_edge.core.queue.store import StoreDoubt, StoreError, StoreFull
+from smtp_edge.envelope import NOT_FORWARDED, Client, ReceivedMessage, Recipient, Transfer
+from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
+from smtp_edge.sinks.api import Mail
+from smtp_edge.sinks.engine.chain import SinkFailure
+
+log = structlog.get_logger()
+
+BACKLOGS_TOLD_MAX = 9
+"""Most destination classes whose queue length is reported in a reply to a peer, for the peer's routing.
+
+The message's own classes come first, and then the others with the most mail.
+"""
+DRAINED = Reply(451, "this relay is being drained", "4.3.2")
+LARGEST_KEPT_S = 0.2
+TOLD_KEPT_S = 0.01
+AGE_MAX_S = 60 * 86400
+"""Largest age that is believed from a peer (XAGE). More comes from a wrong clock, and would expire the mail at once."""
+
+
+class SenderCheck(Protocol):
+    """The limits and stops of senders, as `smtp_edge.features.senders.gate.Gate` implements and describes them."""
+
+    def check_recipient(self, client: Client, submission: Submission) -> Reply | None:
+        """Return a refusal if the sender may send nothing more."""
+        ...
+
+    def check(self, message: ReceivedMessage) -> Awaitable[Reply | str] | None:
+        """Return None if the message may pass. Otherwise the result is a refusal, a reason to hold it, or ""."""
+        ...
+
+
+class QueueAcceptor:
+    """Takes the messages that listeners receive, stores them if necessary, and hands them to the dispatcher."""
+
+    def __init__(
+        self,
+        context: Context,
+        dispatcher: Dispatcher,
+        refuse: Callable[[int], Reply | None],
+        *,
+        member_names: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        """Create an acceptor.
+
+        `refuse` receives the size of a message, and returns a refusal if the node has no room for it. `member_names`
+        returns the host names of the cluster's relays.
+        """
+        self._returned = ReturnedMail(context.problems, member_names)
+        self._context = context
+        self._configuration, self._store = context.configuration, context.store
+        self._dispatcher = dispatcher
+        self.admit = self._refuse = refuse
+        """A function that is called at MAIL with the declared size, and returns a refusal if the message could not be
+        stored.
+        """
+        self.sender_check: SenderCheck | None = None
+        """None while there is no limit on senders and no sender is stopped."""
+        self._draining = False
+        self._answering: set[asyncio.Task[Reply]] = set()
+        """The tasks that are preparing replies.
+
+        They are kept here because the event loop holds only weak references.
+        """
+        self._largest: list[str] = []
+        self._largest_at = float("-inf")
+        self._told: dict[tuple[str, ...], str] = {}
+        """A short-lived cache of the text that tells peers this node's queue lengths, by the class ids of the peer's
+        message.
+        """
+        self._told_until = float("-inf")
+
+    def set_draining(self, draining: bool) -> None:
+        """Begin or end refusing the mail of peers. Most peers learn of a drain from gossip and send none."""
+        self._draining = draining
+
+    def for_peers(self) -> PeerAcceptor:
+        """Return the acceptor for the listener that receives the mail of peers."""
+        return PeerAcceptor(self)
+
+    def check_recipient(
+        self, client: Client, recipient: Recipient, size_bytes: int = 0, submission: Submission = NO_SENDER
+    ) -> Reply | None:
+        """Return a refusal if no route can ever take mail to the recipient, else None.
+
+        A peer gets only a temporary refusal, because its configuration may be newer. `size_bytes` is the size that MAIL
+        declared.
+        """
+        if self.sender_check is not None and (refusal := self.sender_check.check_recipient(client, submission)):
+            return refusal
+        if self._configuration.sinks.expanders and not client.peer_id and self._may_expand(recipient):
+            return None
+        selectors = self._configuration.selectors
+        if not client.peer_id and (selected := selectors.select(client.listener, stranger=submission.stranger)):
+            submission = replace(submission, selected=selected)
+        found = self._configuration.classifier.classify(
+            recipient, routed_bytes(size_bytes, bool(client.peer_id)), submission
+        )
+        if found is None:
+            if client.peer_id:
+                return Reply(451, "no route to this destination here", "4.4.4")
+            return Reply(550, "no route to this destination", "5.4.4")
+        return self._refuse_size(client, size_bytes, [found]) if found.too_large else None
+
+    def class_of(self, recipient: Recipient) -> str:
+        """Return the class id for a bounce to this recipient. A bounce to a mailing list goes to the list's sink."""
+        return EXPANSION if self._may_expand(recipient) else self._configuration.classifier.class_of(recipient)
+
+    def _may_expand(self, recipient: Recipient) -> bool:
+        return any(binding.rule.may_take(recipient) for binding in self._configuration.sinks.expanders)
+
+    def spool(self) -> SpoolWriter:
+        """Return a writer for a body that is too large to be kept in memory."""
+        return self._context.spool.begin()
+
+    async def accept(self, message: ReceivedMessage) -> Reply:
+        """Take a complete message, and return the reply to its final dot. This is the awaitable form of `receive`."""
+        answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self.receive(message, answer.set_result)
+        return await asyncio.shield(answer)
+
+    def receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
+        """Take a complete message, and call `on_reply` with the reply to its final dot. Never blocks and never raises.
+
+        `on_reply` is called exactly once, and never from inside this call. If our own code fails, the client gets 451.
+        """
+        try:
+            self._receive(message, on_reply)
+        except Exception as error:
+            self._answer_later(self._refuse_for(error, message), on_reply)
+
+    def _receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
+        submission = self._read_submission(message)
+        classifier, groups = self._configuration.classifier, self._group(message, submission)
+        refusal = self._check_size(message, groups)
+        if refusal is None and message.transfer is None and MARK in message.data.header:
+            refusal = self._returned.check(message, groups)
+        if refusal is not None:
+            self._answer_later(self._give_up(message, refusal), on_reply)
+            return
+        if self.sender_check is not None and (verdict := self.sender_check.check(message)) is not None:
+            self._answer_later(self._keep_after(verdict, message, groups, submission, classifier), on_reply)
+            return
+        at_once = self._may_be_claimed(message, groups)
+        new = self._build(message, groups, submission, claimed=at_once)
+        cut_through = None
+        if at_once and self._may_pass(new, message):
+            cut_through = self._store.begin(new, _token(message.transfer))
+        if cut_through is None:
+            self._answer_later(self._keep(message, new, classifier, claim=at_once), on_reply)
+            return
+
+        def answer(outcome: bool | StoreError) -> None:
+            if self._configuration.classifier is not classifier:
+                self._context.reclassify()
+            if isinstance(outcome, StoreError):
+                self._answer_later(self._refuse_for(outcome, message), on_reply)
+                return
+            self._context.counters.accepted += 1
+            self._context.counters.passed += outcome
+            on_reply(self._reply(message, new, "queued as", new.entry.queue_id))
+
+        cut_through.on_answer, cut_through.answers_refusals = answer, message.stranger
+        if message.transfer is None:
+            self._context.observer.arrived(new.deliveries[0].class_id)
+        self._dispatcher.submit_soon(cut_through.claims[0])
+
+    def _answer_later(self, work: Coroutine[None, None, Reply], on_reply: Callable[[Reply], None]) -> None:
+        """Run work that waits for the disk in a task, and pass its reply to `on_reply`."""
+
+        def answer(task: asyncio.Task[Reply]) -> None:
+            self._answering.discard(task)
+            if not task.cancelled():  # otherwise the event loop is closing
+                error = task.exception()
+                on_reply(task.result() if error is None else _explain(error))
+
+        task = asyncio.get_running_loop().create_task(work)
+        self._answering.add(task)
+        task.add_done_callback(answer)
+
+    async def _keep_after(
+        self,
+        verdict: Awaitable[Reply | str],
+        message: ReceivedMessage,
+        groups: Groups,
+        submission: Submission,
+        classifier: Classifier,
+    ) -> Reply:
+        """Wait for the verdict on a message's sender, and then refuse, hold or store the message."""
+        reason = await verdict
+        if isinstance(reason, Reply):
+            return await self._give_up(message, reason)
+        if reason:
+            # Recipients that a sink has quarantined keep that reason, so that they are not released with the rest.
+            held = dict.fromkeys(message.envelope.recipients, reason) | dict(message.held)
+            message = replace(message, held=tuple(held.items()))
+        at_once = self._may_be_claimed(message, groups)
+        return await self._keep(
+            message, self._build(message, groups, submission, claimed=at_once), classifier, claim=at_once
+        )
+
+    async def _keep(self, message: ReceivedMessage, new: NewEntry, classifier: Classifier, *, claim: bool) -> Reply:
+        """Store a message, hand it to the dispatcher, and return the reply for its client."""
+        try:
+            closed = self._close_to_peers(message) if message.client.peer_id else None
+            if closed is not None and not await self._is_repeat(new, message.transfer):
+                return await self._give_up(message, closed)
+            stored = await self._put(new, message.request_token or _token(message.transfer), claim=claim)
+        except StoreError as error:
+            return await self._refuse_for(error, message)
+        finally:
+            if self._configuration.classifier is not classifier:
+                self._context.reclassify()
+        if stored.duplicate_of:
+            await self._context.spool.discard(message.data)
+            self._context.counters.duplicates_dropped += 1
+            log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
+            return self._reply(message, new, "already have it as", stored.duplicate_of)
+        self._context.counters.accepted += 1
+        if message.held:
+            await self._store_held_events(new)
+        self._take_over(new, stored.claims, submitted=message.transfer is None)
+        return self._reply(message, new, "queued as", new.entry.queue_id)
+
+    async def _store_held_events(self, new: NewEntry) -> None:
+        """Store the delivery events of a message that is held as it arrives. A failure does not refuse the message."""
+        events = self._configuration.reporting.events
+        try:
+            for entry in events.build_for_held(new, self._context.clock()) if events is not None else ():
+                await self._put(entry, "", claim=False)
+        except StoreError as error:
+            log.warning("events.dropped", queue_id=new.entry.queue_id, reason=str(error))
+
+    async def _give_up(self, message: ReceivedMessage, refusal: Reply) -> Reply:
+        await self._context.spool.discard(message.data)
+        return refusal
+
+    async def _refuse_for(self, error: Exception, message: ReceivedMessage) -> Reply:
+        """Return the reply after an error, and remove the message's file unless a stored entry may refer to it."""
+        if not isinstance(error, StoreDoubt):
+            await self._context.spool.discard(message.data)
+        return _explain(error)
+
+    def _may_be_claimed(self, message: ReceivedMessage, groups: Groups) -> bool:
+        """Return True if the message is neither held nor deferred, and there is room for it in memory."""
+        if message.held or (message.transfer is not None and message.transfer.due_s):
+            return False
+        lane, priority = find_lane(message.envelope.sender, message.client.user), _priority(message.transfer)
+        return self._dispatcher.has_room(
+            [(class_id, choose_priority(found, priority), lane) for class_id, (found, _) in groups.items()]
+        )
+
+    def _may_pass(self, new: NewEntry, message: ReceivedMessage) -> bool:
+        """Return True if the message may be relayed while its client waits, without being stored first."""
+        if message.client.peer_id and (message.transfer is None or self._close_to_peers(message) is not None):
+            return False
+        return new.deliveries[0].class_id not in OWN_CLASSES and not message.request_token
+
+    async def originate(self, mail: Mail, client: str) -> str:
+        """Store a message that a sink has written, and return its queue id. Raises StoreError."""
+        try:
+            new = await Originator(self._context).make(mail, self._configuration.sinks, self._context.clock(), client)
+        except SinkFailure as failure:
+            raise StoreError(str(failure)) from failure
+        try:
+            at_once = self._dispatcher.has_room([(item.class_id, item.priority, item.lane) for item in new.deliveries])
+            stored = await self._put(new, "", claim=at_once)
+        except StoreError as error:
+            if not isinstance(error, StoreDoubt):
+                await self._context.spool.discard(new.entry.data)
+            raise
+        self._context.counters.accepted += 1
+        self._take_over(new, stored.claims, submitted=True)
+        return new.entry.queue_id
+
+    def _close_to_peers(self, message: ReceivedMessage) -> Reply | None:
+        """Return the refusal for a peer's message if this relay drains or is full, else None."""
+        return DRAINED if self._draining else self._refuse(message.data.size_bytes)
+
+    async def _is_repeat(self, new: NewEntry, transfer: Transfer | None) -> bool:
+        """Return True if a peer has transferred this message before.
+
+        Such a repeat must be confirmed, or the peer would send the message elsewhere and it would arrive twice.
+        """
+        return transfer is not None and bool(await self._store.find_accepted(new, _token(transfer)))
+
+    async def _put(self, new: NewEntry, accept_token: str, *, claim: bool) -> Stored:
+        return await self._store.put(new, accept_token=accept_token, claim=claim)
+
+    def _take_over(self, new: NewEntry, claims: Sequence[Claim], *, submitted: bool) -> None:
+        for delivery in new.deliveries:
+            if submitted:
+                self._context.observer.arrived(delivery.class_id)
+        if claims:
+            self._dispatcher.submit(claims)
+        else:
+            self._dispatcher.note_unclaimed()
+
+    def _check_size(self, message: ReceivedMessage, groups: Groups) -> Reply | None:
+        """Return a refusal if the message is too large for all recipients. If only for some, these bounce later."""
+        large = []
+        for wanted, _ in groups.values():
+            if wanted is not None and wanted.too_large:
+                large.append(wanted)
+        if not large or (len(large) < len(groups) and not message.client.peer_id):
+            return None
+        return self._refuse_size(message.client, message.data.size_bytes, large)
+
+    def _refuse_size(self, client: Client, size_bytes: int, classes: Sequence[DestinationClass]) -> Reply:
+        log.warning(
+            "message.too_large",
+            client=client.address,
+            peer=client.peer_id,
+            size_bytes=size_bytes,
+            classes=[wanted.class_id for wanted in classes],
+            size_bytes_max=max(wanted.policy.above_bytes for wanted in classes),
+        )
+        if client.peer_id:  # a peer may have other limits: it keeps the mail
+            return Reply(451, "no exit here takes a message of this size", "4.3.4")
+        return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
+
+    def _build(self, message: ReceivedMessage, groups: Groups, submission: Submission, *, claimed: bool) -> NewEntry:
+        """Build the queue entry of a message. With `claimed`, its deliveries start in the claimed state."""
+        at = self._context.clock()
+        return build_entry(
+            message,
+            groups,
+            submission,
+            queue_id=self._context.new_queue_id(at),
+            at=at,
+            node_id=self._context.node_id,
+            hostname=self._configuration.hostname,
+            lifetime=self._configuration.lifetime,
+            fresh=IS_CLAIMED if claimed else DeliveryState.QUEUED,
+        )
+
+    def _read_submission(self, message: ReceivedMessage) -> Submission:
+        """Return what the first relay knows about the client of a message, as far as it decides the route."""
+        client, transfer, sender = message.client, message.transfer, message.envelope.sender
+        if transfer is not None:
+            return Submission(sender, client.user, transfer.stranger, transfer.selected)
+        selected = self._configuration.selectors.select(client.listener, message.data.header, stranger=message.stranger)
+        return Submission(sender, client.user, message.stranger, selected)
+
+    def _group(self, message: ReceivedMessage, submission: Submission) -> Groups:
+        if message.refused:
+            gone = {item for item, _ in message.refused}
+            left = tuple(item for item in message.envelope.recipients if item not in gone)
+            message = replace(message, envelope=replace(message.envelope, recipients=left), refused=())
+        if self._configuration.sinks.expanders and not message.client.peer_id:
+            return group(
+                self._configuration.classifier,
+                self._configuration.sinks,
+                message.envelope,
+                message.data,
+                submission,
+            )
+        size_bytes = routed_bytes(message.data.size_bytes, bool(message.client.peer_id))
+        return self._configuration.classifier.group(message.envelope.recipients, size_bytes, submission)
+
+    def _reply(self, message: ReceivedMessage, new: NewEntry, words: str, queue_id: str) -> Reply:
+        text = f"Ok: {words} {queue_id}"
+        if message.client.peer_id:
+            text += "; backlog " + self._told_backlogs(new)
+        return Reply(250, text, "2.0.0")
+
+    def _told_backlogs(self, new: NewEntry) -> str:
+        """Return the text with this node's queue lengths for the reply to a peer. It is cached for `TOLD_KEPT_S`."""
+        now, own = self._context.now(), tuple([delivery.class_id for delivery in new.deliveries])
+        if now >= self._told_until:
+            self._told_until, self._told = now + TOLD_KEPT_S, {}
+        text = self._told.get(own)
+        if text is None:
+            text = self._told[own] = self._describe_backlogs(own)
+        return text
+
+    def _describe_backlogs(self, own: Sequence[str]) -> str:
+        backlogs = self._store.moving()
+        others = [name for name in self._largest_backlogs(backlogs) if name not in own]
+        named = [*own, *others][:BACKLOGS_TOLD_MAX]
+        return " ".join(f"{name}={backlogs.get(name, 0)}" for name in named)
+
+    def _largest_backlogs(self, backlogs: Mapping[str, int]) -> list[str]:
+        """Return the classes with the most mail. The list is cached, since there may be thousands of classes."""
+        now = self._context.now()
+        if now - self._largest_at >= LARGEST_KEPT_S:
+            order = heapq.nsmallest(BACKLOGS_TOLD_MAX, backlogs, key=lambda name: (-backlogs[name], name))
+            self._largest, self._largest_at = order, now
+        return self._largest
+
+
+class PeerAcceptor:
+    """Accepts the mail of peers, and refuses it after the final dot instead of at MAIL.
+
+    A peer that has lost a reply sends the message again. Even a relay that is full or draining must then confirm that
+    it has the message, so it has to receive the message before it can refuse.
+    """
+
+    def __init__(self, acceptor: QueueAcceptor) -> None:
+        self.check_recipient = acceptor.check_recipient
+        self.spool = acceptor.spool
+        self.accept, self.receive = acceptor.accept, acceptor.receive
+
+    def admit(self, size_bytes: int) -> Reply | None:
+        """Return None, because mail from other relays is never refused at the MAIL command."""
+        return None
+
+
+def _explain(error: BaseException) -> Reply:
+    """Log an error, and return the reply that the client gets for it."""
+    if not isinstance(error, StoreError):
+        log.error("session.bug", exc_info=error)
+        return LOCAL_ERROR
+    if isinstance(error, NextHopRefusal):
+        return error.reply
+    if isinstance(error, StoreFull):
+        log.error("queue.full", reason=str(error))
+        return NO_SPACE
+    log.error("queue.put_failed", reason=str(error))
+    return LOCAL_ERROR
+
+
+def _priority(transfer: Transfer | None) -> Priority:
+    return transfer.priority if transfer is not None else NORMAL
+
+
+def _token(transfer: Transfer | None) -> str:
+    return transfer.token if transfer is not None else ""
+
+
+def build_entry(
+    message: ReceivedMessage,
+    groups: Groups,
+    submission: Submission,
+    *,
+    queue_id: str,
+    at: datetime,
+    node_id: str,
+    hostname: str,
+    lifetime: timedelta,
+    fresh: DeliveryState,
+) -> NewEntry:
+    """Build the queue entry of a received message, with one delivery for each class of its recipients.
+
+    `fresh` is the state of the deliveries that can be attempted now.
+    """
+    transfer, client, recipients = message.transfer, message.client, message.envelope.recipients
+    received = build_received(
+        client,
+        hostname=hostname,
+        queue_id=queue_id,
+        at=at,
+        recipients=recipients,
+        tls=client.tls,
+        anonymous=message.anonymous,
+    )
+    if not message.traced:
+        received = b""
+    if message.completed:
+        received += build_missing(message.data.header, queue_id=queue_id, hostname=hostname, at=at)
+    if transfer is None:
+        origin, received_at = f"{node_id}/{queue_id}", at
+        base = f"{origin}/0"
+    else:
+        base = transfer.token
+        origin = base.rpartition("/")[0]
+        received_at = at - timedelta(seconds=min(transfer.age_s, AGE_MAX_S)) if transfer.age_s else at
+    entry = QueueEntry(
+        queue_id,
+        received_at,
+        received_at + lifetime,
+        message.envelope,
+        message.data,
+        transfer.trace if transfer is not None else (),
+        origin,
+        received,
+        _describe(client),
+        client.user,
+        submission.stranger,
+        submission.selected,
+        first_client=transfer.submitter if transfer is not None else "",
+    )
+    tried = transfer is not None and (
+        transfer.attempts or transfer.due_s or transfer.delay_notified or transfer.refusal
+    )
+    if len(groups) == 1 and not (tried or message.held or message.refused):  # nearly always
+        ((class_id, (found, members)),) = groups.items()
+        priority, lane = choose_priority(found, _priority(transfer)), find_lane(submission.sender, submission.user)
+        delivery = QueuedDelivery(
+            queue_id, 0, class_id, members, fresh, transfer_token=base, priority=priority, lane=lane
+        )
+        return NewEntry(entry, (delivery,))
+    return NewEntry(entry, _build_deliveries(message, groups, entry, base, fresh, at))
+
+
+def _build_deliveries(
+    message: ReceivedMessage, groups: Groups, entry: QueueEntry, base: str, fresh: DeliveryState, at: datetime
+) -> tuple[QueuedDelivery, ...]:
+    """Build the deliveries of a message that is split, held or deferred.
+
+    `base` is the message's transfer token, from which those of the deliveries are derived.
+    """
+    queue_id, deliveries = entry.queue_id, list[QueuedDelivery]()
+    state = _state_of(message.transfer, fresh, at, entry.expires_at)
+    parts = _part_held(groups, dict(message.held)) if message.held else _parts(groups)
+    for class_id, recipients, reason in parts:
+        deliveries.append(
+            QueuedDelivery(
+                queue_id,
+                len(deliveries),
+                class_id,
+                recipients,
+                transfer_token=base if len(parts) == 1 else split_token(base, recipients),
+                priority=choose_priority(groups[class_id][0], _priority(message.transfer)),
+                lane=find_lane(entry.envelope.sender, entry.user),
+                **(_State(state=DeliveryState.HELD, last_reply=reason) if reason else state),
+            )
+        )
+    for reply in dict.fromkeys([reply for _, reply in message.refused]):
+        members = tuple(item for item, said in message.refused if said == reply)
+        token, told = split_token(base, members), f"{reply.status} {reply.text}"
+        deliveries.append(
+            QueuedDelivery(queue_id, len(deliveries), REFUSED, members, fresh, last_reply=told, transfer_token=token)
+        )
+    return tuple(deliveries)
+
+
+Part = tuple[str, tuple[Recipient, ...], str]
+"""Recipients that become one delivery, as (destination class id, recipients, reason why they are held or empty)."""
+
+
+def _parts(groups: Groups) -> list[Part]:
+    return [(class_id, recipients, "") for class_id, (_, recipients) in groups.items()]
+
+
+def _part_held(groups: Groups, held: Mapping[Recipient, str]) -> list[Part]:
+    """Split recipients into deliveries by destination class.
+
+    Quarantined recipients get separate deliveries, one for each class and reason.
+    """
+    found: dict[tuple[str, str], list[Recipient]] = {}
+    for class_id, (_, recipients) in groups.items():
+        for recipient in recipients:
+            found.setdefault((class_id, held.get(recipient, "")), []).append(recipient)
+    return [(class_id, tuple(recipients), reason) for (class_id, reason), recipients in found.items()]
+
+
+class _State(TypedDict, total=False):
+    """The initial fields of a new delivery that was deferred at the previous relay, or that is quarantined here."""
+
+    state: DeliveryState
+    last_reply: str
+    attempts: int
+    next_attempt_at: datetime
+    delay_notified: bool
+
+
+def _describe(client: Client) -> str:
+    forwarded = str(client.forwarded) if client.forwarded is not NOT_FORWARDED else ""
+    return " ".join(filter(None, (client.address, client.helo, client.user or client.peer_id, forwarded)))
+
+
+def _state_of(transfer: Transfer | None, fresh: DeliveryState, at: datetime, expires_at: datetime) -> _State:
+    if transfer is None:
+        return _State(state=fresh)
+    found = _State(state=fresh, attempts=transfer.attempts, delay_notified=transfer.delay_notified)
+    if transfer.refusal:
+        found["last_reply"] = receive_note(transfer.refusal, at)
+    if transfer.due_s:
+        found["state"] = DeliveryState.DEFERRED
+        found["next_attempt_at"] = min(expires_at, at + timedelta(seconds=transfer.due_s))
+    return found

@@ -1,0 +1,77 @@
+"""Notices mail that has left the cluster and comes back through a listener, from its Received fields.
+
+Mail may return for good reasons, such as a content filter or a forwarding address. But a smart host or a foreign backup
+MX may also hand mail for a domain whose primary MX host is down back to this cluster, again and again, until the limit
+on Received fields bounces it. A *visit* is a run of Received fields that members of the cluster wrote.
+
+    earlier visits for the same recipients    if they are delivered directly to MX hosts
+    1 or more                                 the log has `message.returned` (also for other routes)
+    2 or more                                 `smtpmesh health` warns
+    4 or more                                 the client gets 451, so it keeps the mail and retries the better MX host
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+
+import structlog
+
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.envelope import ReceivedMessage
+from smtp_edge.reply import Reply
+
+log = structlog.get_logger()
+
+MARK = b" (smtpmesh) with "
+"""Text that is in every Received field of a relay. A header without it needs no check."""
+VISITS_WARNED, VISITS_REFUSED = 2, 4
+FIELDS_PER_VISIT_MAX = 4
+"""A longer run of Received fields counts as several visits, since a member may have sent to another's listener."""
+SHOWN_S = 900.0
+CIRCLING = Reply(451, "this message keeps coming back to this cluster; try a better MX host later", "4.4.6")
+
+_RECEIVED = re.compile(rb"^received:.*(?:\n[ \t].*)*", re.IGNORECASE | re.MULTILINE)
+_OURS = re.compile(rb"\sby (\S{1,255}) \(smtpmesh\) with \S{1,20} id \S{1,64}?(?:\s{1,4}for <([^>]{1,255})>)?;")
+
+
+class ReturnedMail:
+    """Reports messages that come back to the cluster. `find_names` returns the host names of its members."""
+
+    def __init__(self, problems: Problems, find_names: Callable[[], Collection[str]]) -> None:
+        self._problems, self._find_names = problems, find_names
+
+    def check(self, message: ReceivedMessage, class_ids: Collection[str]) -> Reply | None:
+        """Report a client's message if it has been here before, and return a refusal if it goes round in a circle."""
+        recipients = [recipient.address for recipient in message.envelope.recipients]
+        visits = count_visits(message.data.header, self._find_names(), recipients)
+        if not visits:
+            return None
+        client = message.client.address
+        log.info("message.returned", client=client, visits=visits, classes=list(class_ids))
+        direct = next((class_id for class_id in class_ids if class_id.startswith("mx:")), "")
+        if direct and visits >= VISITS_WARNED:
+            text = (
+                f"mail for {direct.removeprefix('mx:')} leaves this cluster and keeps coming back from {client}; "
+                "check the domain's MX records, mx.own_names and the route's smart hosts"
+            )
+            self._problems.report("returned mail", text, critical=False, lasts_s=SHOWN_S)
+        return CIRCLING if direct and visits >= VISITS_REFUSED else None
+
+
+def count_visits(header: bytes, names: Collection[str], recipients: Collection[str]) -> int:
+    """Return how often a message has passed through the relays called `names` on its way to `recipients`.
+
+    A Received field names its recipient only if there is just one, so visits for several recipients cannot be told
+    apart, and all count for a message that has several.
+    """
+    wanted = {address.encode() for address in recipients} | ({None} if len(recipients) > 1 else set())
+    visits = run = 0
+    for field in _RECEIVED.findall(header):
+        ours = _OURS.search(field)
+        if ours is None or ours[1].decode("latin-1").lower() not in names or ours[2] not in wanted:
+            run = 0
+            continue
+        visits += run % FIELDS_PER_VISIT_MAX == 0
+        run += 1
+    return visits

@@ -1,0 +1,159 @@
+"""Defines the objects that all parts of the dispatcher share: the store, the SMTP client, clocks and configuration."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Protocol
+
+from router.decision import Hop
+from router.policy import RouteTable
+from router.refusals import Evidence, ExitRecord, Refusal
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.replies.reader import SHIPPED_READER
+from smtp_edge.base.storage.spool import Spool
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.route_selectors import RouteSelectors
+from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.dispatch.tasks import Tasks
+from smtp_edge.core.queue.classify import Classifier
+from smtp_edge.core.queue.entry import utc_now
+from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.sinks.engine.chain import SinkChain
+
+
+class Attempter(Protocol):
+    """The interface of the outbound SMTP client, through which the dispatcher starts delivery attempts."""
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        """Start one attempt. `on_result` is called once, and never from inside this call."""
+        ...
+
+
+class AttemptObserver(Protocol):
+    """The dispatcher's interface to the router: it is told of all attempts, and answers questions about next hops."""
+
+    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> int:
+        """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class.
+
+        Return how many of the hop's attempts must now share a connection with another one.
+        """
+        ...
+
+    def extra_slots(self, hop: Hop) -> int:
+        """Return how many attempts at a hop may run beyond its limit on connections, by sharing them."""
+        ...
+
+    def ended(self, attempts: Sequence[Attempt]) -> None:
+        """Record the results of finished attempts, which are all of one class and one next hop."""
+        ...
+
+    def free_slots(self, hop: Hop) -> int:
+        """Return how many more transactions may begin with the hop now."""
+        ...
+
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
+        """Return True if an exit other than `hop` is up and has not refused the delivery.
+
+        With `any_relay`, the same exit counts if another relay reaches it.
+        """
+        ...
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
+        """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
+
+        Set `returned` if the message has come back from other relays. Their working exits then count as tried.
+        """
+        ...
+
+    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        """Return True if a usable exit other than `hop` is known to accept a message of this size."""
+        ...
+
+    def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
+        """Return what other mail shows about a smart host's refusal of a message."""
+        ...
+
+    def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
+        """Record a refusal that a waiting message got before the node was started."""
+        ...
+
+    def list_refusals(self) -> Iterable[tuple[Hop, str, ExitRecord]]:
+        """Return each exit and class id for which there was a refusal, with the runs of refusals."""
+        ...
+
+    def arrived(self, class_id: str) -> None:
+        """Count a message that a client (not a peer) has submitted."""
+        ...
+
+    def note_backlog(self, class_id: str) -> None:
+        """Tell the router how much mail of a class is waiting here.
+
+        Call it before a next hop is chosen for that class.
+        """
+        ...
+
+
+class Configuration:
+    """The routes, settings and sinks in use. A reload replaces them, so read them each time they are needed."""
+
+    def __init__(
+        self, table: RouteTable, sinks: SinkChain, *, hostname: str, queue: QueueSettings, reporting: Reporting
+    ) -> None:
+        self.sinks = sinks
+        self.reader = SHIPPED_READER
+        """Tells what the negative replies of next hops are about, with the operator's `[[reply]]` entries."""
+        self.update(table, hostname=hostname, queue=queue, reporting=reporting)
+
+    def update(self, table: RouteTable, *, hostname: str, queue: QueueSettings, reporting: Reporting) -> None:
+        """Replace the routes and settings."""
+        self.classifier = Classifier(table, hostname)
+        self.selectors = RouteSelectors(table.rules)
+        self.hostname, self.queue, self.reporting = hostname, queue, reporting
+        self.lifetime = timedelta(seconds=queue.lifetime_s)
+
+    def replace_sinks(self, sinks: SinkChain) -> None:
+        """Use these sinks (plugins) from now on. Calls to the old ones that are running are allowed to finish."""
+        self.sinks = sinks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """Everything that the acceptor, the dispatcher and their parts need from the rest of the node."""
+
+    node_id: str
+    configuration: Configuration
+    store: MessageStore
+    spool: Spool
+    client: Attempter
+    observer: AttemptObserver
+    target_of: Callable[[str], DeliveryTarget | None]
+    """A function that returns the address and settings of a next hop, given its id, or None if the hop is unknown."""
+    new_queue_id: Callable[[datetime], str]
+    counters: Counters
+    problems: Problems = field(default_factory=Problems)
+    now: Callable[[], float] = time.monotonic
+    clock: Callable[[], datetime] = utc_now
+    rng: random.Random = field(default_factory=random.Random)
+    reclassify: Callable[[], None] = lambda: None
+    """A function that has the stored mail checked against the current routes.
+
+    It is called if a reload raced with storing.
+    """
+    tasks: Tasks = field(default_factory=Tasks)
+
+    def has_untried_exit(self, waiting: WaitingDelivery) -> bool:
+        """Return True if another exit may offer what the message needs, now or when it is up again.
+
+        A relay cannot know what the exits of other relays offer. Mail that has waited and then comes back to this relay
+        has been offered to them, so it does not wait for them again.
+        """
+        claim = waiting.claim
+        returned = claim.delivery.attempts > 0 and self.node_id in claim.entry.trace
+        return self.observer.has_untried_exit(waiting, returned=returned)

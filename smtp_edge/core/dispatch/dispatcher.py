@@ -1,0 +1,287 @@
+"""Provides `Dispatcher`, through which the rest of the node has queued mail delivered.
+
+    submit (fresh mail) ─┐
+    fetch (from disk) ───┴─> waiting, per class ──route──> attempt ──> settle ──> store
+                                  ^       │ no hop may take it: wait       │
+                                  └───────┴── a slot or a link changed ────┘
+
+A draining relay also hands over deliveries that are not due (`submit_early`). They wait in queues of their own, and
+only peers may take them. Those that no peer takes go back to disk with their time, attempts and last reply unchanged.
+
+What is in memory may be lost at any time: the store still holds every delivery, and the restarted node claims it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+import structlog
+
+from router.decision import PEER
+from smtp_edge.base.runtime.end_of_turn import Batch
+from smtp_edge.control.refusal_watch import watch_refusals
+from smtp_edge.control.stuck_mail import watch_stuck_mail
+from smtp_edge.core.dispatch.class_queues import (
+    ActiveSet,
+    ClassQueues,
+    QueuePosition,
+    WaitingDelivery,
+    explain_standing,
+)
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.fetch import ClaimFetcher
+from smtp_edge.core.dispatch.schedule.next_hop import find_constraints, make_request
+from smtp_edge.core.dispatch.schedule.scheduler import Scheduler
+from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
+from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX
+from smtp_edge.core.queue.entry import Claim, HistoryNote, QueueEntry, Reclassification
+from smtp_edge.core.queue.fair_share import LaneKey
+from smtp_edge.core.queue.store import StoreError
+from smtp_edge.sinks.api import RouteRequest
+from smtp_edge.sinks.engine.reports import Reports
+from smtp_edge.sinks.engine.rules import MessageFacts
+
+log = structlog.get_logger()
+
+
+class Dispatcher:
+    """Delivers the mail in the queue. It belongs to one event loop; call `start` once and `stop` once."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.reports = Reports(lambda: context.configuration.sinks)
+        """Tells sinks about results of deliveries and changes of links."""
+        self.find_hold_reason: Callable[[str], str] = lambda _: ""
+        """Returns, given a queue id, why the message must be held untouched, or an empty string if it need not.
+
+        It is used for messages that have crashed the node (`control.crashing_mail`).
+        """
+        self.find_stop_reason: Callable[[QueueEntry], str] | None = None
+        """Returns why a message must be held because its sender is stopped, or "". None while no sender is stopped."""
+        self._queues = ClassQueues()
+        self._active = ActiveSet(lambda: context.configuration.queue.active_max)
+        self._fetcher = ClaimFetcher(context, self._active, self.submit)
+        self._committer = ClaimCommitter(context, self._active, self._fetcher, self.reports)
+        self._scheduler = Scheduler(context, self._queues, self._committer)
+        self._arrived = Batch(self._scheduler.append)
+        self._check_class: Callable[[Claim], Reclassification | None] | None = None
+
+    # -- starting and stopping -----------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Begin to deliver the mail in the store."""
+        background = self._context.tasks.background
+        background.start("fetch", self._fetcher.run)
+        background.start("sweep", self._scheduler.sweep)
+        background.start("outcome sinks", self.reports.run)
+        background.start("refusals", lambda: watch_refusals(self._context))
+        background.start("stuck mail", lambda: watch_stuck_mail(self._context))
+
+    async def finish(self, grace_s: float) -> None:
+        """Start no more attempts, and wait up to `grace_s` for the running ones. May be called again before `stop`."""
+        attempts, tasks = self._scheduler.attempts, self._context.tasks
+        attempts.ended.flush()
+        tasks.begin_stop()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                await attempts.wait()
+                await tasks.wait()
+
+    async def stop(self, grace_s: float) -> None:
+        """Wait up to `grace_s` seconds for the running attempts, and abandon the rest.
+
+        They are retried at the next start.
+        """
+        await self.finish(grace_s)
+        self.abandon()
+        await asyncio.gather(self._context.tasks.wait(), self._context.tasks.background.stop())
+
+    def abandon(self) -> None:
+        """Cancel all work at once, as killing the process would."""
+        self._scheduler.attempts.cancel()
+        self._context.tasks.cancel()
+
+    # -- taking mail in ------------------------------------------------------------------------------------------------
+
+    def has_room(self, lanes: Sequence[LaneKey]) -> bool:
+        """Return True if there is room in memory for a new message with deliveries of these classes and senders.
+
+        Otherwise it has to wait on disk.
+        """
+        return not self._context.tasks.stopping and self._active.admits(lanes)
+
+    def early_room(self) -> int:
+        """Return how many more deliveries that are not yet due may be passed to `submit_early` for peers."""
+        return 0 if self._context.tasks.stopping else self._active.early_free()
+
+    def submit(self, claims: Iterable[Claim]) -> None:
+        """Take deliveries that were claimed in the store, and start attempts for as many as the next hops allow."""
+        now = self._context.now()
+        self._admit([WaitingDelivery(claim, now) for claim in claims])
+
+    def submit_soon(self, claim: Claim) -> None:
+        """Queue a new delivery. It is routed together with those that arrive at about the same time."""
+        waiting = WaitingDelivery(claim, self._context.now())
+        self._active.enter(waiting)
+        self._arrived.add(waiting)
+
+    def submit_early(self, claims: Iterable[Claim]) -> None:
+        """Take deliveries whose retry time has not come yet, to hand them to other relays.
+
+        They are not sent to any exit.
+        """
+        now = self._context.now()
+        self._admit([WaitingDelivery(claim, now, early=True) for claim in claims])
+
+    def hand_over(self, claims: Iterable[Claim], hop: str, note: HistoryNote) -> None:
+        """Queue deliveries that the operator moves to a peer. Those that it does not take go back to disk unchanged."""
+        now = self._context.now()
+        self._admit([WaitingDelivery(claim, now, notes=[note], early=True, only=hop) for claim in claims])
+
+    def note_unclaimed(self) -> None:
+        """Have due mail loaded from the store soon, because some was stored without being passed to the dispatcher."""
+        self._fetcher.note_unclaimed()
+
+    @contextlib.contextmanager
+    def checking_classes(self, plan: Callable[[Claim], Reclassification | None]) -> Iterator[None]:
+        """Check the class of each delivery that is submitted during the `with` block, because the routes have changed.
+
+        `plan` returns the change that a delivery needs, if any. It is applied before the delivery is routed.
+        """
+        self._check_class = plan
+        try:
+            yield
+        finally:
+            self._check_class = None
+
+    async def wait_fetched(self) -> None:
+        """Wait until the deliveries that are being claimed from disk right now have been submitted."""
+        await self._fetcher.wait_submitted()
+
+    def _admit(self, deliveries: Sequence[WaitingDelivery]) -> None:
+        hold_s, ready = self._context.configuration.queue.in_doubt_hold_s, []
+        find_stop = self.find_stop_reason
+        for waiting in deliveries:
+            if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
+                waiting.prefer_until = self._active.doubt(waiting.key, waiting.since + hold_s)
+            self._active.enter(waiting)
+            if reason := self.find_hold_reason(waiting.key[0]) or (find_stop and find_stop(waiting.claim.entry)):
+                self._committer.hold(waiting, reason)
+                continue
+            try:
+                plan = self._check_class(waiting.claim) if self._check_class and not waiting.early else None
+            except Exception as error:
+                self._committer.fail(waiting, error)
+                continue
+            if plan is None:
+                ready.append(waiting)
+            else:
+                self._committer.run_for(waiting, self._committer.write(waiting, plan))
+        self._scheduler.append(ready)
+
+    # -- taking mail out -----------------------------------------------------------------------------------------------
+
+    def return_early(self) -> None:
+        """Move waiting deliveries that are not due back to disk, because the node no longer drains."""
+        for waiting in self._queues.take_early():
+            self._committer.give_back(waiting)
+        for waiting in self._active:
+            if waiting.early:  # its running attempt is the last one
+                waiting.tries = MEMORY_ATTEMPTS_MAX
+
+    def take_out(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
+        """Remove and return the waiting deliveries that are `unwanted`. Running attempts continue.
+
+        The caller has to end their claims, or call `take_back`.
+        """
+        self._arrived.flush()
+        taken = self._queues.take(unwanted)
+        for waiting in taken:
+            self._active.leave(waiting)
+        return taken
+
+    def hold_stopped(self) -> None:
+        """Hold the deliveries of stopped senders that wait in memory. Running attempts continue."""
+        if (find_stop := self.find_stop_reason) is not None:
+            self._admit(self.take_out(lambda claim: bool(find_stop(claim.entry))))
+
+    def take_back(self, taken: Iterable[WaitingDelivery]) -> None:
+        """Put deliveries that were removed with `take_out` back into their queues in memory."""
+        for waiting in taken:
+            self._active.enter(waiting)
+            self._scheduler.requeue(waiting)
+
+    def forget(self, lost: Callable[[Claim], bool]) -> None:
+        """Drop the deliveries that other relays have taken over. Their running attempts send no final dot."""
+        self.forget_doubts(self.take_out(lost))
+        for waiting in self._active:
+            waiting.lost = lost(waiting.claim)
+        self._fetcher.note_unclaimed()
+
+    def forget_doubts(self, taken: Iterable[WaitingDelivery]) -> None:
+        """Forget which next hop each of these deliveries was waiting for after a lost reply.
+
+        Call it when deliveries that were removed with `take_out` have ended.
+        """
+        self._active.forget_doubts(waiting.key for waiting in taken)
+
+    # -- changes of next hops ------------------------------------------------------------------------------------------
+
+    def ask_again(self, *, news: bool = False, back: Collection[str] = ()) -> None:
+        """Try again to find next hops for waiting deliveries, because a connection is free or a link has changed.
+
+        With `news`, deliveries that are backing off are tried too. `back` names hops that are up again.
+        """
+        self._scheduler.blocked.ask_again(news=news, back=back)
+
+    def serve_class(self, class_id: str) -> None:
+        """Try again to find next hops for the waiting deliveries of one class."""
+        self._scheduler.serve(*self._queues.of_class(class_id))
+
+    async def wake(self, class_ids: Sequence[str]) -> None:
+        """Make the deferred mail of these classes due now, because a hop that serves them is up again."""
+        self._committer.note_wake(class_ids)
+        try:
+            woken = await self._context.store.wake(class_ids, self._context.clock())
+        except StoreError as error:  # the mail is still retried at its old time
+            log.error("queue.wake_failed", classes=list(class_ids), reason=str(error))
+            return
+        if woken:
+            log.info("queue.woken", classes=list(class_ids), deliveries=woken)
+        self._fetcher.note_unclaimed()
+
+    # -- questions -----------------------------------------------------------------------------------------------------
+
+    def holds(self, unwanted: Callable[[Claim], bool]) -> bool:
+        """Return True if the predicate `unwanted` is true for any delivery in memory, waiting or being attempted."""
+        return self._active.holds(unwanted)
+
+    def request_of(self, claim: Claim) -> RouteRequest:
+        """Build the request that the route sinks (plugins) would get for a delivery, whether or not it is in memory."""
+        now = self._context.now()
+        waiting = self._active.find((claim.delivery.queue_id, claim.delivery.copy)) or WaitingDelivery(claim, now)
+        return make_request(waiting, find_constraints(waiting, now))
+
+    def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
+        """Return the names of the sinks that may replace the recipients of a message with these facts."""
+        return self._context.configuration.sinks.names_of("expand", facts)
+
+    def standing(self, queue_id: str, copy: int) -> QueuePosition | None:
+        """Return where a delivery is and why it waits, or None if it is not in memory."""
+        waiting = self._active.find((queue_id, copy))
+        return explain_standing(waiting, self._queues.get(waiting.queue_key), self._context.now()) if waiting else None
+
+    @property
+    def active_count(self) -> int:
+        """Number of deliveries in memory."""
+        return len(self._active)
+
+    def count_of(self, class_id: str) -> int:
+        """Return the number of deliveries of a class in memory."""
+        return self._active.count(class_id)
+
+    def inflight_count(self, hop_id: str) -> int:
+        """Return the number of transactions under way with a hop."""
+        return self._scheduler.attempts.inflight.get(hop_id, 0)

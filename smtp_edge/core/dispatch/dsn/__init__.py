@@ -1,0 +1,279 @@
+"""Builds bounces and other delivery status notifications, called reports below, from the results of recipients.
+
+A report is multipart/report (RFC 6522): words for a person, fields for a program (RFC 3464), and the returned message
+or its header. It goes out from the null reverse-path, so it can never cause another, and only as the sender wishes:
+NOTIFY chooses which events are reported, RET how much comes back (RFC 3461).
+
+    event                                        action       sent if NOTIFY has
+    a permanent refusal, or expiry               failed       FAILURE (or nothing)
+    still in the queue after `delay_notice_s`    delayed      DELAY (or nothing)
+    a hop without DSN took it                    relayed      SUCCESS
+    LMTP delivered it                            delivered    SUCCESS
+    a list or alias took it over                 expanded     SUCCESS
+
+    what comes back
+    failed, RET=FULL, at most `return_bytes_max`           the whole message, also from a spool file
+    the same, but REQUIRETLS or BINARYMIME                 its header (RFC 8689 section 5; NUL and bare CR may not)
+    any other                                              its header
+
+Every server must accept a report, or the sender does not learn of the failure: it is 7-bit, without lines above 998
+octets. Returned headers are encoded where they need it, and returned messages converted (`smtp.conversion`).
+
+Recipients that are settled together share one report. A peer takes over the duty to report with the message, and so
+does any hop that offers DSN. A report on a message with REQUIRETLS uses REQUIRETLS too, where that is possible.
+
+The failure of a message with a null reverse-path is not reported; with `double_bounces_to` a copy goes to that
+mailbox. Without it, a report that the sender's host refuses is held in the queue, where the operator sees it.
+
+Addresses beyond ASCII follow RFC 6533. A sender with such an address understands UTF-8 mail and gets UTF-8 fields, the
+only report that needs SMTPUTF8; for any other the addresses are written in ASCII with escapes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from email.utils import format_datetime
+
+import structlog
+
+from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.smtp.address import encode_utf8_address
+from smtp_edge.base.smtp.conversion import SEVEN_BIT, CannotConvert, convert_stuffed
+from smtp_edge.base.smtp.dot_stuffing import unstuff
+from smtp_edge.core.dispatch.dsn.fields import build_message_fields, build_recipient_fields
+from smtp_edge.core.dispatch.dsn.forwarded import conceal_targets, remove_for_clauses
+from smtp_edge.core.dispatch.dsn.text import (
+    declare_encoding,
+    decode_xtext,
+    encode_lines,
+    encode_part,
+    one_line,
+)
+from smtp_edge.core.dispatch.dsn.words import build_subject, explain
+from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry, RecipientAction, RecipientResult
+from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Envelope, MailData, Notify, Recipient
+
+__all__ = [
+    "Reporter",
+    "build_dsn",
+    "complete_bounces",
+    "decode_xtext",
+    "encode_utf8_address",
+    "is_report",
+    "wants_report",
+]
+
+log = structlog.get_logger()
+
+BOUNDARY_CHARACTERS_MAX = 70
+"""The greatest length of a MIME boundary (RFC 2046 section 5.1.1)."""
+DOUBLE_BOUNCE = "double bounce of"
+"""The prefix of `QueueEntry.client` that marks a double bounce, so that its own failure causes no further bounce."""
+
+_WISHES = {
+    RecipientAction.FAILED: Notify.FAILURE,
+    RecipientAction.DELAYED: Notify.DELAY,
+    RecipientAction.RELAYED: Notify.SUCCESS,
+    RecipientAction.EXPANDED: Notify.SUCCESS,
+    RecipientAction.DELIVERED: Notify.SUCCESS,
+}
+_OWN_FIELDS = b"From: Mail delivery <postmaster@"
+_NO_TEXT = re.compile(rb"\x00|\r(?!\n)|(?<!\r)\n")
+
+
+@dataclass(frozen=True, slots=True)
+class Reporter:
+    """The node's settings and functions that building a bounce needs."""
+
+    hostname: str
+    node_id: str
+    new_queue_id: Callable[[datetime], str]
+    class_of: Callable[[Recipient], str]
+    """Returns the class id of a recipient. It never fails: a bounce to an unroutable sender waits in the queue."""
+    lifetime: timedelta
+    read: Callable[[MailData], bytes | None] = lambda data: data.inline
+    """Returns the dot-stuffed mail data, or None if it is too large to return or cannot be read. It may block."""
+    double_bounces_to: str = ""
+
+
+def wants_report(recipient: Recipient, action: RecipientAction) -> bool:
+    """Return True if the recipient's NOTIFY parameter asks for a notification of this action."""
+    if recipient.notify is NOTIFY_DEFAULT:  # the usual case, which needs no slow flag test
+        return action is RecipientAction.FAILED or action is RecipientAction.DELAYED
+    return _WISHES[action] in recipient.notify
+
+
+def build_dsn(
+    reporter: Reporter, entry: QueueEntry, results: Sequence[RecipientResult], *, at: datetime
+) -> NewEntry | None:
+    """Build the notification about these recipients as a new queue entry, or return None if none is wanted.
+
+    The entry returns only the header of the message. Pass it through `complete_bounces` before storing it.
+    """
+    sender, double = entry.envelope.sender, False
+    wanted = [result for result in results if wants_report(result.recipient, result.action)]
+    if not sender:
+        sender, double = reporter.double_bounces_to, True
+        wanted = [result for result in results if result.action is RecipientAction.FAILED]
+        if entry.client.startswith(DOUBLE_BOUNCE):
+            return None
+    if not sender or not wanted:
+        return None
+    queue_id = reporter.new_queue_id(at)
+    shown = wanted if double else conceal_targets(entry, wanted)
+    forwarded = shown != wanted
+    if forwarded:
+        entry = replace(entry, data=replace(entry.data, header=remove_for_clauses(entry.data.header)))
+
+    def build_content(*, whole: bool) -> bytes:
+        returned = reporter.read(entry.data) if whole else None
+        if forwarded and returned is not None:
+            returned = remove_for_clauses(returned)
+        return _build_content(reporter.hostname, entry, shown, sender, queue_id, at, returned=returned)
+
+    bounce = _enclose(reporter, entry, build_content(whole=False), sender, queue_id, at, double=double)
+    if not _returns_all(entry, wanted):
+        return bounce
+    return replace(bounce, complete=lambda: _with_content(bounce, build_content(whole=True)))
+
+
+async def complete_bounces(entries: Sequence[NewEntry]) -> tuple[NewEntry, ...]:
+    """Put the whole message into the bounces that should return it. Other entries are returned unchanged.
+
+    Reading and converting a message can take seconds, so it happens in a thread. If it fails, the bounce keeps the
+    header that it has.
+    """
+    completed = []
+    for new in entries:
+        try:
+            completed.append(await run_in_content_thread(new.complete) if new.complete is not None else new)
+        except Exception:
+            log.exception("dsn.not_completed", queue_id=new.entry.queue_id)
+            completed.append(new)
+    return tuple(completed)
+
+
+def is_report(entry: QueueEntry) -> bool:
+    """Return True for a notification that a relay of this cluster has built."""
+    return not entry.envelope.sender and _OWN_FIELDS in entry.data.header
+
+
+def _enclose(
+    reporter: Reporter, entry: QueueEntry, content: bytes, sender: str, queue_id: str, at: datetime, *, double: bool
+) -> NewEntry:
+    """Build the queue entry that carries a notification's content to the sender."""
+    recipient = Recipient(sender, notify=Notify.NEVER)
+    envelope = Envelope("", (recipient,), smtputf8=not sender.isascii(), requiretls=entry.envelope.requiretls)
+    origin = f"{reporter.node_id}/{queue_id}"
+    report = QueueEntry(
+        queue_id=queue_id,
+        received_at=at,
+        expires_at=at + reporter.lifetime,
+        envelope=envelope,
+        data=MailData(0, inline=b""),
+        origin=origin,
+        client=f"{DOUBLE_BOUNCE if double else 'report on'} {entry.queue_id}",
+    )
+    class_id = reporter.class_of(recipient)
+    delivery = QueuedDelivery(queue_id, 0, class_id, (recipient,), transfer_token=f"{origin}/0")
+    return _with_content(NewEntry(report, (delivery,)), content)
+
+
+def _with_content(bounce: NewEntry, content: bytes) -> NewEntry:
+    data = MailData(len(content), inline=content, header=content[: content.index(b"\r\n\r\n") + 4])
+    body_type = BodyType.SEVEN_BIT if content.isascii() else BodyType.EIGHT_BIT_MIME
+    envelope = replace(bounce.entry.envelope, body_type=body_type)
+    return replace(bounce, entry=replace(bounce.entry, envelope=envelope, data=data))
+
+
+def _build_content(
+    hostname: str,
+    entry: QueueEntry,
+    results: Sequence[RecipientResult],
+    sender: str,
+    queue_id: str,
+    at: datetime,
+    *,
+    returned: bytes | None,
+) -> bytes:
+    double = not entry.envelope.sender
+    # with the new queue id in it, it never occurs in the returned message
+    boundary = f"={queue_id}/{hostname}"[:BOUNDARY_CHARACTERS_MAX]
+    words = "\r\n".join([*explain(entry, results, hostname, double=double), ""]).encode("utf-8", "replace")
+    body = encode_lines(["This is a delivery status report in MIME format.", "", f"--{boundary}"])
+    body += encode_part("text/plain", words)
+    body += encode_lines(_status_part(entry, results, hostname, at, boundary, utf8=not sender.isascii()))
+    # Unlike +, a join lets the event loop run while it copies a large message.
+    body = b"".join(
+        [body, *_returned(entry, returned, boundary, utf8=not sender.isascii()), f"--{boundary}--\r\n".encode()]
+    )
+    header = [
+        f"From: Mail delivery <postmaster@{hostname}>",
+        f"To: <{one_line(sender)}>",
+        f"Subject: {build_subject(results, double=double)}",
+        f"Date: {format_datetime(at)}",
+        f"Message-ID: <{queue_id}@{hostname}>",
+        "Auto-Submitted: auto-replied",
+        "MIME-Version: 1.0",
+        "Content-Type: multipart/report; report-type=delivery-status;",
+        f'\tboundary="{boundary}"',
+        *declare_encoding(body.isascii()),
+        "",
+    ]
+    return b"".join([encode_lines(header), body])
+
+
+def _status_part(
+    entry: QueueEntry, results: Sequence[RecipientResult], hostname: str, at: datetime, boundary: str, *, utf8: bool
+) -> list[str]:
+    kind = "global-delivery-status" if utf8 else "delivery-status"
+    lines = [f"--{boundary}", f"Content-Type: message/{kind}", *declare_encoding(not utf8), ""]
+    lines += build_message_fields(entry, hostname)
+    for result in results:
+        lines += ["", *build_recipient_fields(entry, result, at, utf8=utf8)]
+    return [*lines, ""]
+
+
+def _returned(entry: QueueEntry, content: bytes | None, boundary: str, *, utf8: bool) -> list[bytes]:
+    """Build the pieces of the MIME part of a bounce that contains the original message `content`.
+
+    If `content` is None or cannot be converted, the part contains only the header. `utf8` means that the sender
+    understands headers beyond ASCII.
+    """
+    opening = encode_lines([f"--{boundary}"])
+    if content is not None and utf8 and entry.envelope.smtputf8:
+        return [opening, encode_part("message/global", unstuff(content))]
+    message = _to_seven_bit(content) if content is not None else None
+    if message is not None:
+        return [opening, encode_lines(["Content-Type: message/rfc822", ""]), message, b"\r\n"]
+    header = unstuff(_NO_TEXT.sub(b" ", entry.data.header))
+    if not header.endswith(b"\r\n"):
+        header = header[: header.rfind(b"\r\n") + 2]  # cut off inside a line, so keep only whole lines
+    if not header:
+        return []
+    kind = "message/global-headers" if utf8 and entry.envelope.smtputf8 else "text/rfc822-headers"
+    return [opening, encode_part(kind, header)]
+
+
+def _to_seven_bit(content: bytes) -> bytes | None:
+    """Convert dot-stuffed mail data to a form that every server accepts, or return None if there is none."""
+    if SEVEN_BIT.take(content):
+        return content
+    try:
+        converted = convert_stuffed(content, SEVEN_BIT).content
+    except CannotConvert:
+        return None
+    return converted if SEVEN_BIT.take(converted) else None
+
+
+def _returns_all(entry: QueueEntry, results: Sequence[RecipientResult]) -> bool:
+    envelope = entry.envelope
+    return (
+        envelope.ret == "FULL"
+        and any(result.action is RecipientAction.FAILED for result in results)
+        and not envelope.requiretls
+        and envelope.body_type is not BodyType.BINARY_MIME
+    )

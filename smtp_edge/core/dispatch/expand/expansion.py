@@ -1,0 +1,255 @@
+"""Expands aliases and mailing lists: the `expand` sinks (plugins) replace the recipients of an accepted message.
+
+The old delivery ends and the new queue entries are stored in one transaction.
+
+    what the sinks say of a recipient       becomes
+    nothing                                 the recipient itself
+    an alias (no sender, no edit)           its targets, looked up again; all of a message in one new entry
+    a list (a sender or an edit)            an entry of its own
+    mail beside it (`also`)                 entries of their own
+
+An alias that leads back to itself is not expanded again: `ann: ann, archive` keeps a copy, and a loop ends. If nothing
+was expanded, the delivery gets the classes of its recipients, as without `expand` sinks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+
+from router.addresses import canonical_address
+from smtp_edge.base.smtp.address import build_orcpt
+from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, wants_report
+from smtp_edge.core.dispatch.expand.originator import Originator
+from smtp_edge.core.queue.entry import (
+    Claim,
+    DeliveryState,
+    HistoryNote,
+    NewEntry,
+    RecipientAction,
+    RecipientResult,
+    Reclassification,
+    Settlement,
+)
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.envelope import Client, Envelope, MailData, Recipient
+from smtp_edge.reply import Reply
+from smtp_edge.sinks.api import Expansion, Mail, Message
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.originated import edit_originated
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.message import Content, Headers, rewrite
+
+RECIPIENTS_MAX = 1_000_000
+"""Most recipients of one message after expansion."""
+YIELD_EVERY = 200
+"""While a mailing list is expanded, other tasks get to run after each batch of this many members."""
+FAILURES_MAX = 10
+"""The message is held for the operator when this many attempts have failed in a sink."""
+
+
+@dataclass(slots=True)
+class ExpandedPart:
+    """A group of expanded recipients that get the same header fields and the same envelope sender."""
+
+    sender: str | None
+    verp: bool
+    verp_key: str
+    fields: tuple[Field, ...]
+    recipients: dict[str, Recipient] = field(default_factory=dict)
+
+    def add(self, recipient: Recipient) -> None:
+        """Add a recipient, unless the part has that address already."""
+        self.recipients.setdefault(recipient.address, recipient)
+
+
+@dataclass(slots=True)
+class ExpansionResult:
+    """The recipients and messages into which the sinks have expanded a delivery."""
+
+    parts: list[ExpandedPart]
+    """The groups of recipients after expansion. The first group keeps the original envelope sender."""
+    also: list[tuple[str, Mail]] = field(default_factory=list)
+    """Additional messages that sinks have written, each with the configured name of its sink."""
+    by: dict[Recipient, Binding] = field(default_factory=dict)
+    """The recipients that are replaced, each with the configured sink that replaces it."""
+    relisted: list[Recipient] = field(default_factory=list)
+    """The original recipients that were mailing lists or list commands. They count as delivered for success DSNs."""
+
+
+class Expander:
+    """Asks the sinks (plugins) to replace the recipients of one delivery, as for aliases and mailing lists."""
+
+    def __init__(self, chain: SinkChain, claim: Claim, content: Content) -> None:
+        self._chain, self._claim, self._content = chain, claim, content
+        self.found = ExpansionResult([ExpandedPart(None, False, "", content.header.fields)])
+
+    async def run(self) -> ExpansionResult:
+        """Expand all recipients of the delivery. Raises SinkFailure."""
+        for recipient in self._claim.delivery.recipients:
+            await self._resolve(recipient, self.found.parts[0], (), top=recipient)
+        return self.found
+
+    async def _resolve(
+        self, recipient: Recipient, part: ExpandedPart, way: tuple[str, ...], *, top: Recipient | None
+    ) -> None:
+        name = canonical_address(recipient.address)
+        answer = None if name in way else await self._ask(recipient, part)
+        if answer is None:
+            part.add(recipient)
+        else:
+            binding, expansion, seen = answer
+            if top is not None:
+                self.found.by[top] = binding
+            await self._follow(recipient, binding, expansion, seen, part, (*way, name), top)
+        if sum(len(part.recipients) for part in self.found.parts) > RECIPIENTS_MAX:
+            raise SinkFailure(f"the message has more than {RECIPIENTS_MAX} recipients now")
+
+    async def _follow(
+        self,
+        alias: Recipient,
+        binding: Binding,
+        expansion: Expansion,
+        seen: Message,
+        part: ExpandedPart,
+        way: tuple[str, ...],
+        top: Recipient | None,
+    ) -> None:
+        self.found.also += [(binding.name, mail) for mail in expansion.also]
+        if expansion.sender is not None or seen.edited:
+            sender = part.sender if expansion.sender is None else expansion.sender
+            verp = expansion.verp and bool(expansion.sender)
+            part = ExpandedPart(sender, verp, expansion.verp_key, seen.fields)
+            self.found.parts.append(part)
+        if top is not None and (expansion.sender is not None or not expansion.recipients):
+            self.found.relisted.append(top)
+        orcpt = (alias.orcpt or build_orcpt(alias.address)) if part.sender is None else ""
+        for number, recipient in enumerate(expansion.recipients):
+            if orcpt and not recipient.orcpt:  # a bounce to the original sender names the alias, not its target
+                recipient = replace(recipient, orcpt=orcpt)
+            if number % YIELD_EVERY == YIELD_EVERY - 1:
+                await asyncio.sleep(0)
+            await self._resolve(recipient, part, way, top=None)
+
+    async def _ask(self, recipient: Recipient, part: ExpandedPart) -> tuple[Binding, Expansion, Message] | None:
+        """Return the first sink that answers for a recipient, its answer, and the message with its edits."""
+        entry = self._claim.entry
+        sender = entry.envelope.sender if part.sender is None else part.sender
+        envelope = replace(entry.envelope, sender=sender, recipients=(recipient,))
+        headers = Headers(part.fields)
+        facts = MessageFacts(None, sender, (recipient,), entry.data.size_bytes, headers.all)
+        for binding, _ in self._chain.matching("expand", lambda: facts):
+            client = Client((entry.client.split() or [""])[0])
+            seen = Message(client, envelope, self._content, part.fields, key=entry.origin)
+            answer = await binding.ask("expand", binding.sink.expand(seen), Expansion)
+            if answer is not None:
+                return binding, answer, seen
+        return None
+
+
+async def expand(
+    claim: Claim, chain: SinkChain, originator: Originator, reporter: Reporter, at: datetime
+) -> Settlement | Reclassification:
+    """Expand a delivery and return how its claim ends. Raises SinkFailure, StoreError or MailDataLost."""
+    content = await Content.load(claim.entry.data)
+    expanded = await Expander(chain, claim, content).run()
+    if not expanded.by:
+        return originator.context.configuration.classifier.regroup(claim)
+    entries = await _build(expanded, claim, content, chain, originator, at)
+    told = [item for item in reached(expanded) if wants_report(item.recipient, item.action)]
+    report = build_dsn(reporter, claim.entry, told, at=at) if told and claim.entry.envelope.sender else None
+    return settle_expansion(expanded, claim, (*entries, report) if report is not None else entries, at)
+
+
+async def _build(
+    expanded: ExpansionResult, claim: Claim, content: Content, chain: SinkChain, originator: Originator, at: datetime
+) -> tuple[NewEntry, ...]:
+    """Build the entries that replace the expanded delivery. Raises StoreError, MailDataLost or SinkFailure."""
+    entries = []
+    for part in expanded.parts:
+        if part.recipients:
+            envelope, fields = _address(claim.entry.envelope, part), part.fields
+            if part is expanded.parts[0]:
+                data = await _copy(content, fields, originator)
+            else:
+                data = await edit_originated(chain, envelope, content, fields, originator.context.spool.begin)
+            entries.append(originator.follow(claim.entry, envelope, data, at, claim.delivery.priority))
+    for name, mail in expanded.also:
+        if mail.recipients:
+            entries.append(await originator.make(mail, chain, at, f"sink {name}"))
+    return tuple(entries)
+
+
+async def _copy(content: Content, fields: tuple[Field, ...], originator: Originator) -> MailData:
+    """Return mail data with these header fields. Inline data can be shared, but each entry needs its own file."""
+    if content.data.path is None and fields is content.header.fields:
+        return content.data
+    return await rewrite(content, fields, originator.context.spool.begin)
+
+
+def _address(envelope: Envelope, part: ExpandedPart) -> Envelope:
+    """Build the envelope for a group of expanded recipients.
+
+    If the group has a new envelope sender, the original sender's DSN requests are dropped (RFC 3461 section 5.2.7.3).
+    """
+    recipients = tuple(part.recipients.values())
+    smtputf8 = envelope.smtputf8 or not all(item.address.isascii() for item in recipients)
+    if part.sender is None:
+        return replace(envelope, recipients=recipients, smtputf8=smtputf8)
+    return replace(
+        envelope,
+        sender=part.sender,
+        recipients=recipients,
+        smtputf8=smtputf8 or not part.sender.isascii(),
+        envid="",
+        ret="",
+        verp=part.verp,
+        verp_key=part.verp_key,
+    )
+
+
+def settle_expansion(expanded: ExpansionResult, claim: Claim, entries: Sequence[NewEntry], at: datetime) -> Settlement:
+    """Build the queue update that ends an expanded delivery and stores the entries that replace it."""
+    count = sum(len(new.entry.envelope.recipients) for new in entries)
+    names = ", ".join(dict.fromkeys(binding.name for binding in expanded.by.values()))
+    ids = " ".join(new.entry.queue_id for new in entries)
+    note = HistoryNote(at, "expanded", detail=f"by {names} to {count} recipients: {ids or 'nothing is sent on'}")
+    delivery = claim.delivery
+    return Settlement(
+        delivery.queue_id,
+        delivery.copy,
+        claim.token,
+        DeliveryState.RELAYED,
+        reply=f"expanded to {count} recipients",
+        attempted=False,
+        delay_notified=delivery.delay_notified,
+        notes=(note,),
+        reports=tuple(entries),
+    )
+
+
+def reached(expanded: ExpansionResult) -> list[RecipientResult]:
+    """Return the recipients that were mailing lists. They count as delivered (RFC 3461 section 5.2.7.3)."""
+    reply = Reply(250, "taken by a mailing list", "2.0.0")
+    return [RecipientResult(recipient, RecipientAction.DELIVERED, reply) for recipient in expanded.relisted]
+
+
+def postpone(claim: Claim, reason: str, policy: RetryPolicy, at: datetime, rng: random.Random) -> Settlement:
+    """Defer a delivery whose sink has failed, or hold it for the operator after `FAILURES_MAX` failures."""
+    delivery = claim.delivery
+    attempts = delivery.attempts + 1
+    held = attempts >= FAILURES_MAX
+    return Settlement(
+        delivery.queue_id,
+        delivery.copy,
+        claim.token,
+        DeliveryState.HELD if held else DeliveryState.DEFERRED,
+        next_attempt_at=None if held else policy.next_attempt_at(attempts, at, rng),
+        reply=f"{reason}, in {attempts} attempts" if held else reason,
+        delay_notified=delivery.delay_notified,
+        notes=(HistoryNote(at, "held" if held else "attempt", detail=reason),),
+    )

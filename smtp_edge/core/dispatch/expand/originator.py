@@ -1,0 +1,137 @@
+"""Builds queue entries for messages that this node creates: mail written by sinks, and mail to expanded recipients.
+
+    recipients of a message ──expand sinks──> other recipients, perhaps under another reverse-path, perhaps edited
+    (alias, list)                             ONE settlement ends the old delivery and stores the new entries
+
+Recipients that an `expand` binding may replace are stored as one delivery of the class `expand:`; nothing else about
+them is decided before the 250.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import islice
+
+from router.policy import Submission
+from router.priority import NORMAL, Priority
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dsn import forwarded
+from smtp_edge.core.queue.classify import EXPANSION, Classifier, Groups, choose_priority, routed_bytes, split_token
+from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.fair_share import find_lane
+from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Recipient
+from smtp_edge.sinks.api import Mail
+from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.message import read
+
+RECIPIENTS_MAX = 1000
+"""Most recipients of one delivery. A class with more recipients gets several deliveries."""
+
+
+def group(
+    classifier: Classifier, chain: SinkChain, envelope: Envelope, data: MailData, submission: Submission
+) -> Groups:
+    """Group the recipients of a client's message by class. Those that a sink may expand form a class of their own."""
+    size_bytes = routed_bytes(data.size_bytes, from_peer=False)
+    facts = MessageFacts(None, envelope.sender, envelope.recipients, data.size_bytes, lambda name: read(data, name))
+    claimed = chain.claimed("expand", facts)
+    if not claimed:
+        return classifier.group(envelope.recipients, size_bytes, submission)
+    others = [item for item in envelope.recipients if item not in claimed]
+    groups = classifier.group(others, size_bytes, submission)
+    groups[EXPANSION] = (None, tuple(item for item in envelope.recipients if item in claimed))
+    return groups
+
+
+@dataclass(frozen=True, slots=True)
+class Originator:
+    """Builds the queue entries of messages that begin on this node."""
+
+    context: Context
+
+    async def make(self, mail: Mail, chain: SinkChain, at: datetime, client: str) -> NewEntry:
+        """Build the entry of a message that a sink has written. Raises StoreError or SinkFailure.
+
+        `client` names the author for operators.
+        """
+        body_type = BodyType.SEVEN_BIT if mail.content.isascii() else BodyType.EIGHT_BIT_MIME
+        addresses = (mail.sender, *(item.address for item in mail.recipients))
+        envelope = Envelope(
+            mail.sender,
+            mail.recipients,
+            body_type,
+            smtputf8=not all(map(str.isascii, addresses)),
+            verp=mail.verp and bool(mail.sender),
+            verp_key=mail.verp_key,
+        )
+        data = await edit_inline(chain, envelope, _build_data(mail.content))
+        entry = self._entry(envelope, data, at, at, client)
+        groups = group(self.context.configuration.classifier, chain, envelope, data, entry.submission)
+        return NewEntry(entry, tuple(self._deliveries(entry, groups)))
+
+    def follow(
+        self, entry: QueueEntry, envelope: Envelope, data: MailData, at: datetime, priority: Priority
+    ) -> NewEntry:
+        """Build the entry that sends a queued message on to expanded recipients.
+
+        It keeps the age and the Received field, and `priority` unless its route sets another.
+        """
+        new = self._entry(envelope, data, at, entry.received_at, f"{forwarded.EXPANSION} {entry.queue_id}")
+        stranger = entry.stranger and envelope.sender == entry.envelope.sender  # a list sends under its own address
+        new = replace(
+            new,
+            expires_at=entry.expires_at,
+            received_field=entry.received_field,
+            user=entry.user,
+            stranger=stranger,
+            selected=entry.selected,
+            first_client=entry.submitter,
+        )
+        size_bytes = routed_bytes(data.size_bytes, from_peer=False)
+        groups = self.context.configuration.classifier.group(envelope.recipients, size_bytes, new.submission)
+        return NewEntry(new, tuple(self._deliveries(new, groups, priority)))
+
+    def _entry(
+        self, envelope: Envelope, data: MailData, at: datetime, received_at: datetime, client: str
+    ) -> QueueEntry:
+        queue_id = self.context.new_queue_id(at)
+        origin = f"{self.context.node_id}/{queue_id}"
+        return QueueEntry(
+            queue_id,
+            received_at,
+            received_at + self.context.configuration.lifetime,
+            envelope,
+            data,
+            origin=origin,
+            client=client,
+        )
+
+    @staticmethod
+    def _deliveries(entry: QueueEntry, groups: Groups, priority: Priority = NORMAL) -> Iterator[QueuedDelivery]:
+        most = 1 if entry.envelope.verp else RECIPIENTS_MAX
+        parts = [
+            (class_id, part) for class_id, (_, recipients) in groups.items() for part in _batched(recipients, most)
+        ]
+        base, lane = f"{entry.origin}/0", find_lane(entry.envelope.sender, entry.user)
+        for copy, (class_id, part) in enumerate(parts):
+            token = base if len(parts) == 1 else split_token(base, part)
+            chosen = choose_priority(groups[class_id][0], priority)
+            yield QueuedDelivery(entry.queue_id, copy, class_id, part, transfer_token=token, priority=chosen, lane=lane)
+
+
+def _build_data(content: bytes) -> MailData:
+    stuffed = DotStuffing().feed(content)
+    end = stuffed.find(b"\r\n\r\n")
+    header = stuffed[: end + 4 if end >= 0 else len(stuffed)][:HEADER_KEPT_MAX]
+    return MailData(len(stuffed), inline=stuffed, header=header)
+
+
+def _batched(recipients: Sequence[Recipient], most: int) -> Iterator[tuple[Recipient, ...]]:
+    left = iter(recipients)
+    while part := tuple(islice(left, most)):
+        yield part

@@ -1,0 +1,56 @@
+"""Runs the expansion of aliases and mailing lists in background tasks, only a few at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import structlog
+
+from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.core.dispatch.class_queues import WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.expand.expansion import expand, postpone
+from smtp_edge.core.dispatch.expand.originator import Originator
+from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
+from smtp_edge.core.queue.store import StoreError
+from smtp_edge.sinks.engine.chain import SinkFailure
+
+log = structlog.get_logger()
+
+AT_ONCE_MAX = 8
+"""Most expansions that run at the same time, because each may look up thousands of recipients."""
+
+
+class RunningExpansions:
+    """Expands the recipients of deliveries (aliases, mailing lists) in background tasks, and stores the results."""
+
+    def __init__(self, context: Context, committer: ClaimCommitter, on_room: Callable[[], None]) -> None:
+        """Start with no running expansions. `on_room` is called whenever one ends, so that another may start."""
+        self._context, self._committer, self._on_room = context, committer, on_room
+        self._originator = Originator(context)
+        self._count = 0
+
+    def start(self, waiting: WaitingDelivery) -> bool:
+        """Start to expand a delivery. Returns False if `AT_ONCE_MAX` expansions are running."""
+        if self._count >= AT_ONCE_MAX:
+            return False
+        self._count += 1
+        self._committer.run_for(waiting, self._run(waiting))
+        return True
+
+    async def _run(self, waiting: WaitingDelivery) -> None:
+        context, claim = self._context, waiting.claim
+        sinks, reporting, at = context.configuration.sinks, context.configuration.reporting, context.clock()
+        classifier = context.configuration.classifier
+        sinks.hold()
+        try:
+            ending = await expand(claim, sinks, self._originator, reporting.reporter, at)
+        except (SinkFailure, StoreError, MailDataLost) as error:
+            log.error("queue.expansion_failed", queue_id=claim.entry.queue_id, reason=str(error))
+            self._committer.warn(waiting, str(error))
+            ending = postpone(claim, str(error), reporting.policy, at, context.rng)
+        finally:
+            sinks.release()
+            self._count -= 1
+            self._on_room()
+        await self._committer.write(waiting, ending, classifier)

@@ -1,0 +1,129 @@
+"""Loads mail that is due for an attempt from the store into memory, as far as there is room."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, timedelta
+
+import structlog
+
+from smtp_edge.core.dispatch.class_queues import ActiveSet
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.fair_share import LaneKey
+from smtp_edge.core.queue.store import StoreError
+
+log = structlog.get_logger()
+
+BATCH_MAX = 50
+"""Most deliveries that are loaded from disk in one transaction, which blocks other writes for some milliseconds."""
+IDLE_S = 30.0
+"""The store is checked for due mail at least this often, even when nothing has signalled that there is any."""
+DRY_S = 1.0
+"""The shortest pause before the store is checked for due mail again, after a check that could load none.
+
+That happens when all due mail belongs to classes that have used up their share of memory.
+"""
+LOOKS_APART_S, FEW = 0.5, 0.25
+"""Two limits on how often deferred mail is loaded from disk, because each such transaction delays other mail.
+
+`LOOKS_APART_S` is the shortest pause before the store is checked for deferred mail that has become due. `FEW` is a
+fraction: when a batch has less than this share of the deliveries that were asked for, and no new mail is queued,
+loading stops until the next check.
+"""
+SOON = datetime.max.replace(tzinfo=UTC)
+"""A placeholder for the fetcher's wake-up time while that is being read from the store.
+
+It is later than any real time, so that any delivery that is deferred meanwhile wakes the fetcher.
+"""
+RETRY_S = 2.0
+"""The pause before due mail is loaded again after an error of the store."""
+
+
+class ClaimFetcher:
+    """Loads due mail from the store in the background, and passes it to the function `submit`. Start it with `run`."""
+
+    def __init__(self, context: Context, active: ActiveSet, submit: Callable[[Iterable[Claim]], None]) -> None:
+        self._store = context.store
+        self._clock = context.clock
+        self._active = active
+        self._submit = submit
+        self._claiming = asyncio.Lock()
+        """A lock that is held from the loading of deliveries from the store until they have been passed to the
+        dispatcher.
+        """
+        self._unclaimed = True
+        """True if the store may hold due mail that has not been loaded into memory."""
+        self._dry = False
+        """True if the last attempt to load due mail from the store returned none."""
+        self._asleep_until = SOON
+        """When the fetcher looks at the disk again if nothing wakes it."""
+        self._wanted = asyncio.Event()
+        self._wanted.set()
+
+    def note_unclaimed(self) -> None:
+        """Have the store checked for due mail soon, because some was stored without being loaded, or has become due."""
+        self._unclaimed = True
+        self._wanted.set()
+
+    def note_deferred(self, due_at: datetime) -> None:
+        """Wake up in time for a delivery that was deferred until `due_at`."""
+        if due_at < self._asleep_until:
+            self._wanted.set()
+
+    def note_room(self, lane: LaneKey) -> None:
+        """Have more mail loaded if the store may hold some, and memory has room for several deliveries of a sender."""
+        if self._unclaimed:
+            shares = self._active.shares()
+            if shares.room(shares.count(lane[:2]), shares.count(lane)) >= self._batch_min:
+                self._wanted.set()
+
+    async def wait_submitted(self) -> None:
+        """Wait until the deliveries that are being claimed right now have been submitted."""
+        async with self._claiming:
+            pass
+
+    async def run(self) -> None:
+        """Load mail from the store whenever some is due and memory has room for it. Runs until cancelled."""
+        while True:
+            try:
+                await self._wait()
+                self._wanted.clear()
+                await self._claim_while_room()
+            except StoreError as error:
+                log.error("queue.claim_failed", reason=str(error))
+                self._unclaimed = True
+                await asyncio.sleep(RETRY_S)
+                self._wanted.set()
+
+    async def _claim_while_room(self) -> None:
+        """Load due mail from the store until memory is full, or no class with room in memory has any left."""
+        self._dry = True
+        while (room := min(BATCH_MAX, self._active.free)) > 0:
+            async with self._claiming:
+                claims = await self._store.claim(room, self._clock(), shares=self._active.shares())
+                if not claims:
+                    break
+                self._dry = False
+                self._submit(claims)
+            if len(claims) < room * FEW and not self._store.queued_count:
+                break
+        self._unclaimed = bool(self._store.queued_count)
+
+    async def _wait(self) -> None:
+        self._asleep_until = SOON
+        due_at = await self._store.next_due_at()
+        delay_s = None if due_at is None else max(0.0, (due_at - self._clock()).total_seconds())
+        if delay_s is not None:
+            delay_s = max(delay_s, DRY_S if self._dry else LOOKS_APART_S)
+        limit_s = IDLE_S if delay_s is None else min(delay_s, IDLE_S)
+        self._asleep_until = self._clock() + timedelta(seconds=limit_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await self._wanted.wait()
+
+    @property
+    def _batch_min(self) -> int:
+        return max(1, min(BATCH_MAX // 2, self._active.limit() // 16))

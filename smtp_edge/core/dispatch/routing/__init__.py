@@ -1,0 +1,1 @@
+"""Connects the routing engine with mail, and follows changes of routes and drains."""

@@ -1,0 +1,92 @@
+"""Hands deferred mail to other relays while this relay is being drained, without waiting for its retry time.
+
+The mail goes class by class, in the order of the next attempts.
+
+    pass ──> claim_early, while memory has capacity ──> dispatcher (peers only) ──> taken, or back to disk unchanged
+      ^                                                                                          │
+      └──────────── pause: 2 s, doubling to 15 s while nothing leaves ───────────────────────────┘
+
+Due mail is not handled here: the dispatcher claims it as usual, and the engine sends it to exits and peers. Mail of
+classes that no peer takes now stays on disk, and causes no writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from router.choice.forwarding import NO_SLOT
+from router.decision import RouteQuery
+from router.engine import RoutingEngine
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.entry import EarlyMark
+from smtp_edge.core.queue.store import StoreError
+
+log = structlog.get_logger()
+
+BATCH_MAX = 200
+ROOM_S = 0.1
+"""While a draining node has no room in memory for more deferred mail, it checks again after this time."""
+PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
+
+
+def may_leave(engine: RoutingEngine, class_id: str, now: float) -> bool:
+    """Return True if another relay would take deferred mail of this class, now or as soon as a connection is free."""
+    hop, rule = engine.pick(RouteQuery(class_id, peers_only=True), now)
+    return hop is not None or rule == NO_SLOT
+
+
+class DrainHandover:
+    """Hands deferred mail to peers while the node drains. `may_leave` tells if a peer would take a class now."""
+
+    def __init__(self, context: Context, dispatcher: Dispatcher, *, may_leave: Callable[[str], bool]) -> None:
+        self._store, self._clock = context.store, context.clock
+        self._dispatcher, self._may_leave = dispatcher, may_leave
+        self._wanted = asyncio.Event()
+
+    def begin(self) -> None:
+        """Start handing over mail."""
+        self._wanted.set()
+
+    def end(self) -> None:
+        """Stop handing over mail. Deliveries that are not under way go back to disk."""
+        self._wanted.clear()
+        self._dispatcher.return_early()
+
+    async def run(self) -> None:
+        """Make passes over the deferred mail while the relay drains. Runs until cancelled."""
+        pause_s, before = PAUSE_FIRST_S, 0
+        while True:
+            await self._wanted.wait()
+            try:
+                left = await self._pass()
+            except StoreError as error:
+                log.error("drain.claim_failed", reason=str(error))
+                left = before
+            pause_s = PAUSE_FIRST_S if left != before else min(PAUSE_MAX_S, 2 * pause_s)
+            before = left
+            await asyncio.sleep(pause_s)
+
+    async def _pass(self) -> int:
+        """Offer all deferred mail once. Returns the number of deliveries that were deferred when the pass began."""
+        classes = [item for item in (await self._store.summary()).classes if item.deferred]
+        for item in classes:
+            if self._may_leave(item.class_id):
+                await self._offer(item.class_id)
+        return sum(item.deferred for item in classes)
+
+    async def _offer(self, class_id: str) -> None:
+        mark: EarlyMark | None = None
+        while self._wanted.is_set():
+            room = self._dispatcher.early_room()
+            if room <= 0:
+                await asyncio.sleep(ROOM_S)
+                continue
+            claims = await self._store.claim_early(class_id, min(BATCH_MAX, room), self._clock(), after=mark)
+            if not claims:
+                return
+            mark = EarlyMark.of(claims[-1])
+            self._dispatcher.submit_early(claims)

@@ -1,0 +1,165 @@
+"""Assigns stored mail to new destination classes after the routes have changed or another relay's mail was added.
+
+    round:   deliveries in memory ──take_out──> regroup ──> disk
+             deliveries on disk   ── page by page ──> regroup
+             until a round changes nothing and no attempt under way has an outdated class
+
+Mail is delivered meanwhile, and each delivery that is claimed from disk is checked before it is routed. An in-doubt
+transfer that would have to be split keeps its class until the time for its confirmation is over, because the peer does
+not know the tokens of the parts.
+
+A file records the routes by which the mail on disk was classified, so that a start with other routes begins a round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+
+from gossip.durable_file import replace_file
+from smtp_edge.core.dispatch.class_queues import WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.classify import Classifier
+from smtp_edge.core.queue.entry import Claim, Reclassification
+from smtp_edge.core.queue.store import StoreError
+
+log = structlog.get_logger()
+
+PAGE_COUNT = 500
+ROUND_S = 1.0
+"""The pause between two passes that reclassify the queue, in which attempts can end and a disk can recover."""
+FIRST = ("", -1)
+"""A key that sorts before that of every delivery."""
+
+
+class Reclassifier:
+    """Gives waiting mail new classes after the routes have changed, or after mail of another relay was added."""
+
+    def __init__(self, context: Context, dispatcher: Dispatcher, path: Path) -> None:
+        """`path` is the file that records the routes by which the stored mail was classified."""
+        self._context, self._store, self._dispatcher, self._path = context, context.store, dispatcher, path
+        self._wanted = asyncio.Event()
+        self.busy = False
+        """True while some deliveries may still be in the destination classes of older routes."""
+
+    def begin(self) -> None:
+        """Have all stored mail checked against the current routes."""
+        self.busy = True
+        self._wanted.set()
+
+    async def begin_if_changed(self) -> None:
+        """Start reclassifying the stored mail if the routes differ from those of the last run.
+
+        Call it when the node starts.
+        """
+        if await asyncio.to_thread(_read, self._path) != self._context.configuration.classifier.table.digest():
+            self.begin()
+
+    async def run(self) -> None:
+        """Reclassify after each call of `begin`. Runs until cancelled."""
+        while True:
+            if not self.busy:
+                await self._wanted.wait()
+            self._wanted.clear()
+            await self._sort()
+
+    async def _sort(self) -> None:
+        """Reclassify the queue repeatedly until all mail has the right class, or until `begin` is called again."""
+        context = self._context
+        classifier, began, moved = context.configuration.classifier, context.now(), Counter[str]()
+        with self._dispatcher.checking_classes(lambda claim: _plan(context.configuration.classifier, claim, False)):
+            await self._note("")  # a node that stops half way begins again at its next start
+            while not self._wanted.is_set():
+                parts_doubts = context.now() - began >= context.configuration.queue.in_doubt_hold_s
+                if not await self._round(classifier, moved, parts_doubts=parts_doubts):
+                    await self._note(classifier.table.digest())
+                    self.busy = self._wanted.is_set()
+                    break
+                await asyncio.sleep(ROUND_S)
+        if moved:
+            log.info("queue.rerouted", deliveries=moved.total(), classes=dict(moved.most_common(10)))
+
+    async def _round(self, classifier: Classifier, moved: Counter[str], *, parts_doubts: bool) -> bool:
+        """Reclassify the deliveries in memory and on disk once.
+
+        Returns True if some may still have an outdated class.
+        """
+
+        def is_misplaced(claim: Claim) -> bool:
+            return classifier.plan(claim) is not None
+
+        try:
+            misplaced = await self._sort_memory(classifier, moved, parts_doubts)
+            misplaced |= self._dispatcher.holds(is_misplaced)  # it may reach the disk after its page was read
+            misplaced |= await self._sort_disk(classifier, moved, parts_doubts)
+        except StoreError as error:
+            log.error("queue.reroute_failed", reason=str(error))
+            return True
+        await self._dispatcher.wait_fetched()  # mail that is being claimed is neither in a page nor in memory
+        return misplaced or self._dispatcher.holds(is_misplaced)
+
+    async def _sort_memory(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
+        taken = self._dispatcher.take_out(lambda claim: _plan(classifier, claim, parts_doubts) is not None)
+        items = [replace(_must(classifier.plan(waiting.claim)), notes=tuple(waiting.notes)) for waiting in taken]
+        await self._regroup(items, moved, taken)
+        return bool(items)
+
+    async def _sort_disk(self, classifier: Classifier, moved: Counter[str], parts_doubts: bool) -> bool:
+        """Reclassify the unclaimed deliveries. Returns True if any had an outdated class."""
+        after, misplaced = FIRST, False
+        while claims := await self._store.page(after, PAGE_COUNT):
+            after = (claims[-1].delivery.queue_id, claims[-1].delivery.copy)
+            misplaced |= any(classifier.plan(claim) is not None for claim in claims)
+            plans = [_plan(classifier, claim, parts_doubts) for claim in claims]
+            await self._regroup([plan for plan in plans if plan is not None], moved)
+            await asyncio.sleep(0)
+        return misplaced
+
+    async def _regroup(
+        self, items: Sequence[Reclassification], moved: Counter[str], taken: Sequence[WaitingDelivery] = ()
+    ) -> None:
+        if not items:
+            return
+        try:
+            await self._store.regroup(items)
+        except StoreError:
+            self._dispatcher.take_back(taken)
+            raise
+        moved.update(group.class_id for item in items for group in item.groups)
+        self._dispatcher.note_unclaimed()
+
+    async def _note(self, digest: str) -> None:
+        try:
+            await asyncio.to_thread(replace_file, self._path, digest.encode("ascii"), mode=0o644)
+        except OSError as error:  # the next start looks through the queue once more
+            log.warning("queue.routes_not_noted", path=str(self._path), reason=error.strerror)
+
+
+def _plan(classifier: Classifier, claim: Claim, parts_doubts: bool) -> Reclassification | None:
+    """Return the change of class that a delivery needs now, or None.
+
+    A delivery that a peer may already have is split only if `parts_doubts` is set, because the peer would not recognise
+    the parts as repeats.
+    """
+    plan = classifier.plan(claim)
+    if plan is not None and len(plan.groups) > 1 and claim.delivery.in_doubt_hop and not parts_doubts:
+        return None
+    return plan
+
+
+def _must(plan: Reclassification | None) -> Reclassification:
+    assert plan is not None
+    return plan
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except (OSError, UnicodeDecodeError):
+        return ""

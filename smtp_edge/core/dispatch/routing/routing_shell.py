@@ -1,0 +1,619 @@
+"""Connects the routing engine, which does no I/O, with the dispatcher, gossip and the clock.
+
+The engine is given the results of attempts, the gossip database, queue lengths and the time. When it reports a change,
+this module logs it, advertises it by gossip, sends probes, and has the dispatcher retry waiting mail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from operator import attrgetter
+from typing import Protocol
+
+import structlog
+
+from gossip.linkstate import LinkState, Load, NodeId, Snapshot
+from router.decision import (
+    ACCEPTED,
+    NO_CHANGES,
+    PEER,
+    AttemptOutcome,
+    Hop,
+    HopKind,
+    HopState,
+    OutcomeKind,
+    RefusalChange,
+    RouteQuery,
+    RoutingChanges,
+    Transition,
+)
+from router.engine import RoutingEngine
+from router.links.breaker import CLOSED
+from router.reading import ABOUT_THE_MESSAGE
+from router.refusals import Evidence, ExitRecord, Refusal
+from router.sites.sites import Sites
+from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.refusal_note import read_note
+from smtp_edge.core.queue.entry import QueuedDelivery
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.sinks.api import LinkOutcome
+
+log = structlog.get_logger()
+
+TICK_S = 0.5
+"""Seconds between two reports of queue lengths and arrival rates to the routing engine. Timers are checked as often."""
+PER_CLASS_S, BACKLOGS_PAUSE_MAX_S = 0.0003, 2.5
+"""With mail for thousands of domains, backlogs are updated less often: this time for each class, up to this pause."""
+PUBLISH_PER_LINK_S = 0.0005
+"""This value times the node's number of links is the shortest time between two advertisements of them."""
+PROBE_LOGIN_S = 3600.0
+"""The time between two probes of a working smart host that log in. Providers count logins, and some limit them."""
+ANY_DOMAIN = DomainSettings(name="*")
+NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
+_SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
+_MEASURED = attrgetter(
+    "result.kind",
+    "result.recipients_max",
+    "result.reading",
+    "result.latency_s",
+    "waiting.claim.entry.data.size_bytes",
+    "began",
+)
+
+
+class Advertiser(Protocol):
+    """The part of the gossip service that publishes this node's state."""
+
+    def publish_links(self, links: Sequence[LinkState]) -> None:
+        """Advertise this node's links."""
+        ...
+
+    def publish_load(self, load: Load) -> None:
+        """Advertise this node's backlogs."""
+        ...
+
+
+class Prober(Protocol):
+    """The methods of the outbound SMTP client with which the router tests next hops and drops their connections."""
+
+    async def probe(self, target: DeliveryTarget) -> AttemptResult:
+        """Test whether the target accepts a session."""
+        ...
+
+    def find_round_trips(self) -> Mapping[Hop, float]:
+        """Return the round-trip time, in seconds, of each busy hop whose connections attempts can share."""
+        ...
+
+    def forget(self, hop: Hop) -> None:
+        """Close the idle connections to a hop that is down, and end its transactions that are not in doubt."""
+        ...
+
+
+class PeerAddresses(Protocol):
+    """A directory that returns the address and connection settings of a next hop, given its id."""
+
+    def learn(self, snapshot: Snapshot) -> None:
+        """Update the addresses of peers from a gossip snapshot."""
+        ...
+
+    def find(self, hop_id: str) -> DeliveryTarget | None:
+        """Return the address and connection settings of the next hop with this id, or None if it is unknown."""
+        ...
+
+
+class DeliveryTargets:
+    """Looks up the address and connection settings of next hops.
+
+    Smart hosts come from the configuration, other relays from gossip, and MX destinations from the domain in the hop
+    id.
+    """
+
+    def __init__(self, settings: Settings, sites: Sites | None = None) -> None:
+        self._sites = sites
+        self._peers: dict[str, DeliveryTarget] = {}
+        """The targets of peers, by hop id."""
+        self._peer_connections_max = settings.router.window_max
+        self.configure(settings)
+
+    def configure(self, settings: Settings) -> None:
+        """Replace the settings of smart hosts and MX delivery. The addresses of peers are kept."""
+        oauth = {section.name: section for section in settings.oauth}
+        own = [(host, _host_target(host, oauth.get(host.oauth))) for host in settings.smart_host if not host.elsewhere]
+        self._hosts = {target.hop.id: target for _, target in own}
+        self._recipients_set = {target.hop.id: host.recipients_max for host, target in own}
+        self._mx = settings.mx
+        self._domains = {domain.name: domain for domain in settings.domain}
+
+    def limit_recipients(self, known: Mapping[str, int]) -> None:
+        """Apply the limits on recipients per message that smart hosts have revealed, given by hop id."""
+        for hop_id, host in self._hosts.items():
+            most = min(filter(None, (self._recipients_set.get(hop_id, 0), known.get(hop_id, 0))), default=0)
+            if most != host.recipients_max:
+                self._hosts[hop_id] = replace(host, recipients_max=most)
+
+    def learn(self, snapshot: Snapshot) -> None:
+        """Update the addresses of peers from a gossip snapshot."""
+        for node in snapshot.nodes:
+            endpoint = Endpoint.find(node.info.mesh_address)
+            if endpoint is not None:
+                hop, most = Hop(PEER, node.node_id), self._peer_connections_max
+                target = DeliveryTarget(hop, endpoint.host, endpoint.port, tls="mesh", connections_max=most)
+                if target != self._peers.get(hop.id):  # connections recognise the same object sooner than an equal one
+                    self._peers[hop.id] = target
+
+    def find(self, hop_id: str) -> DeliveryTarget | None:
+        """Return the address and connection settings of the next hop with this id, or None if it is unknown."""
+        return self._hosts.get(hop_id) or self._peers.get(hop_id) or self._find_domain(hop_id)
+
+    def _find_domain(self, hop_id: str) -> DeliveryTarget | None:
+        try:
+            hop = Hop.parse(hop_id)
+        except ValueError:
+            return None
+        if hop.kind is not HopKind.MX:
+            return None
+        limits = self._domains.get(hop.name, ANY_DOMAIN)
+        known = self._sites.get(hop) if self._sites is not None else None
+        site_max = self._mx.connections_max if known is None else known.site.connections_max
+        return DeliveryTarget(
+            hop,
+            hop.name,
+            self._mx.port,
+            source=self._mx.source,
+            helo=self._mx.helo,
+            connections_max=limits.connections_max or self._mx.connections_max,
+            recipients_max=limits.recipients_max,
+            messages_per_connection_max=self._mx.messages_per_connection_max,
+            site="" if known is None else known.site.name,
+            site_connections_max=site_max,
+        )
+
+
+def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> DeliveryTarget:
+    return DeliveryTarget(
+        Hop.parse(f"{HopKind.SMART_HOST}:{host.name}"),
+        host.host,
+        host.port,
+        protocol="lmtp" if host.protocol == "lmtp" else "smtp",
+        api=host if host.is_api else None,
+        mx_lookup=host.mx_lookup,
+        socket=host.socket,
+        sink=host.sink,
+        tls=host.tls,
+        tls_ca=host.tls_ca,
+        tls_version_min=host.tls_version_min or "",
+        certificate=host.certificate,
+        key=host.key,
+        password_without_tls=host.password_without_tls,
+        user=host.user,
+        password_file=host.password_file,
+        oauth=oauth,
+        auth_mechanisms=host.auth_mechanisms,
+        source=host.source,
+        helo=host.helo,
+        connections_max=host.connections_max,
+        recipients_max=host.recipients_max,
+        messages_per_connection_max=host.messages_per_connection_max,
+    )
+
+
+class RoutingShell:
+    """Passes events to the routing engine, and logs, advertises and acts on the changes that the engine reports.
+
+    It implements `AttemptObserver`. Start its timer loop with `run`.
+    """
+
+    def __init__(
+        self,
+        engine: RoutingEngine,
+        targets: PeerAddresses,
+        client: Prober,
+        *,
+        backlogs: Callable[[], Mapping[str, int]],
+        classes_of: Callable[[Hop], Sequence[str]],
+        now: Callable[[], float],
+        record_attempt: Callable[[str, str, str, int], None] = lambda *_: None,
+        on_transition: Callable[[str, Transition], None] = lambda _name, _change: None,
+        on_limits: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Set up the shell. The last three arguments are called when something has happened.
+
+        `record_attempt` receives the class, hop id, outcome and number of attempts that have ended. `on_transition`
+        receives the name of a next hop and a change of its state that operators should see. `on_limits` is called when
+        a host has revealed a limit, or the use of a quota should be saved.
+        """
+        self._on_transition, self._on_limits = on_transition, on_limits
+        self._record_attempt = record_attempt
+        self.after_mx_attempts: Callable[[], None] = lambda: None
+        """Called when attempts at MX hosts have ended and are recorded, so that other domains get the connections."""
+        self._engine = engine
+        self._targets = targets
+        self._client = client
+        self._backlogs = backlogs
+        self._classes_of = classes_of
+        self._now = now
+        self._rearm = asyncio.Event()
+        self._probes: set[asyncio.Task[None]] = set()
+        self._login_due_at: dict[Hop, float] = {}
+        """For each smart host, the time from which its next probe includes a login."""
+        self._wakes: set[asyncio.Task[None]] = set()
+        self._told: set[str] = set()
+        """The classes whose queue length the routing engine may still have as non-zero, and which thus need updates."""
+        self._has_neighbours = False
+        self._ticks_at, self._backlogs_at = 0.0, -math.inf
+        self._publish_at, self._published_until = math.inf, -math.inf
+        """When changed links are to be advertised, and the earliest time for the next advertisement."""
+        self._arrivals: dict[str, int] = {}
+        """Messages from clients since the last tick, by class."""
+        self._planner: asyncio.Task[None] | None = None
+        self._dispatcher: Dispatcher | None = None
+        self._advertiser: Advertiser | None = None
+
+    def connect(self, dispatcher: Dispatcher, advertiser: Advertiser) -> None:
+        """Set the dispatcher and the gossip service that are told of routing changes.
+
+        Call it once, before the first event.
+        """
+        self._dispatcher, self._advertiser = dispatcher, advertiser
+
+    # -- AttemptObserver -----------------------------------------------------------------------------------------------
+
+    def began(self, deliveries: Sequence[WaitingDelivery], hop: Hop) -> int:
+        """Record that an attempt at `hop` has begun for each of these deliveries, which are of one class.
+
+        Return how many of the hop's attempts must now share a connection with another one.
+        """
+        delivery, size_bytes = deliveries[0].claim.delivery, sum(map(_SIZE_BYTES, deliveries))
+        self._engine.begin(
+            hop,
+            delivery.class_id,
+            self._now(),
+            size_bytes,
+            delivery.queue_id,
+            len(deliveries),
+            len(delivery.recipients),
+        )
+        if self._engine.refusals.restricts(delivery.class_id, self._now()):
+            self._note_trials(deliveries, hop, delivery.class_id)
+        if self._engine.limits:
+            self._rearm.set()  # a timer must end the gap before the next message
+            if self._engine.limits.needs_saving(hop):
+                self._on_limits()
+        return self._engine.surplus(hop)
+
+    def extra_slots(self, hop: Hop) -> int:
+        """Return how many attempts at a hop may run beyond its limit on connections, by sharing them."""
+        return self._engine.extra_slots(hop)
+
+    def _note_trials(self, deliveries: Sequence[WaitingDelivery], hop: Hop, class_id: str) -> None:
+        """Count the deliveries that a held exit has not refused before as its trials."""
+        for waiting in deliveries:
+            note = read_note(waiting.claim.delivery.last_reply)
+            if note is None or hop.id not in note.refused_by:
+                changes = self._engine.begin_trial(hop, class_id, waiting.claim.entry.envelope.sender, self._now())
+                if changes.links_changed:  # `act` must not run while the scheduler is starting attempts
+                    self._publish_at = min(self._publish_at, self._published_until)
+                    self._rearm.set()
+
+    def ended(self, attempts: Sequence[Attempt]) -> None:
+        """Record the results of attempts of one class at one hop: in one step, if they are all plain acceptances."""
+        self._record_results(attempts)
+        if attempts[0].hop.kind is HopKind.MX:
+            self.after_mx_attempts()
+
+    def _record_results(self, attempts: Sequence[Attempt]) -> None:
+        last, now = attempts[-1], self._now()
+        hop, class_id = last.hop, last.waiting.queue_key[0]
+        if hop.kind is PEER and last.result.peer_backlogs:
+            self._engine.hear_backlog(hop.name, last.result.peer_backlogs, now)
+        kinds, limits, refusals, latencies_s, sizes_bytes, begins = zip(*map(_MEASURED, attempts), strict=True)
+        plain = kinds.count(ACCEPTED) == len(kinds) and not (any(limits) or any(refusals))
+        if plain and self._engine.record_accepted(hop, latencies_s, sum(sizes_bytes), min(begins), now):
+            self._record_attempt(class_id, hop.id, ACCEPTED, len(attempts))
+            if self._engine.refusals.watches(hop, class_id):
+                for change in self._note_verdicts(attempts, now):
+                    self.act(change)
+            return
+        changes = []  # every slot is freed before anything reacts to a change
+        for attempt in attempts:
+            changes.append(self._engine.record(self._describe(attempt), class_id, now))
+            self._record_attempt(class_id, hop.id, attempt.result.kind, 1)
+        for change in (*changes, *self._note_verdicts(attempts, now)):
+            self.act(change)
+
+    def _note_verdicts(self, attempts: Sequence[Attempt], now: float) -> list[RoutingChanges]:
+        """Tell the engine which messages of one class an exit has refused or accepted, and return what that changes."""
+        engine, hop, class_id, changes = self._engine, attempts[0].hop, attempts[0].waiting.queue_key[0], []
+        for attempt in attempts:
+            if attempt.refusal is not None:
+                changes.append(engine.note_refused(hop, class_id, attempt.refusal, now))
+            elif attempt.result.kind is ACCEPTED and engine.refusals.watches(hop, class_id):
+                sender = attempt.waiting.claim.entry.envelope.sender
+                changes.append(engine.note_accepted(hop, class_id, sender, attempt.began, now))
+        return changes
+
+    def _describe(self, attempt: Attempt) -> AttemptOutcome:
+        """Describe a finished attempt for the routing engine.
+
+        Details such as sender and recipients are left out of an ordinary success, and when building them fails.
+        """
+        waiting, hop, result = attempt.waiting, attempt.hop, attempt.result
+        if result.kind is not ACCEPTED or result.reading or result.recipients_max:
+            try:
+                return _describe_outcome(waiting, hop, result, attempt.began)
+            except Exception:  # the engine must still get the slot back
+                log.exception("dispatcher.bug", queue_id=waiting.key[0])
+        size_bytes = waiting.claim.entry.data.size_bytes
+        return AttemptOutcome(
+            hop,
+            result.kind,
+            attempt.began,
+            result.latency_s,
+            size_bytes,
+            False,
+            waiting.key[0],
+            recipients=len(waiting.claim.delivery.recipients),
+            sender=waiting.claim.entry.envelope.sender,
+        )
+
+    def free_slots(self, hop: Hop) -> int:
+        """Return how many more transactions may begin with the hop now."""
+        return self._engine.free_slots(hop, self._now())
+
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
+        """Return True if an exit other than `hop`, here or at a peer, is up and has not refused the delivery.
+
+        With `any_relay`, the same exit counts if another relay reaches it. For MX hosts that have refused this relay's
+        address, the alternatives are the route's fallback hosts and one relay with another address.
+        """
+        tried = (hop, *waiting.refused_by.values(), *map(Hop.parse, waiting.unable))
+        claim = waiting.claim
+        if hop.kind is HopKind.MX:
+            query = RouteQuery(claim.delivery.class_id, claim.entry.trace, tried, size_bytes=_SIZE_BYTES(waiting))
+            return self._engine.has_way_around(query, self._now())
+        return self._engine.has_alternative(
+            claim.delivery.class_id, tried, self._now(), trace=claim.entry.trace, any_relay=any_relay
+        )
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
+        """Return True if the route has an exit, up or down, that is not known to lack what the message needs.
+
+        Set `returned` if the message has come back from other relays. Their working exits then count as tried.
+        """
+        view = self._engine.view(waiting.queue_key[0], self._now())
+        tried = {*map(Hop.parse, waiting.unable), *view.refused}
+        if any(edge.hop not in tried for edge in view.exits):
+            return True
+        if returned:
+            tried.update(*(view.beyond.get(relay, ()) for relay in waiting.claim.entry.trace))
+        return not tried.issuperset(map(Hop.parse, view.wanted.exits))
+
+    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        """Return True if a usable exit other than `hop` is known to accept a message of this size."""
+        exits = self._engine.view(waiting.queue_key[0], self._now()).exits
+        others = (edge for edge in exits if edge.usable and edge.hop != hop and edge.hop.id not in waiting.refused_by)
+        return any(edge.terms.size_bytes_max > _SIZE_BYTES(waiting) for edge in others)
+
+    def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
+        """Return what other mail shows about a smart host's refusal of a message."""
+        return self._engine.refusals.weigh(hop, class_id, refusal, self._now())
+
+    def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
+        """Record a refusal that a waiting message got before the node was started, if the exit still exists."""
+        if self._engine.state_of(hop) is not None:
+            self.act(replace(self._engine.note_refused(hop, class_id, refusal, self._now()), woken=()))
+
+    def list_refusals(self) -> Iterable[tuple[Hop, str, ExitRecord]]:
+        """Return each exit and class id for which there was a refusal, with the runs of refusals."""
+        return self._engine.refusals.records()
+
+    def arrived(self, class_id: str) -> None:
+        """Count a message that a client (not a peer) has submitted."""
+        self._arrivals[class_id] = self._arrivals.get(class_id, 0) + 1
+
+    def note_backlog(self, class_id: str) -> None:
+        """Tell the engine how much mail of a class is here, so that it can compare that with the neighbours."""
+        if self._has_neighbours:
+            self._told.add(class_id)
+            self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
+
+    # -- gossip --------------------------------------------------------------------------------------------------------
+
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        """Pass a new state of the gossip database to the engine."""
+        self._targets.learn(snapshot)
+        self._has_neighbours = len(snapshot.nodes) > 1
+        self.act(self._engine.apply(snapshot, self._now()))
+
+    def on_session(self, node_id: NodeId, up: bool, reason: str) -> None:
+        """Tell the engine that a gossip session with a neighbour has begun or ended."""
+        log.info("gossip.session", peer=node_id, up=up, reason=reason)
+        self.act(self._engine.peer_session(node_id, up, self._now()))
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Handle timers, send probes and advertise backlogs. Runs until cancelled."""
+        try:
+            while True:
+                if self._now() >= self._ticks_at:
+                    self.tick()
+                else:
+                    self._look()
+                self._publish()
+                due = self._engine.next_timer(self._now())
+                until = min(self._ticks_at, self._publish_at, math.inf if due is None else due)
+                delay_s = max(0.01, until - self._now())
+                try:
+                    async with asyncio.timeout(delay_s):
+                        await self._rearm.wait()
+                except TimeoutError:
+                    pass
+                self._rearm.clear()
+        finally:
+            if self._planner is not None:
+                self._planner.cancel()
+
+    def tick(self) -> None:
+        """Update and advertise backlogs and arrivals, every `TICK_S`; then check the links.
+
+        Changes of links wake the loop far more often, but do not advertise the load: otherwise each load that arrives
+        by gossip would cause an advertisement.
+        """
+        self._ticks_at = self._now() + TICK_S
+        if self._now() < self._backlogs_at:
+            self._look()
+            return
+        backlogs = self._backlogs()
+        pause_s = min(BACKLOGS_PAUSE_MAX_S, PER_CLASS_S * len(backlogs))
+        self._backlogs_at = self._now() + pause_s if pause_s > TICK_S else -math.inf
+        for class_id in {*backlogs, *self._told}:
+            self._engine.ensure_class(class_id)
+            self._engine.set_backlog(class_id, backlogs.get(class_id, 0))
+        self._told = set(backlogs)
+        now = self._now()
+        arrivals, self._arrivals = self._arrivals, {}
+        self._engine.note_arrivals(arrivals, now)
+        self._engine.note_pipelining(self._client.find_round_trips())
+        if self._planner is None and self._engine.begin_plan(now):
+            self._planner = asyncio.create_task(self._plan())
+        self._look()
+        if self._advertiser is not None:
+            self._advertiser.publish_load(self._engine.load(self._now()))
+
+    def _look(self) -> None:
+        """Handle due timers of links, and start due probes."""
+        now = self._now()
+        self.act(self._engine.on_timer(now))
+        for hop in self._engine.probes_due(now):
+            task = asyncio.create_task(self._probe(hop))
+            self._probes.add(task)
+            task.add_done_callback(self._probes.discard)
+
+    async def _plan(self) -> None:
+        """Have the engine compute how the cluster's mail is divided among links, in steps that let other tasks run."""
+        try:
+            while self._engine.plan_step(self._now()):  # noqa: ASYNC110  (it yields, it does not wait)
+                await asyncio.sleep(0)
+        finally:
+            self._planner = None
+
+    async def _probe(self, hop: Hop) -> None:
+        target, began = self._targets.find(hop.id), self._now()
+        if target is None:
+            result = AttemptResult(OutcomeKind.CONNECT_FAILED, reason="its address is not known here")
+        elif target.sink:  # the next message will show whether it works
+            result = AttemptResult(OutcomeKind.ACCEPTED)
+        else:
+            result = await self._client.probe(self._omit_needless_login(target))
+        log.debug("probe", next_hop=hop.id, outcome=result.kind.value, reason=result.reason)
+        outcome = AttemptOutcome(hop, result.kind, began, result.latency_s, probe=True, reason=result.reason)
+        self.act(self._engine.record(replace(outcome, retry_after_s=result.retry_after_s), "", self._now()))
+
+    def _omit_needless_login(self, target: DeliveryTarget) -> DeliveryTarget:
+        """Return the target for a probe: without its login if the host is up and a probe has logged in recently."""
+        hop, now = target.hop, self._now()
+        if not target.user:
+            return target
+        if self._engine.state_of(hop) is HopState.UP and now < self._login_due_at.get(hop, now):
+            return replace(target, user="", password_file=None, oauth=None)
+        self._login_due_at[hop] = now + PROBE_LOGIN_S
+        return target
+
+    def _publish(self) -> None:
+        """Advertise the links if that is due. The more links there are, the more changes are sent together."""
+        now = self._now()
+        if self._advertiser is not None and now >= self._publish_at:
+            self._publish_at, self._published_until = math.inf, now + PUBLISH_PER_LINK_S * len(self._engine.edges())
+            self._advertiser.publish_links(self._engine.links(now))
+
+    # -- acting --------------------------------------------------------------------------------------------------------
+
+    def act(self, changes: RoutingChanges) -> None:
+        """Log and advertise the changes that the routing engine has reported, and retry the mail that waits."""
+        if changes is NO_CHANGES:
+            return
+        if changes.limits_changed:
+            self._on_limits()
+            self._rearm.set()
+        if changes.slots_freed and self._dispatcher is not None:
+            self._dispatcher.ask_again()
+        if not changes:
+            return
+        for change in changes.transitions:
+            level = log.warning if change.after in NOISY_STATES else log.info
+            if change.quiet:
+                level = log.debug
+            name = self._engine.describe(change.hop)
+            level("route.change", next_hop=name, before=change.before, after=change.after, reason=change.reason)
+            if not change.quiet:
+                self._on_transition(name, change)
+            if change.after in CLOSED:
+                self._client.forget(change.hop)
+            if self._dispatcher is not None and not change.quiet and self._dispatcher.reports.wanted("link"):
+                told = LinkOutcome(change.hop.id, change.before.value, change.after.value, change.reason)
+                self._dispatcher.reports.tell(told)
+        for refusal in changes.refusals:
+            _log_refusal(refusal)
+        if not changes.is_news:
+            self._rearm.set()
+            return
+        if changes.links_changed or not all(change.quiet for change in changes.transitions):
+            self._publish_at = min(self._publish_at, self._published_until)
+            self._publish()
+        if self._dispatcher is not None:
+            self._dispatcher.ask_again(news=True, back=[hop.id for hop in changes.opened])
+            classes = sorted({*changes.woken, *(name for hop in changes.opened for name in self._classes_of(hop))})
+            if classes:
+                task = asyncio.create_task(self._dispatcher.wake(classes))
+                self._wakes.add(task)
+                task.add_done_callback(self._wakes.discard)
+        self._rearm.set()
+
+
+def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult, began: float) -> AttemptOutcome:
+    """Describe an attempt that failed, or whose replies may reveal a limit."""
+    kind, of_message = result.kind, result.reading is not None and result.reading.about in ABOUT_THE_MESSAGE
+    if of_message and kind is OutcomeKind.HOP_TEMPFAIL and hop.kind is HopKind.SMART_HOST:
+        kind = OutcomeKind.MESSAGE_REFUSED  # a 421 that blames the message must not take the link out of use
+    return AttemptOutcome(
+        hop,
+        kind,
+        began,
+        result.latency_s,
+        waiting.claim.entry.data.size_bytes,
+        message=_name_cause(hop, waiting.claim.delivery, result),
+        reason=result.reason,
+        reading=None if result.own_reply else result.reading,  # the failure of a sink says nothing about a host
+        retry_after_s=result.retry_after_s,
+        recipients_max=result.recipients_max,
+        recipients=len(waiting.claim.delivery.recipients),
+        sender=waiting.claim.entry.envelope.sender,
+        recipients_refused=sum(reply is not None and not reply.positive for reply in result.replies),
+    )
+
+
+def _name_cause(hop: Hop, delivery: QueuedDelivery, result: AttemptResult) -> str:
+    """Return what, other than the hop, may have caused a failure: a queue id or a recipient's address.
+
+    Returns an empty string if the hop refused the session itself.
+    """
+    if result.kind is not OutcomeKind.HOP_TEMPFAIL or hop.kind is HopKind.PEER:
+        return delivery.queue_id
+    return delivery.recipients[0].address if hop.kind is HopKind.MX and result.replies else ""
+
+
+def _log_refusal(change: RefusalChange) -> None:
+    """Log that a reachable hop has begun to refuse mail, or accepts it again."""
+    fields = {"next_hop": change.hop.id, "class_id": change.class_id}
+    fields |= {"sender": change.sender} if change.sender else {}
+    if change.refusing:
+        log.warning("route.refusing", **fields, reply=change.reply, about=change.about.value)
+    else:
+        log.info("route.accepting", **fields, refused_for_s=round(change.lasted_s, 1))

@@ -1,0 +1,1 @@
+"""Gives waiting deliveries their turns, asks where each one goes, and starts the attempts."""

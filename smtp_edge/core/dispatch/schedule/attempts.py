@@ -1,0 +1,319 @@
+"""Starts delivery attempts, and keeps track of those that are running.
+
+An attempt holds a slot of its hop from the moment the hop is chosen until the result arrives. It ends in the same way
+whatever happens: an exception from the client or a sink is recorded in the `Attempt`, and the slot is freed. The
+attempts that end at about the same time are handled together (`runtime.end_of_turn`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from itertools import compress, groupby
+from operator import attrgetter
+
+import structlog
+
+from router.decision import ACCEPTED, CANCELLED, MX, PEER, Hop, OutcomeKind
+from router.reading import ABOUT_A_LIMIT
+from router.refusals import is_final_word
+from smtp_edge.base.monitoring.log_formats import Record
+from smtp_edge.base.monitoring.logs import record_writer, round_s
+from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.base.runtime.end_of_turn import Batch
+from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.refusal_note import build_refusal, pass_on_note
+from smtp_edge.core.dispatch.schedule.retry_lanes import RetryLanes
+from smtp_edge.core.dispatch.schedule.sink_delivery import deliver
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.readings import add_readings
+from smtp_edge.envelope import Transfer
+
+log = structlog.get_logger()
+
+MAY_HAVE_IT = frozenset({ACCEPTED, OutcomeKind.IN_DOUBT})
+"""The results of an attempt after which the next hop has, or may have, the message."""
+_QUEUE_AND_HOP = attrgetter("waiting.queue_key", "hop.id")
+RECIPIENTS_LOGGED_MAX = 50
+
+
+class Attempts:
+    """Starts delivery attempts, and counts how many are running at each next hop."""
+
+    def __init__(self, context: Context, on_end: Callable[[Sequence[Attempt]], None]) -> None:
+        """Start with no running attempts.
+
+        `on_end` is called with each group of finished attempts that share a destination class and a next hop, after
+        their connection slots have been freed.
+        """
+        self.inflight: dict[str, int] = {}
+        """Number of transactions under way, by hop id."""
+        self._context = context
+        self._on_end = on_end
+        self._retries = RetryLanes()
+        self._running: dict[Attempt, AttemptHandle] = {}
+        self._idle: asyncio.Event | None = None
+        """An event that is set when the last attempt ends.
+
+        It is created only when shutdown has to wait for attempts.
+        """
+        self.ended = Batch(self._end)
+        """The attempts whose results have arrived, and that have not been handled yet."""
+        self._info = record_writer(log)
+
+    def count_room(self, target: DeliveryTarget) -> int:
+        """Return how many more attempts the target's limit on connections allows, whoever chooses the hop."""
+        room = target.connections_max - self.inflight.get(target.hop.id, 0)
+        return room if room > 0 else max(0, room + self._context.observer.extra_slots(target.hop))
+
+    def must_yield(self, waiting: WaitingDelivery, target: DeliveryTarget) -> bool:
+        """Return True if a retry of deferred mail must wait, to leave the hop's free connections to other mail."""
+        if target.hop.kind is PEER:
+            return False
+        inflight, free = self.inflight.get(target.hop.id, 0), self._context.observer.free_slots(target.hop)
+        return not self._retries.admits(target.hop.id, inflight=inflight, free=free)
+
+    def start(self, deliveries: Sequence[WaitingDelivery], target: DeliveryTarget) -> None:
+        """Start an attempt for each delivery, counting it against the limit of the target's simultaneous transactions.
+
+        If this raises, nothing was counted or sent.
+        """
+        context, hop = self._context, target.hop
+        now = context.now()
+        surplus = context.observer.began(deliveries, hop)
+        self.inflight[hop.id] = self.inflight.get(hop.id, 0) + len(deliveries)
+        for waiting in deliveries:
+            if waiting.retry:
+                self._retries.begin(hop.id)
+            attempt = Attempt(waiting, hop, now)
+            waiting.hop, waiting.hop_since, waiting.fresh = hop.id, now, False
+            on_result = partial(self._note_result, attempt, target)
+            try:
+                if target.sink:
+                    self._running[attempt] = context.tasks.spawn(self._deliver(waiting, target, on_result))
+                else:
+                    self._running[attempt] = context.client.send(
+                        target, self._build_job(waiting, target, surplus), on_result
+                    )
+            except Exception as error:
+                on_result(error)
+
+    async def wait(self) -> None:
+        """Wait until all attempts have ended."""
+        if any(self.inflight.values()):
+            self._idle = self._idle or asyncio.Event()
+            await self._idle.wait()
+
+    def cancel(self) -> None:
+        """Abandon all running attempts.
+
+        Their deliveries stay in the store, and are tried again when the node next starts.
+        """
+        running, self._running = self._running, {}
+        for handle in running.values():
+            handle.cancel()
+
+    async def _deliver(self, waiting: WaitingDelivery, target: DeliveryTarget, on_result: OnResult) -> None:
+        try:
+            attempt = deliver(self._context.configuration.sinks, target.sink, waiting.claim, target.recipients_max)
+            result = await working_on(waiting.key[0], attempt)
+        except Exception as error:
+            on_result(error)
+        else:
+            on_result(result)
+
+    def _note_result(self, attempt: Attempt, target: DeliveryTarget, outcome: AttemptResult | Exception) -> None:
+        if isinstance(outcome, Exception):
+            attempt.error = outcome
+        else:
+            attempt.result = outcome
+            if outcome.kind is not ACCEPTED or len(outcome.replies) > 1:
+                self._read_replies(attempt, target)
+        self.ended.add(attempt)
+
+    def _read_replies(self, attempt: Attempt, target: DeliveryTarget) -> None:
+        """Add to an attempt what its negative replies are about, and the refusal that the router is to count."""
+        context, claim, hop = self._context, attempt.waiting.claim, attempt.hop
+        try:
+            attempt.result = result = add_readings(
+                attempt.result, target, claim.entry.envelope, context.configuration.reader
+            )
+            reading = result.reading
+            refused = result.kind is OutcomeKind.MESSAGE_REFUSED and hop.kind is not MX and not target.sink
+            if refused and reading is not None and reading.about not in ABOUT_A_LIMIT and not is_final_word(reading):
+                reply = str(next(compress(result.replies, (it is reading for it in result.readings)), result.reply))
+                attempt.refusal = build_refusal(claim, hop.id, reading, reply, context.now(), context.clock())
+        except Exception as error:
+            attempt.error = error
+
+    def _end(self, ended: Sequence[Attempt]) -> None:
+        """Handle finished attempts: free their connection slots, and then pass them to `on_end`.
+
+        All slots are freed first, so that the next choice of a hop can use them.
+        """
+        groups = []
+        for _, group in groupby(ended, _QUEUE_AND_HOP):
+            groups.append(alike := list(group))
+            self._free_slots(alike)
+        for alike in groups:
+            self._on_end(alike)
+        if self._idle is not None and not any(self.inflight.values()):
+            self._idle.set()
+
+    def _free_slots(self, alike: Sequence[Attempt]) -> None:
+        """Free the connection slots of finished attempts, log the attempts, and report them to the router.
+
+        The attempts share a destination class and a next hop. An exception here is logged, so that their results are
+        not lost.
+        """
+        context, hop = self._context, alike[0].hop
+        now, at = context.now(), context.clock()
+        self.inflight[hop.id] -= len(alike)
+        for attempt in alike:
+            waiting, result = attempt.waiting, attempt.result
+            self._running.pop(attempt, None)
+            waiting.hop = ""
+            if waiting.retry:
+                self._retries.end(hop.id)
+            if attempt.error is not None:
+                continue
+            try:
+                if waiting.retry or result.kind is not ACCEPTED:
+                    self._note_setback(attempt)
+                self._info(describe_attempt(waiting.claim, hop, result, now - attempt.began, at))
+                if result.reading is not None and len(set(result.replies)) > 1:
+                    _log_recipients(attempt)
+            except Exception:
+                log.exception("dispatcher.bug", queue_id=waiting.key[0])
+        try:
+            context.observer.ended(alike)
+        except Exception:
+            log.exception("dispatcher.bug", next_hop=hop.id)
+
+    def _note_setback(self, attempt: Attempt) -> None:
+        """Update the delivery's count of tries and the hop's retry limit after a failed attempt, or after any retry."""
+        waiting, hop, result = attempt.waiting, attempt.hop, attempt.result
+        if result.unable and hop.id not in waiting.unable:  # not counted: every exit has to be tried before a bounce
+            waiting.unable += (hop.id,)
+        elif result.kind is not CANCELLED:
+            waiting.tries += 1
+        self._retries.learn(hop.id, result, retry=waiting.retry)
+        if hop.kind is PEER and result.kind not in MAY_HAVE_IT:
+            self._context.store.withdraw_offer(*waiting.key)
+
+    def _build_job(self, waiting: WaitingDelivery, target: DeliveryTarget, surplus: int) -> DeliveryJob:
+        """Build the job for the SMTP client.
+
+        If the next hop is another relay, record in the store that it may get the message.
+        """
+        store, entry, delivery = self._context.store, waiting.claim.entry, waiting.claim.delivery
+        envelope, transfer = entry.envelope, None
+        if target.hop.kind is PEER:
+            store.note_offer(delivery.queue_id, delivery.copy, target.hop.id)
+            transfer = self._transfer(waiting, self._context.clock())
+        if envelope.recipients != delivery.recipients:
+            envelope = replace(envelope, recipients=delivery.recipients)
+        last_resort = target.hop.kind is MX or target.hop.id in waiting.avoid
+        return DeliveryJob(
+            delivery.queue_id,
+            envelope,
+            entry.data,
+            entry.received_field,
+            transfer,
+            last_resort,
+            is_own=lambda: not waiting.lost and store.owns(delivery.queue_id),
+            surplus=surplus,
+            reader=self._context.configuration.reader,
+            no_able_exit=last_resort
+            and target.hop.id in waiting.unable
+            and not self._context.has_untried_exit(waiting),
+        )
+
+    def _transfer(self, waiting: WaitingDelivery, at: datetime) -> Transfer:
+        entry, delivery = waiting.claim.entry, waiting.claim.delivery
+        age_s = int((at - entry.received_at).total_seconds()) if at > entry.received_at else 0
+        due_at = delivery.next_attempt_at
+        due_s = math.ceil((due_at - at).total_seconds()) if due_at is not None and due_at > at else 0
+        return Transfer(
+            delivery.transfer_token,
+            (*entry.trace, self._context.node_id),
+            age_s,
+            delivery.attempts,
+            due_s,
+            delivery.delay_notified,
+            entry.stranger,
+            delivery.priority,
+            self._context.configuration.classifier.find_selected(waiting.claim) if entry.selected else (),
+            pass_on_note(delivery.last_reply, early=waiting.early) if delivery.last_reply else "",
+            entry.submitter,
+        )
+
+
+class AttemptRecord(Record, frozen=True):
+    """The log line that is written when an attempt has ended."""
+
+    event = "attempt"
+    queue_id: str
+    message_id: str
+    sender: str
+    to: list[str]
+    """The addresses of the recipients, cut off after `RECIPIENTS_LOGGED_MAX`."""
+    next_hop: str
+    remote: str
+    tls: str
+    outcome: str
+    reply: str
+    duration_s: float
+    delay_s: float
+    """Time since the first relay accepted the message."""
+    size_bytes: int
+    recipients: int
+    refused: int
+    class_id: str
+    about: str = ""
+    """What the negative reply is about, if an exit gave one."""
+
+
+def describe_attempt(claim: Claim, hop: Hop, result: AttemptResult, duration_s: float, at: datetime) -> AttemptRecord:
+    """Build the log record of an attempt that ended at the time `at`."""
+    entry, delivery = claim.entry, claim.delivery
+    addresses, refused = [], 0
+    for recipient in delivery.recipients[:RECIPIENTS_LOGGED_MAX]:
+        addresses.append(recipient.address)  # noqa: PERF401  (a comprehension costs more for one or two)
+    for reply in result.replies:
+        refused += reply is not None and not reply.positive
+    return AttemptRecord(
+        delivery.queue_id,
+        find_message_id(entry.received_field + entry.data.header),
+        entry.envelope.sender,
+        addresses,
+        hop.id,
+        result.remote,
+        result.tls,
+        result.kind,
+        result.reply.line if result.reply else result.reason,
+        round_s(duration_s),
+        round_s((at - entry.received_at).total_seconds(), 1000),
+        entry.data.size_bytes,
+        len(delivery.recipients),
+        refused,
+        delivery.class_id,
+        result.reading.about if result.reading else "",
+    )
+
+
+def _log_recipients(attempt: Attempt) -> None:
+    """Log the reply to each refused recipient of an attempt whose recipients got different replies."""
+    result, delivery = attempt.result, attempt.waiting.claim.delivery
+    refused = [item for item in zip(delivery.recipients, result.replies, result.readings, strict=False) if item[2]]
+    for recipient, reply, reading in refused[:RECIPIENTS_LOGGED_MAX]:
+        about = reading.about.value if reading else ""
+        fields = {"next_hop": attempt.hop.id, "to": recipient.address, "reply": str(reply), "about": about}
+        log.info("recipient.refused", queue_id=delivery.queue_id, **fields)

@@ -1,0 +1,163 @@
+"""Delivers a message through a `deliver` sink (plugin), and converts the sink's answer into the result of an attempt.
+
+answer                                    kind
+2yz for any recipient                     accepted: delivered
+4yz for all, not about a mailbox (4.2.x)  hop-tempfail: the sink's peer is at fault, as with a smart host
+other 4yz, 5yz, quarantine                message-refused: says nothing against the sink
+an exception, or an invalid answer        message-refused: the message may be the cause, so the sink stays open
+no answer in time                         in-doubt: it may have delivered, and recognises the message by `Delivery.key`
+
+After `FAILURES_MAX` attempts in a row that end in one of the last two ways, the message is held.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+import structlog
+
+from router.decision import OutcomeKind
+from router.reading import About, Reading, Stage
+from smtp_edge.core.dispatch.wait_reasons import add_sink_failures, read_sink_failures
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.envelope import Recipient
+from smtp_edge.reply import Reply
+from smtp_edge.sinks.api import Delivery, Quarantine
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkTimeout
+from smtp_edge.sinks.engine.delivery_answers import Answer, spread
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtp_edge.sinks.message.message import Content
+
+log = structlog.get_logger()
+
+FAILURES_MAX = 10
+"""The message is held for the operator when the sink has failed in this many attempts in a row."""
+ABSENT = "no such sink is bound to deliver"
+LEFT_OUT = Reply(451, "the rule of the sink leaves this recipient out", "4.3.5")
+
+
+@dataclass(slots=True)
+class DeliveryAnswers:
+    """A sink's answer for each recipient of a delivery."""
+
+    recipients: tuple[Recipient, ...]
+    said: dict[Recipient, Answer] = field(default_factory=dict)
+
+    def replies(self) -> tuple[Reply | None, ...]:
+        """Return the replies in the order of the recipients, with None for each recipient that is held."""
+        found = (self.said[recipient] for recipient in self.recipients)
+        return tuple(None if isinstance(answer, Quarantine) else answer for answer in found)
+
+    def held(self) -> tuple[tuple[Recipient, str], ...]:
+        """Return the recipients whose mail is held for the operator, each with the reason."""
+        pairs = ((recipient, self.said[recipient]) for recipient in self.recipients)
+        return tuple((recipient, answer.reason) for recipient, answer in pairs if isinstance(answer, Quarantine))
+
+
+async def deliver(chain: SinkChain, name: str, claim: Claim, recipients_max: int = 0) -> AttemptResult:
+    """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost.
+
+    The sink is called with at most `recipients_max` recipients at a time; 0 means no limit.
+    """
+    chain.hold()
+    began = time.monotonic()
+    try:
+        binding = chain.find("deliver", name)
+        if binding is None:
+            return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"{name}: {ABSENT}")
+        return await _deliver(binding, claim, began, recipients_max)
+    finally:
+        chain.release()
+
+
+async def _deliver(binding: Binding, claim: Claim, began: float, recipients_max: int) -> AttemptResult:
+    delivery = _describe(claim, await Content.load(claim.entry.data))
+    recipients = _select(binding, delivery)
+    answers = DeliveryAnswers(claim.delivery.recipients, dict.fromkeys(claim.delivery.recipients, LEFT_OUT))
+    step = recipients_max or len(recipients) or 1
+    for start in range(0, len(recipients), step):
+        batch = recipients[start : start + step]
+        seen = replace(delivery, envelope=replace(delivery.envelope, recipients=batch))
+        try:
+            said = _spread(binding, batch, await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence)))
+        except SinkFailure as failure:
+            if all(isinstance(answer, Reply) and answer.transient for answer in answers.said.values()):
+                return _failed(binding, claim, failure)
+            # Earlier calls have settled some recipients, who must not get the message again.
+            answers.said.update(dict.fromkeys(recipients[start:], Reply(451, str(failure), "4.3.0")))
+            break
+        answers.said.update(said)
+        if all(isinstance(answer, Reply) and _blames_sink(answer) for answer in said.values()):
+            answers.said.update(dict.fromkeys(recipients[start + step :], said[batch[-1]]))
+            break
+    return _sum_up(binding, answers, time.monotonic() - began)
+
+
+def _describe(claim: Claim, content: Content) -> Delivery:
+    entry, delivery = claim.entry, claim.delivery
+    return Delivery(
+        entry.queue_id,
+        entry.origin or entry.queue_id,
+        replace(entry.envelope, recipients=delivery.recipients),
+        entry.received_at,
+        delivery.attempts,
+        entry.client,
+        content,
+        entry.received_field,
+    )
+
+
+def _select(binding: Binding, delivery: Delivery) -> tuple[Recipient, ...]:
+    envelope = delivery.envelope
+    facts = MessageFacts(None, envelope.sender, envelope.recipients, delivery.size_bytes, delivery.headers.all)
+    return binding.rule.select(facts) or ()
+
+
+def _spread(
+    binding: Binding, recipients: Sequence[Recipient], answer: Reply | Sequence[object] | None
+) -> dict[Recipient, Answer]:
+    """Convert a sink's answer into one answer for each recipient. Raises SinkFailure if it is invalid."""
+    try:
+        return spread(recipients, answer)
+    except ValueError as error:
+        log.error("sink.wrong_answer", sink=binding.name, event_name="deliver", reason=str(error))
+        raise SinkFailure(f"sink {binding.name} answered nonsense") from error
+
+
+def _failed(binding: Binding, claim: Claim, failure: SinkFailure) -> AttemptResult:
+    """Count a failure of the sink, and return the result that defers or holds the delivery."""
+    count = read_sink_failures(claim.delivery.last_reply) + 1
+    timed_out, last = isinstance(failure, SinkTimeout), count >= FAILURES_MAX
+    reason = f"{failure}, in {count} attempts" if last else add_sink_failures(str(failure), count, FAILURES_MAX)
+    return AttemptResult(
+        OutcomeKind.IN_DOUBT if timed_out else OutcomeKind.MESSAGE_REFUSED,
+        reply=Reply(451, reason, "4.3.0"),
+        reason=reason,
+        remote=binding.name,
+        own_reply=True,
+        held=tuple((recipient, reason) for recipient in claim.delivery.recipients) if last else (),
+        reading=None if timed_out or last else Reading(About.UNKNOWN, Stage.MAIL),
+    )
+
+
+def _sum_up(binding: Binding, answers: DeliveryAnswers, took_s: float) -> AttemptResult:
+    replies, held = answers.replies(), answers.held()
+    told = [reply for reply in replies if reply is not None]
+    worst = max(told, key=lambda reply: reply.code, default=None)
+    best = min(told, key=lambda reply: reply.code, default=None)
+    kind, reply = OutcomeKind.MESSAGE_REFUSED, worst
+    if best is not None and best.positive:
+        kind, reply = OutcomeKind.ACCEPTED, best
+    elif not held and worst is not None and all(map(_blames_sink, told)):
+        kind = OutcomeKind.HOP_TEMPFAIL
+    reason = "" if kind is OutcomeKind.ACCEPTED else str(reply) if reply is not None else held[0][1]
+    return AttemptResult(
+        kind, replies, reply=reply, reason=reason, latency_s=took_s, remote=binding.name, delivered=True, held=held
+    )
+
+
+def _blames_sink(reply: Reply) -> bool:
+    return reply.code // 100 == 4 and not reply.status.startswith(("4.1.", "4.2."))

@@ -1,0 +1,60 @@
+"""Decides in which order the queues in memory are offered the free connections of next hops. It does no I/O.
+
+A queue's turn ends when it has started one attempt. The most urgent priority goes first, and within a priority the
+queue whose last attempt is longest ago. Routes that share a next hop therefore alternate.
+
+So that urgent mail cannot starve other mail, each next hop counts its attempts in rounds (deficit round robin,
+Shreedhar and Varghese, 1995). A priority that has used up its part of the round (`WEIGHTS`) steps back behind all other
+queues. If none of them takes the connection, a new round begins.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Iterable
+
+from router.priority import WEIGHTS, Priority
+from smtp_edge.core.dispatch.class_queues import ClassQueue, Precedence
+
+HOPS_MAX = 10_000
+"""Most next hops whose rounds are counted. The table is cleared when full."""
+
+
+class Turns:
+    """The queues that wait to be served, in order, and each priority's use of each next hop in the current round."""
+
+    def __init__(self) -> None:
+        self._ready: list[tuple[bool, Precedence, int, ClassQueue]] = []
+        """A heap of the queues to serve. The first item is True for a queue that has stepped back."""
+        self._listed: set[ClassQueue] = set()
+        self._numbers = itertools.count()
+        self._used: dict[str, dict[Priority, int]] = {}
+
+    def add(self, queues: Iterable[ClassQueue], *, last: bool = False) -> None:
+        """List queues for a turn, unless they are listed already. With `last`, they follow all other queues."""
+        for queue in queues:
+            if queue not in self._listed:
+                self._listed.add(queue)
+                heapq.heappush(self._ready, (last, queue.precedence, next(self._numbers), queue))
+
+    def pop(self) -> ClassQueue | None:
+        """Remove and return the queue whose turn it is, or None if no queue is listed."""
+        if not self._ready:
+            return None
+        queue_is_last, _, _, queue = heapq.heappop(self._ready)
+        self._listed.remove(queue)
+        queue.stepped_back = queue_is_last
+        return queue
+
+    def take(self, queue: ClassQueue, hop_id: str) -> bool:
+        """Count an attempt from `queue` at a next hop. Return False if the other priorities must be asked first."""
+        priority, used = queue.key[2], self._used.get(hop_id)
+        if used is None or used.get(priority, 0) >= WEIGHTS[priority]:
+            if used is not None and not queue.stepped_back:
+                return False
+            if len(self._used) >= HOPS_MAX:
+                self._used.clear()
+            used = self._used[hop_id] = {}
+        used[priority] = used.get(priority, 0) + 1
+        return True

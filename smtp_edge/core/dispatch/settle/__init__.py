@@ -1,0 +1,1 @@
+"""Decides what follows from an attempt, and writes that to the queue."""

@@ -1,0 +1,393 @@
+"""Writes the outcome of each delivery to the store, and then removes the delivery from memory.
+
+Every delivery that leaves the scheduler ends here, which releases its claim (the exclusive right to attempt it). If the
+disk refuses a write, the write is repeated, never the attempt. If this node's own code raises an exception, the
+delivery is deferred or held as `faults` describes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import replace
+from datetime import timedelta
+
+import structlog
+
+from router.choice.direct import ADDRESS_BLOCKED
+from router.choice.forwarding import NO_PATH
+from router.decision import EXITS_REFUSE, OVER_QUOTA, PEER
+from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dsn import complete_bounces, is_report
+from smtp_edge.core.dispatch.fetch import ClaimFetcher
+from smtp_edge.core.dispatch.refusal_note import remove_note
+from smtp_edge.core.dispatch.settle.faults import (
+    count_routing_failure,
+    keep_routing_failures,
+    plan_fault,
+    summarise_error,
+)
+from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
+from smtp_edge.core.dispatch.wait_reasons import allow_return
+from smtp_edge.core.queue.classify import Classifier, choose_priority
+from smtp_edge.core.queue.entry import (
+    IS_RELAYED,
+    DeliveryState,
+    HistoryNote,
+    NewEntry,
+    RecipientFate,
+    Reclassification,
+    Settlement,
+)
+from smtp_edge.core.queue.retry_schedule import LOOKS_PER_S
+from smtp_edge.core.queue.store import StoreError
+from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
+from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.originated import edit_inline
+from smtp_edge.sinks.engine.reports import Reports
+
+log = structlog.get_logger()
+
+REPORTS_HELD_MAX = 1000
+"""An undeliverable bounce is held for the operator, but dropped if this many deliveries are held already."""
+GATHER_S = 0.5
+"""Seconds for which the results of retries that were deferred again are collected, to be written in one commit.
+
+Each commit delays other mail. If the node is killed before the commit, these retries are tried once more.
+"""
+RETRY_S = 2.0
+"""Pause before a write that the store has refused is repeated."""
+REFUSALS_MAX = 5
+"""After a healthy store has refused a write this many times in a row, the write is treated as a bug and given up."""
+FAULT_SHOWN_S = 900.0
+"""How long `smtpmesh health` warns of a failure of our own code or of a sink."""
+
+
+class Gathered:
+    """A group of delivery outcomes that are written to the store in one transaction."""
+
+    def __init__(self) -> None:
+        self.settlements: list[Settlement] = []
+        self.written = asyncio.Event()
+        self.error: Exception | None = None
+
+
+class ClaimCommitter:
+    """Writes the outcome of each delivery to the store, and then removes the delivery from memory.
+
+    Its synchronous methods never raise, and start a task if they have to write.
+    """
+
+    def __init__(self, context: Context, active: ActiveSet, fetcher: ClaimFetcher, reports: Reports) -> None:
+        self._context = context
+        self._active = active
+        self._fetcher = fetcher
+        self._reports = reports
+        self._woken_at: dict[str, float] = {}
+        """For each class id, the monotonic time at which its deferred mail was last made due early."""
+        self._gathered: Gathered | None = None
+
+    def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
+        """Store the outcomes of finished attempts.
+
+        A message that was relayed without ever being stored needs no write, unless it has a delivery event.
+        """
+        passed, classifier = [], self._context.configuration.classifier
+        events = self._context.configuration.reporting.events
+        for attempt, settlement in settled:
+            waiting = attempt.waiting
+            try:
+                if (events is None or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
+                    passed.append((waiting, settlement))
+                else:
+                    work = self.write(waiting, settlement, classifier, delivered=attempt.result.delivered)
+                    self.run_for(waiting, work, attempt, reads_mail=bool(settlement.reports))
+            except Exception as error:
+                self.fail(waiting, error, attempt)
+        if passed:
+            self._note_settled(passed)
+
+    def park(self, waiting: WaitingDelivery, answer: Unreachable) -> None:
+        """Defer a delivery that has no next hop now, or bounce it if `answer` says that it never will."""
+        self.run_for(waiting, self._park(waiting, answer, self._context.now()))
+
+    def give_back(self, waiting: WaitingDelivery) -> None:
+        """Return a delivery to the store unchanged, after it was offered to other relays before its retry time and none
+        took it.
+        """
+        self.run_for(waiting, self.write(waiting, _plan_unchanged(waiting)))
+
+    def hold(self, waiting: WaitingDelivery, reason: str) -> None:
+        """Hold a delivery for the operator without attempting it."""
+        delivery = waiting.claim.delivery
+        settlement = Settlement(
+            *waiting.key,
+            waiting.claim.token,
+            DeliveryState.HELD,
+            reply=reason,
+            attempted=False,
+            in_doubt_hop=delivery.in_doubt_hop,
+            delay_notified=delivery.delay_notified,
+            notes=(HistoryNote(self._context.clock(), "held", detail=f"because {reason}"),),
+        )
+        self.run_for(waiting, self.write(waiting, settlement))
+
+    def drop(self, waiting: WaitingDelivery) -> None:
+        """Forget a delivery that another relay has taken over."""
+        self._active.leave(waiting)
+
+    def fail(self, waiting: WaitingDelivery, error: Exception, attempt: Attempt | None = None) -> None:
+        """Defer or hold a delivery after this node's own code has raised `error` for it.
+
+        `attempt` is the attempt whose result was being handled, if any.
+        """
+        context, queue_id = self._context, waiting.key[0]
+        log.error("dispatcher.bug", queue_id=queue_id, exc_info=error)
+        self.warn(waiting, f"internal error: {summarise_error(error)}")
+        settlement = plan_fault(waiting, error, attempt, context.configuration.reporting.policy, context.clock())
+        context.tasks.spawn(self.write(waiting, settlement, insist=True))
+
+    def warn(self, waiting: WaitingDelivery, reason: str) -> None:
+        """Show in `smtpmesh health` for a while that our own code or a sink has failed for a delivery."""
+        text = f"the delivery of {waiting.key[0]} was interrupted (see the log): {reason}"
+        self._context.problems.report("delivery failed", text, critical=False, lasts_s=FAULT_SHOWN_S)
+
+    def run_for(
+        self,
+        waiting: WaitingDelivery,
+        work: Coroutine[None, None, None],
+        attempt: Attempt | None = None,
+        *,
+        reads_mail: bool = True,
+    ) -> None:
+        """Run `work`, which stores the outcome of a delivery, in a new task.
+
+        If it raises, the delivery is deferred or held. With `reads_mail`, the message is blamed if the process crashes
+        meanwhile. Recording that costs more than storing an outcome without a bounce.
+        """
+
+        async def run() -> None:
+            try:
+                await (working_on(waiting.key[0], work) if reads_mail else work)
+            except Exception as error:
+                self.fail(waiting, error, attempt)
+
+        # A task that is cancelled before its first step would leave `work` unawaited.
+        self._context.tasks.spawn(run()).add_done_callback(lambda _: work.close())
+
+    async def write(
+        self,
+        waiting: WaitingDelivery,
+        ending: Settlement | Reclassification,
+        classifier: Classifier | None = None,
+        *,
+        insist: bool = False,
+        delivered: bool = False,
+    ) -> None:
+        """Store the new state or class of a delivery, and remove the delivery from memory.
+
+        Call this through `run_for`, because it raises if the write fails. With `insist` it does not raise, but retries
+        until the node stops. Pass the `classifier` with which `ending` was planned if a reload may have replaced it
+        since. `delivered` is True if the next hop was a mail store.
+        """
+        if isinstance(ending, Reclassification):
+            if await self._commit(waiting, ending, insist):
+                self._active.leave(waiting)
+                self._fetcher.note_unclaimed()
+            return
+        context, settlement = self._context, ending
+        classifier = classifier or context.configuration.classifier
+        if settlement.reports:
+            edited = await _edit_reports(settlement.reports, context.configuration.sinks)
+            settlement = replace(settlement, reports=tuple(_prioritise(new, classifier) for new in edited))
+        notes = settlement.notes
+        untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
+        if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
+            settlement = replace(settlement, state=DeliveryState.FAILED)
+        if (events := context.configuration.reporting.events) is not None:
+            settlement = events.add_to(settlement, waiting.claim, context.clock(), delivered=delivered)
+        if not await self._commit(waiting, settlement, insist):
+            return
+        self._note_settled([(waiting, settlement)])
+        if untold:
+            log.warning("dsn.nobody_told", queue_id=settlement.queue_id, reply=settlement.reply)
+        if settlement.reports and classifier is not context.configuration.classifier:
+            context.reclassify()
+
+    def note_wake(self, class_ids: Iterable[str]) -> None:
+        """Record that the deferred mail of these classes is to be retried now, including mail whose deferral is still
+        being written.
+        """
+        self._woken_at.update(dict.fromkeys(class_ids, self._context.now()))
+
+    async def _park(self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float) -> None:
+        await self.write(waiting, self._plan_parking(waiting, answer, asked_at))
+
+    def _plan_parking(
+        self, waiting: WaitingDelivery, answer: Unreachable, asked_at: float
+    ) -> Settlement | Reclassification:
+        """Decide how to defer, bounce or reclassify a delivery for which no next hop was found at `asked_at`."""
+        if waiting.early:
+            return _plan_unchanged(waiting)
+        context, claim = self._context, waiting.claim
+        classifier, reporting, at = context.configuration.classifier, context.configuration.reporting, context.clock()
+        pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
+        if answer.reason in (NO_PATH, OVER_QUOTA):  # its class is woken when a hop is up again, or has room
+            if classifier.table.find_class(claim.delivery.class_id) is None and (plan := classifier.plan(claim)):
+                return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
+            age_s = (at - claim.entry.received_at).total_seconds()
+            pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
+        elif answer.reason.startswith((EXITS_REFUSE, ADDRESS_BLOCKED)):  # spread out, so that one is soon due as a test
+            age_s = (at - claim.entry.received_at).total_seconds()
+            if answer.reason != ADDRESS_BLOCKED:  # such mail must not go round the relays
+                answer = replace(answer, reason=allow_return(answer.reason, age_s, len(claim.entry.trace)))
+            spread_s = max(2 * age_s, context.store.entries_count / LOOKS_PER_S)
+            pause_s += context.rng.random() * min(spread_s, reporting.policy.max_s)
+        if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
+            pause_s = 0.0
+        parking = plan_parking(
+            claim,
+            answer.reason or "no next hop",
+            for_good=answer.status if answer.for_good else "",
+            notes=waiting.notes,
+            next_attempt_at=at + timedelta(seconds=pause_s),
+            reporting=reporting,
+            at=at,
+        )
+        if isinstance(answer, RoutingBusy):
+            text = f"mail waits because {answer.reason} with route questions that it has not answered"
+            context.problems.report("route sink busy", text, critical=False, lasts_s=2 * BUSY_RETRY_S)
+            return keep_routing_failures(claim, parking)
+        if not isinstance(answer, RoutingFailed):
+            return parking
+        self.warn(waiting, answer.reason)
+        return count_routing_failure(claim, parking, reporting.policy, at)
+
+    async def _commit(self, waiting: WaitingDelivery, ending: Settlement | Reclassification, insist: bool) -> bool:
+        """Write to the store, and repeat that while the disk refuses. Returns False if the node stops first."""
+        context, refusals = self._context, 0
+        for number in itertools.count():
+            try:
+                if isinstance(ending, Reclassification):
+                    await context.store.regroup([ending])
+                    return True
+                if not number and waiting.retry and _may_wait(ending):
+                    await self._settle_together(ending)
+                elif not await context.store.settle([ending]):
+                    return True  # the message was never stored, and the store has counted it
+                if not (waiting.early and ending.state is DeliveryState.DEFERRED):  # an early offer is no deferral
+                    context.store.tally.add_settled(waiting.claim, ending, context.clock())
+                break
+            except Exception as error:
+                refusals = refusals + 1 if context.store.trouble is None else 0
+                if not insist and (refusals >= REFUSALS_MAX or not isinstance(error, StoreError)):
+                    raise
+                log.error("queue.settle_failed", queue_id=ending.queue_id, reason=str(error))
+                text = f"the state of {ending.queue_id} cannot be written to the queue: {summarise_error(error)}"
+                context.problems.report("settlement failed", text, lasts_s=2 * RETRY_S)
+                if context.tasks.stopping:
+                    return False
+                await asyncio.sleep(RETRY_S)
+        return True
+
+    async def _settle_together(self, settlement: Settlement) -> None:
+        """Write a delivery's outcome in one transaction with the others that arrive within `GATHER_S` seconds.
+
+        Raises StoreError if the transaction fails.
+        """
+        group = self._gathered
+        if group is not None:
+            group.settlements.append(settlement)
+            await group.written.wait()
+        else:
+            group = self._gathered = Gathered()
+            group.settlements.append(settlement)
+            await self._context.tasks.pause(GATHER_S)
+            self._gathered = None
+            try:
+                await self._context.store.settle(group.settlements)
+            except Exception as error:
+                group.error = error
+            group.written.set()
+        if group.error is not None:
+            raise StoreError(str(group.error)) from group.error
+
+    def _note_settled(self, settled: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
+        """Remove deliveries of one class from memory after their outcomes are stored; update counters and sinks."""
+        is_mail = not settled[0][0].claim.entry.has_events
+        tell = is_mail and self._reports.wanted("outcome")
+        for waiting, settlement in settled:
+            self._active.leave(waiting)
+            if waiting.prefer_until and not settlement.in_doubt_hop and settlement.state is not DeliveryState.QUEUED:
+                self._active.forget_doubts([waiting.key])
+            if settlement.state is IS_RELAYED:
+                self._context.counters.relayed += is_mail
+            elif is_mail:
+                self._count(settlement.state)
+            if tell:
+                try:
+                    for outcome in _describe_outcomes(waiting, settlement):
+                        self._reports.tell(outcome)
+                except Exception:  # the claim has ended, and the others must still leave memory
+                    log.exception("dispatcher.bug", queue_id=settlement.queue_id)
+            if settlement.reports:
+                self._fetcher.note_unclaimed()
+            elif settlement.next_attempt_at is not None:
+                self._fetcher.note_deferred(settlement.next_attempt_at)
+        self._fetcher.note_room(settled[0][0].lane_key)
+
+    def _count(self, state: DeliveryState) -> None:
+        match state:
+            case DeliveryState.DEFERRED:
+                self._context.counters.deferred += 1
+            case DeliveryState.FAILED | DeliveryState.EXPIRED:
+                self._context.counters.failed += 1
+            case _:
+                pass
+
+
+def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
+    return Settlement(*waiting.key, waiting.claim.token, DeliveryState.QUEUED, notes=tuple(waiting.notes))
+
+
+def _may_wait(settlement: Settlement) -> bool:
+    """Return True if a host has only deferred the message once more, so that nothing depends on a quick write."""
+    again = settlement.state is DeliveryState.DEFERRED and settlement.attempted
+    return again and not (settlement.in_doubt_hop or settlement.reports)
+
+
+def _describe_outcomes(waiting: WaitingDelivery, settlement: Settlement) -> list[DeliveryOutcome]:
+    """Build what the `outcome` sinks are told: one result for each group of recipients with the same fate."""
+    entry, recipients = waiting.claim.entry, settlement.recipients or waiting.claim.delivery.recipients
+    fates = settlement.fates or (RecipientFate(settlement.state, remove_note(settlement.reply), recipients),)
+    common = settlement.queue_id, entry.origin, entry.envelope.sender, settlement.hop
+    return [DeliveryOutcome(*common, fate.state.value, fate.reply, fate.recipients) for fate in fates]
+
+
+def _prioritise(new: NewEntry, classifier: Classifier) -> NewEntry:
+    """Give a delivery status notification the priority of its route. Other entries are returned unchanged."""
+    if not is_report(new.entry):
+        return new
+    deliveries = (
+        item.but(priority=choose_priority(classifier.classify(item.recipients[0], 0), item.priority))
+        for item in new.deliveries
+    )
+    return replace(new, deliveries=tuple(deliveries))
+
+
+async def _edit_reports(reports: Sequence[NewEntry], chain: SinkChain) -> tuple[NewEntry, ...]:
+    """Let the `originate` sinks edit delivery status notifications. If a sink fails, they are sent unedited."""
+    edited = []
+    for new in await complete_bounces(reports):
+        entry = new.entry
+        if is_report(entry):
+            try:
+                entry = replace(entry, data=await edit_inline(chain, entry.envelope, entry.data))
+            except SinkFailure as failure:
+                log.warning("dsn.not_edited", queue_id=entry.queue_id, reason=str(failure))
+        edited.append(replace(new, entry=entry))
+    return tuple(edited)

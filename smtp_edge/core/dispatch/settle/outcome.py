@@ -1,0 +1,272 @@
+"""Acts on the result of each delivery attempt: stores the outcome, or sends the delivery to another next hop.
+
+`router.refusals` decides what follows from a refusal, for each recipient. The recipients of a delivery stay together,
+so it is offered to another exit at once only if none of them was accepted, bounces, or must stay with this exit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+
+import structlog
+
+from router.decision import ACCEPTED, CANCELLED, MX, OutcomeKind
+from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
+from router.refusals import Evidence, Step, decide, decide_at_mx, is_firm
+from smtp_edge.base.runtime.breadcrumbs import call_for
+from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.refusal_note import RefusalNote, add_note, build_refusal, mark_reply, read_note
+from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
+from smtp_edge.core.dispatch.settle.settlement import (
+    MEMORY_ATTEMPTS_MAX,
+    keep_schedule,
+    note_of_attempt,
+    plan_settlement,
+)
+from smtp_edge.core.dispatch.wait_reasons import WAITS_FOR_EXIT
+from smtp_edge.core.queue.entry import DeliveryState, Settlement
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.sinks.api import Unreachable
+
+log = structlog.get_logger()
+
+OBSERVE_S = 3.0
+"""How long a message that was refused at RCPT for an unknown reason waits before it is offered to another exit.
+
+If the host accepts other mail in this time, the recipient is probably the reason, and the message stays.
+"""
+THROTTLES_MAX = 32
+"""How often a smart host may refuse a message because of a limit before that counts as a failed attempt.
+
+The limiter spaces these attempts, so that they last for over a minute, the longest period of a rate.
+"""
+CLIENT_WAITS_S = 1.0
+"""The client of a message that is younger than this may still be waiting for its reply (cut-through)."""
+REFUSING = frozenset({OutcomeKind.MESSAGE_REFUSED, OutcomeKind.HOP_TEMPFAIL})
+"""The results of an attempt in which an exit has replied, and has certainly not taken the message."""
+Steps = dict[Reading, Step]
+"""What follows from each of the negative replies in an attempt, by their readings."""
+
+
+class Outcomes:
+    """Decides what follows each attempt. `requeue` is called with a delivery that is to be tried again now."""
+
+    def __init__(self, context: Context, committer: ClaimCommitter, requeue: Callable[[WaitingDelivery], None]) -> None:
+        self._context = context
+        self._committer = committer
+        self._requeue = requeue
+
+    def settle(self, attempts: Sequence[Attempt], *, last: bool = False, observed: bool = False) -> None:
+        """Record the outcome of each finished attempt, or send its delivery to another hop.
+
+        An exception for one delivery does not affect the others. With `last`, no other hop is tried now. `observed` is
+        True when a refusal is considered again after `OBSERVE_S`.
+        """
+        settled = []
+        for attempt in attempts:
+            try:
+                if attempt.result.kind is ACCEPTED:
+                    settlement = self._decide(attempt, last, observed)
+                else:  # this may build a bounce from the message's header and the remote's reply
+                    settlement = call_for(attempt.waiting.key[0], partial(self._decide, attempt, last, observed))
+            except MailDataLost as error:  # the next claim sets the message aside if it is damaged
+                log.error("queue.mail_data_lost", queue_id=attempt.waiting.key[0], reason=str(error))
+                self._committer.park(attempt.waiting, Unreachable(str(error)))
+            except Exception as error:
+                self._committer.fail(attempt.waiting, error, attempt)
+            else:
+                if settlement is not None:
+                    settled.append((attempt, settlement))
+        if settled:
+            self._committer.settle(settled)
+
+    def _decide(self, attempt: Attempt, last: bool, observed: bool) -> Settlement | None:
+        """Return the settlement of the attempt's claim, or None if the delivery stays in memory."""
+        context, waiting, hop, result = self._context, attempt.waiting, attempt.hop, attempt.result
+        if attempt.error is not None:
+            raise attempt.error
+        if result.kind is CANCELLED:  # the delivery waits until the store knows who owns it
+            self._requeue(waiting)
+            return None
+        awaits_exit = result.unable and hop.kind is not MX and context.has_untried_exit(waiting)
+        if awaits_exit and waiting.tries < MEMORY_ATTEMPTS_MAX and context.observer.has_alternative(waiting, hop):
+            self._try_elsewhere(attempt)  # the other exit may only have been busy
+            return None
+        may_move = not last and result.kind in REFUSING and waiting.tries < MEMORY_ATTEMPTS_MAX
+        steps = self._judge(attempt, may_move=may_move, observed=observed) if result.reading is not None else {}
+        if steps and may_move and self._keep_in_memory(attempt, steps):
+            return None
+        spared: Collection[int] = ()
+        if awaits_exit:
+            spared = range(len(result.replies))
+        elif result.readings:
+            spared = _find_spared(result, steps)
+        settlement = plan_settlement(
+            waiting.claim,
+            hop,
+            result,
+            tries=MEMORY_ATTEMPTS_MAX if last or steps else waiting.tries,
+            notes=waiting.notes,
+            reporting=context.configuration.reporting,
+            at=context.clock(),
+            rng=context.rng,
+            spared=spared,
+        )
+        if settlement is None:
+            self._try_elsewhere(attempt)
+            return None
+        if settlement.state is DeliveryState.DEFERRED:
+            settlement = self._explain_deferral(attempt, settlement, steps, awaits_exit=awaits_exit)
+        return keep_schedule(waiting.claim, settlement) if waiting.early else settlement
+
+    def _try_elsewhere(self, attempt: Attempt) -> None:
+        waiting, hop = attempt.waiting, attempt.hop
+        if hop.kind is MX and not waiting.early:
+            waiting.failed = attempt
+        else:
+            waiting.notes.append(note_of_attempt(hop, attempt.result, self._context.clock()))
+        waiting.back_off_from(hop.id, self._context.now())
+        self._requeue(waiting)
+
+    # -- refusals ------------------------------------------------------------------------------------------------------
+
+    def _judge(self, attempt: Attempt, *, may_move: bool, observed: bool) -> Steps:
+        """Decide what follows from the negative replies of an exit. `may_move` allows another exit to be tried now.
+
+        A refused session is left out unless the reply names a limit or blames the message, or an MX host blames this
+        relay's address. It counts against the link, and another hop is tried as after any failure.
+        """
+        context, waiting, hop, result = self._context, attempt.waiting, attempt.hop, attempt.result
+        readings = set(filter(None, (result.reading, *result.readings)))
+        if result.kind not in (ACCEPTED, OutcomeKind.MESSAGE_REFUSED):
+            telling = ABOUT_A_LIMIT | ABOUT_THE_MESSAGE if result.kind in REFUSING else frozenset()
+            readings = {
+                it
+                for it in readings
+                if it.about in telling
+                or (it.permanent and it.stage is not Stage.CONNECT)
+                or (hop.kind is MX and result.kind in REFUSING and blames_address(it))
+            }
+        if hop.kind is MX:
+            note = read_note(waiting.claim.delivery.last_reply)
+            since = note.since if note is not None and hop.id in note.refused_by else None
+            age_s = (context.clock() - since).total_seconds() if since is not None else 0.0
+            moves = may_move and any(map(blames_address, readings)) and context.observer.has_alternative(waiting, hop)
+            return {reading: decide_at_mx(reading, alternative=moves, age_s=age_s) for reading in readings}
+        entry = waiting.claim.entry
+        client_waits = entry.stranger and context.clock() - entry.received_at < timedelta(seconds=CLIENT_WAITS_S)
+        suspect = bool(_find_content_mark(attempt))
+        steps = {
+            reading: decide(
+                reading,
+                self._weigh(attempt, reading),
+                alternative=may_move and not suspect and self._has_other_exit(attempt, reading),
+                observed=observed,
+                client_waits=client_waits,
+            )
+            for reading in readings
+        }
+        return {reading: Step.STAY if suspect and step is Step.WAIT else step for reading, step in steps.items()}
+
+    def _weigh(self, attempt: Attempt, reading: Reading) -> Evidence:
+        """Return what other mail, and the other recipients of the attempt, show about a refusal."""
+        context, claim, hop = self._context, attempt.waiting.claim, attempt.hop
+        if attempt.result.kind is ACCEPTED:  # the host takes this very message for somebody else
+            of_recipient = reading.about is About.UNKNOWN and reading.stage is Stage.RCPT
+            return Evidence(proven=of_recipient, others_pass=True)
+        refusal = attempt.refusal or build_refusal(claim, hop.id, reading, "", context.now(), context.clock())
+        return context.observer.weigh(hop, claim.delivery.class_id, replace(refusal, reading=reading))
+
+    def _has_other_exit(self, attempt: Attempt, reading: Reading) -> bool:
+        observer = self._context.observer
+        if reading.about is About.SIZE:
+            return observer.has_larger_exit(attempt.waiting, attempt.hop)
+        return observer.has_alternative(attempt.waiting, attempt.hop, any_relay=reading.about is About.ADDRESS)
+
+    def _keep_in_memory(self, attempt: Attempt, steps: Steps) -> bool:
+        """Queue a refused delivery again, now or after `OBSERVE_S`, if `steps` say so. Return True in that case."""
+        context, waiting, hop, result = self._context, attempt.waiting, attempt.hop, attempt.result
+        chosen = set(steps.values())
+        if chosen & {Step.BOUNCE, Step.STAY} or chosen == {Step.WAIT}:
+            return False
+        if chosen == {Step.OBSERVE}:
+            context.tasks.spawn(self._settle_later(attempt))
+            return True
+        delivery = waiting.claim.delivery
+        repeated = Step.THROTTLE in chosen and waiting.throttles > 0
+        if not repeated:
+            waiting.notes.append(note_of_attempt(hop, result, context.clock(), delivery.recipients))
+        if Step.THROTTLE in chosen and hop.kind is not MX and waiting.throttles < THROTTLES_MAX:
+            waiting.throttles, waiting.tries = waiting.throttles + 1, waiting.tries - 1
+        if Step.THROTTLE not in chosen:
+            waiting.note_refusal(hop, context.now())
+            if not result.own_reply:  # the next refusal, or a deferral without an attempt, builds on this note
+                last_reply = add_note(str(result.reply), self._build_note(attempt, steps))
+                waiting.claim = replace(waiting.claim, delivery=delivery.but(last_reply=last_reply))
+        self._requeue(waiting)
+        return True
+
+    async def _settle_later(self, attempt: Attempt) -> None:
+        await self._context.tasks.pause(OBSERVE_S)
+        self.settle([attempt], observed=True)
+
+    def _explain_deferral(
+        self, attempt: Attempt, settlement: Settlement, steps: Steps, *, awaits_exit: bool
+    ) -> Settlement:
+        """Add to a deferral what the delivery has to remember of its refusals.
+
+        Being throttled does not count as an attempt, unless that is also why the delivery was last deferred.
+        """
+        reply = f"{WAITS_FOR_EXIT}: {settlement.reply}" if awaits_exit else settlement.reply
+        settlement = replace(settlement, reply=add_note(reply, self._build_note(attempt, steps)))
+        if set(steps.values()) == {Step.THROTTLE}:
+            before = read_note(attempt.waiting.claim.delivery.last_reply)
+            return replace(settlement, attempted=before is not None and before.reading.about in ABOUT_A_LIMIT)
+        return settlement
+
+    def _build_note(self, attempt: Attempt, steps: Steps) -> RefusalNote | None:
+        """Return the delivery's note on its refusals, updated with this attempt."""
+        claim, hop, result, refusal = attempt.waiting.claim, attempt.hop, attempt.result, attempt.refusal
+        before = read_note(claim.delivery.last_reply)
+        if result.reading is None or result.own_reply or (not steps and before is not None and before.since):
+            return before
+        waits = (it for it in result.readings if it is not None and steps.get(it) is not Step.BOUNCE)
+        reading = next(waits, result.reading)
+        note = replace(before, reading=reading) if before is not None else RefusalNote(reading)
+        if steps and Step.THROTTLE not in steps.values():
+            stays = Step.STAY in steps.values()
+            of_content = any(it.about is About.CONTENT and step is Step.STAY for it, step in steps.items())
+            mark = mark_reply(str(result.reply)) if of_content else _find_content_mark(attempt)
+            note = replace(note, stay_at=hop.id if stays else "", content_mark=mark if stays else "")
+        if refusal is not None and is_firm(refusal.reading):
+            evidence = self._context.observer.weigh(hop, claim.delivery.class_id, refusal)
+            note = replace(
+                note,
+                refused_by=tuple(dict.fromkeys((*note.refused_by, hop.id))),
+                since=note.since or self._context.clock() - timedelta(seconds=evidence.age_s),
+                in_run=evidence.takes_nothing or evidence.held,
+            )
+        elif hop.kind is MX and reading.permanent and blames_address(reading) and hop.id not in note.refused_by:
+            note = replace(note, refused_by=(*note.refused_by, hop.id), since=self._context.clock())
+        return note
+
+
+def _find_content_mark(attempt: Attempt) -> str:
+    """Return the fingerprint of an earlier reply in which the attempt's exit refused the content, or an empty string.
+
+    If the exit repeats that reply, only its new reading counts, because the operator may have corrected the old one.
+    """
+    note = read_note(attempt.waiting.claim.delivery.last_reply)
+    if note is None or note.stay_at != attempt.hop.id or note.content_mark == mark_reply(str(attempt.result.reply)):
+        return ""
+    return note.content_mark
+
+
+def _find_spared(result: AttemptResult, steps: Steps) -> set[int]:
+    """Return the indexes of the recipients that must not bounce, whatever the code of their reply is."""
+    return {index for index, it in enumerate(result.readings) if it is not None and steps.get(it) is not Step.BOUNCE}

@@ -1,0 +1,435 @@
+"""Decides from the result of an attempt whether a delivery is relayed, bounced, deferred or held. It does no I/O.
+
+recipient's reply          becomes
+2yz                        relayed (LMTP: delivered), reported where the sender asks and the hop will not do it
+held (a sink on deliver)   HELD, once no other recipient of the delivery remains to be tried
+5yz from a foreign host    failed, reported by a DSN in the same commit; deferred if `router.refusals` says so
+5yz of this node, because  another hop is tried at once; after the second such result for the same hop: failed, or
+the hop lacks something    deferred while the route has an exit that has not been tried
+5yz from a peer            deferred: the peers' configurations may differ for a while, which must not bounce mail
+4yz, none                  tried elsewhere at once if only the hop was at fault, else deferred with back-off
+none, lost after the dot   deferred briefly, and the same peer is tried first (it recognises the transfer)
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING
+
+from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
+from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, is_report
+from smtp_edge.core.dispatch.refusal_note import remove_note
+from smtp_edge.core.dispatch.wait_reasons import carry_over
+from smtp_edge.core.queue.entry import (
+    IS_RELAYED,
+    Claim,
+    DeliveryState,
+    HistoryNote,
+    NewEntry,
+    RecipientAction,
+    RecipientFate,
+    RecipientResult,
+    Settlement,
+)
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.envelope import NOTIFY_DEFAULT, Recipient
+from smtp_edge.reply import Reply
+
+if TYPE_CHECKING:
+    from smtp_edge.features.events.writer import EventWriter
+
+IN_DOUBT_RETRY_S = 1.0
+"""Seconds before a message is sent again after the reply to its final dot was lost.
+
+The pause is short because another relay recognises the repeat and only confirms it. Any other host may deliver every
+copy, so from its second lost reply on, the message follows the retry schedule.
+"""
+MEMORY_ATTEMPTS_MAX = 5
+"""Most attempts that are made for a delivery in a row, without a pause. After that it is deferred to disk."""
+
+HOP_FAULTS = frozenset(
+    {
+        OutcomeKind.HOP_TEMPFAIL,
+        OutcomeKind.LOGIN_REFUSED,
+        OutcomeKind.CONNECT_FAILED,
+        OutcomeKind.TLS_FAILED,
+        OutcomeKind.TIMEOUT,
+        OutcomeKind.DISCONNECTED,
+        OutcomeKind.CANCELLED,
+    }
+)
+"""The results of an attempt that are the fault of the next hop and not of the message, so another hop may be tried at
+once.
+"""
+
+ANSWERED = frozenset({OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED})
+"""The results of an attempt in which the next hop has answered, so that it is known whether it has the message."""
+LIFETIME_OVER = "lifetime in the queue is over"
+EXCEPTIONS_MAX = 5
+"""Most refused recipients that the history line of an attempt names when other recipients were accepted."""
+FATES_MAX = 20
+"""Most lines that one attempt adds to the history for recipients with different replies."""
+REPORT_REFUSED = "this report does not reach its sender"
+UNTOLD = "dropped"
+"""The history event of a message that failed without a bounce to anyone."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reporting:
+    """The settings that decide when mail is retried and how senders are notified."""
+
+    policy: RetryPolicy
+    reporter: Reporter
+    events: EventWriter | None = None
+    """Builds the delivery events, if the configuration asks for any."""
+
+
+def plan_settlement(
+    claim: Claim,
+    hop: Hop,
+    result: AttemptResult,
+    *,
+    tries: int,
+    notes: Sequence[HistoryNote],
+    reporting: Reporting,
+    at: datetime,
+    rng: random.Random,
+    spared: Container[int] = (),
+) -> Settlement | None:
+    """Build the queue update that follows an attempt, with any bounces. Returns None if another hop is to be tried at
+    once.
+
+    `tries` counts the unsuccessful attempts of this claim, including this one. `notes` are the history lines of the
+    earlier attempts, oldest first. `spared` has the indexes of the recipients that are deferred even after 5yz.
+    """
+    if result.kind is ACCEPTED and _all_is_said(claim, hop, result):  # nearly always
+        delivery, note = claim.delivery, note_of_attempt(hop, result, at)
+        return Settlement(
+            delivery.queue_id,
+            delivery.copy,
+            claim.token,
+            IS_RELAYED,
+            hop=hop.id,
+            reply=note.reply,
+            delay_notified=delivery.delay_notified,
+            notes=(*notes, note),
+        )
+    claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
+    if _goes_on_at_once(claim, hop, result, tries, notes, at):
+        return None
+    relayed, refused, remaining = _sort_recipients(claim, hop, result, spared=spared)
+    wanted = _successes(hop, result, [done.recipient for done in relayed])
+    told = [*refused, *(done for done in relayed if done.recipient in wanted)]
+    state, left, next_at, delayed = _next_state(claim, result, relayed, remaining, reporting, at, rng)
+    last_of, author = _find_last_replies(claim, result, remaining), _author(result)
+    if state is DeliveryState.EXPIRED:
+        over = _lifetime_over(result.reason)
+        told += [RecipientResult(who, RecipientAction.FAILED, last or over, author) for who, last in last_of.items()]
+    elif delayed:
+        told += [RecipientResult(who, RecipientAction.DELAYED, last, author) for who, last in last_of.items()]
+    reports, report_notes = _report(claim, told, reporting, at)
+    last = next(filter(None, last_of.values()), None) if remaining else result.reply
+    reply = _held_because(result) if state is DeliveryState.HELD else str(last or result.reason or "no reply")
+    state, reply = _hold_untold_report(claim, state, reply, report_notes)
+    fates = _list_fates(result, relayed, refused, last_of, state)
+    return Settlement(
+        queue_id=claim.delivery.queue_id,
+        copy=claim.delivery.copy,
+        token=claim.token,
+        state=state,
+        recipients=left,
+        next_attempt_at=next_at,
+        hop=hop.id,
+        reply=reply,
+        in_doubt_hop="" if state.final else _hop_in_doubt(claim, hop, result),
+        delay_notified=claim.delivery.delay_notified or delayed,
+        notes=(
+            *notes,
+            note_of_attempt(hop, result, at, claim.delivery.recipients),
+            *_note_fates(claim, hop, result, fates, at),
+            *report_notes,
+        ),
+        reports=reports,
+        fates=fates,
+    )
+
+
+def _find_last_replies(
+    claim: Claim, result: AttemptResult, remaining: Sequence[Recipient]
+) -> dict[Recipient, Reply | None]:
+    """Return the reply because of which each remaining recipient waits. It is never the 250 that others have got."""
+    own = dict(zip(claim.delivery.recipients, result.replies, strict=False))
+    common = result.reply if result.reply is not None and not result.reply.positive else None
+    return {recipient: own.get(recipient) or common for recipient in remaining}
+
+
+def _list_fates(
+    result: AttemptResult,
+    relayed: Sequence[RecipientResult],
+    refused: Sequence[RecipientResult],
+    remaining: Mapping[Recipient, Reply | None],
+    state: DeliveryState,
+) -> tuple[RecipientFate, ...]:
+    """Group the recipients by what became of them and by their reply. The result is empty if there is one group."""
+    held = dict(result.held)
+    groups: dict[tuple[DeliveryState, str], list[Recipient]] = {}
+    for ending, ended in ((DeliveryState.RELAYED, relayed), (DeliveryState.FAILED, refused)):
+        for done in ended:
+            groups.setdefault((ending, str(done.reply)), []).append(done.recipient)
+    for recipient, reply in remaining.items():
+        groups.setdefault((state, held.get(recipient) or str(reply or result.reason or "no reply")), []).append(
+            recipient
+        )
+    return tuple(RecipientFate(*key, tuple(group)) for key, group in groups.items()) if len(groups) > 1 else ()
+
+
+def _note_fates(
+    claim: Claim, hop: Hop, result: AttemptResult, fates: Sequence[RecipientFate], at: datetime
+) -> list[HistoryNote]:
+    """Build a history line for each group of recipients that was not relayed, which `smtpmesh why` shows."""
+    readings = dict(zip(claim.delivery.recipients, result.readings, strict=False))
+    notes = []
+    for fate in [fate for fate in fates if fate.state is not DeliveryState.RELAYED][:FATES_MAX]:
+        names, more = [it.address for it in fate.recipients[:EXCEPTIONS_MAX]], len(fate.recipients) - EXCEPTIONS_MAX
+        reading = readings.get(fate.recipients[0])
+        who = ", ".join(names) + (f" and {more} more" if more > 0 else "")
+        detail = f"{label_fate(claim.delivery.copy)}{who}: {fate.reply}" + (f" ({reading})" if reading else "")
+        notes.append(HistoryNote(at, fate.state.value, hop.id, detail=detail))
+    return notes
+
+
+def label_fate(copy: int) -> str:
+    """Return the beginning of the history lines that say what became of some recipients of the delivery `copy`."""
+    return f"delivery {copy} to "
+
+
+def _all_is_said(claim: Claim, hop: Hop, result: AttemptResult) -> bool:
+    """Return True if the hop has accepted all recipients with one reply, and this node owes no success DSN."""
+    recipients, reply = claim.delivery.recipients, result.reply
+    if reply is None or not reply.positive or result.replies != (reply,) * len(recipients):
+        return False
+    return not _successes(hop, result, recipients)
+
+
+def _hold_untold_report(
+    claim: Claim, state: DeliveryState, reply: str, notes: Sequence[HistoryNote]
+) -> tuple[DeliveryState, str]:
+    """Return the state and reply to store, replacing a failure with HELD if the failed message is itself a bounce.
+
+    Nobody can be told of such a failure, so the operator has to see it.
+    """
+    if state.final and is_report(claim.entry) and UNTOLD in [note.event for note in notes]:
+        return DeliveryState.HELD, f"{REPORT_REFUSED}: {reply}"
+    return state, reply
+
+
+def _held_because(result: AttemptResult) -> str:
+    return "; ".join(dict.fromkeys(reason for _, reason in result.held))
+
+
+def _hop_in_doubt(claim: Claim, hop: Hop, result: AttemptResult) -> str:
+    """Return the id of the hop that may have the message because its reply was lost, or an empty string.
+
+    A hop from an earlier attempt is returned until that hop itself has replied.
+    """
+    if result.kind is OutcomeKind.IN_DOUBT:
+        return hop.id
+    before = claim.delivery.in_doubt_hop
+    return "" if hop.id == before and result.kind in ANSWERED else before
+
+
+def plan_parking(
+    claim: Claim,
+    reason: str,
+    *,
+    for_good: str,
+    notes: Sequence[HistoryNote],
+    next_attempt_at: datetime,
+    reporting: Reporting,
+    at: datetime,
+) -> Settlement:
+    """Plan to defer a delivery that has no next hop, or to expire it if its lifetime is over.
+
+    If `for_good` is not empty, the delivery bounces with that enhanced status code instead. If that is a code of
+    success, the delivery ends without a bounce.
+    """
+    claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
+    state, action, delayed = DeliveryState.DEFERRED, RecipientAction.FAILED, False
+    if for_good.startswith("2"):
+        delivery, notes = claim.delivery, (*notes, HistoryNote(at, "removed", reply=reason))
+        return Settlement(
+            delivery.queue_id,
+            delivery.copy,
+            claim.token,
+            DeliveryState.FAILED,
+            reply=reason,
+            attempted=False,
+            notes=notes,
+        )
+    if for_good:
+        state, reply = DeliveryState.FAILED, Reply(550, reason, for_good)
+    elif at >= claim.entry.expires_at:
+        state, reply = DeliveryState.EXPIRED, _lifetime_over(remove_note(claim.delivery.last_reply) or reason)
+    else:
+        reply, action = Reply(451, reason, "4.4.1"), RecipientAction.DELAYED
+        delayed = _delay_due(claim, reporting, at)
+    reports: tuple[NewEntry, ...] = ()
+    report_notes: tuple[HistoryNote, ...] = ()
+    if state is not DeliveryState.DEFERRED or delayed:
+        told = [RecipientResult(recipient, action, reply) for recipient in claim.delivery.recipients]
+        reports, report_notes = _report(claim, told, reporting, at)
+    event = "held" if state is DeliveryState.DEFERRED else state.value
+    state, reason = _hold_untold_report(claim, state, reason, report_notes)
+    return Settlement(
+        queue_id=claim.delivery.queue_id,
+        copy=claim.delivery.copy,
+        token=claim.token,
+        state=state,
+        next_attempt_at=next_attempt_at if state is DeliveryState.DEFERRED else None,
+        reply=carry_over(claim.delivery.last_reply, reason) if state is DeliveryState.DEFERRED else reason,
+        attempted=False,
+        in_doubt_hop=claim.delivery.in_doubt_hop,
+        delay_notified=claim.delivery.delay_notified or delayed,
+        notes=(*notes, HistoryNote(at, event, reply=reason), *report_notes),
+        reports=reports,
+    )
+
+
+def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
+    """Return the settlement with the delivery's old retry time, attempt count and last reply, if it is a deferral.
+
+    This is for mail that was offered to a peer before it was due: that failure must not count as an attempt.
+    """
+    if settlement.state is not DeliveryState.DEFERRED:
+        return settlement
+    delivery = claim.delivery
+    return replace(
+        settlement, next_attempt_at=delivery.next_attempt_at, attempted=False, hop="", reply=delivery.last_reply
+    )
+
+
+def note_of_attempt(hop: Hop, result: AttemptResult, at: datetime, recipients: Sequence[Recipient] = ()) -> HistoryNote:
+    """Build the history line of an attempt. If only some recipients were refused, the line names them."""
+    event = "relayed" if result.kind is ACCEPTED else "attempt"
+    words: list[str] = [
+        result.kind,
+        result.converted,
+        result.remote,
+        result.tls,
+        f"{result.latency_s:.3f}s" if result.latency_s else "",
+    ]
+    if result.reply is None or result.kind is not ACCEPTED:
+        words += [result.reason, f"({result.reading})" if result.reading and not result.own_reply else ""]
+    elif result.replies != (result.reply,) * len(result.replies):
+        words += _exceptions(recipients, result)
+    detail = " ".join(filter(None, words))
+    return HistoryNote(at, event, hop.id, result.reply.line if result.reply else "", detail)
+
+
+def _exceptions(recipients: Sequence[Recipient], result: AttemptResult) -> list[str]:
+    """Describe the recipients that were refused while others were accepted."""
+    pairs = zip(recipients, result.replies, strict=False)
+    others = [(who, reply) for who, reply in pairs if reply is None or not reply.positive]
+    named = [f"; {who.address}: {reply or 'no reply'}" for who, reply in others[:EXCEPTIONS_MAX]]
+    rest = len(others) - len(named)
+    return [*named, f"; {rest} more"] if rest > 0 else named
+
+
+def _goes_on_at_once(
+    claim: Claim, hop: Hop, result: AttemptResult, tries: int, notes: Sequence[HistoryNote], at: datetime
+) -> bool:
+    """Return True if another hop may be tried now, because the hop failed or cannot take such a message."""
+    if tries >= MEMORY_ATTEMPTS_MAX or at >= claim.entry.expires_at:
+        return False
+    if result.unable and hop.kind is not HopKind.MX:  # all MX hosts were tried already
+        return all(note.hop != hop.id for note in notes)
+    return result.kind in HOP_FAULTS and not any(
+        reply is not None and (reply.positive or _is_refusal(hop, reply)) for reply in result.replies
+    )
+
+
+def _sort_recipients(
+    claim: Claim, hop: Hop, result: AttemptResult, *, spared: Container[int]
+) -> tuple[list[RecipientResult], list[RecipientResult], tuple[Recipient, ...]]:
+    """Split the recipients into those that were relayed, those that bounce, and those that remain."""
+    relayed: list[RecipientResult] = []
+    refused: list[RecipientResult] = []
+    remaining: list[Recipient] = []
+    recipients, author = claim.delivery.recipients, _author(result)
+    accepted = RecipientAction.DELIVERED if result.delivered else RecipientAction.RELAYED
+    replies = result.replies or (None,) * len(recipients)
+    for index, (recipient, reply) in enumerate(zip(recipients, replies, strict=True)):
+        if reply is not None and reply.positive:
+            relayed.append(RecipientResult(recipient, accepted, reply, author))
+        elif reply is not None and _is_refusal(hop, reply) and index not in spared:
+            refused.append(RecipientResult(recipient, RecipientAction.FAILED, reply, author))
+        else:
+            remaining.append(recipient)
+    return relayed, refused, tuple(remaining)
+
+
+def _is_refusal(hop: Hop, reply: Reply) -> bool:
+    return reply.permanent and hop.kind is not PEER
+
+
+def _author(result: AttemptResult) -> str:
+    """Return the host that sent the replies, or an empty string if this node made them."""
+    return "" if result.own_reply or result.reply is None else result.remote
+
+
+def _successes(hop: Hop, result: AttemptResult, accepted: Sequence[Recipient]) -> Sequence[Recipient]:
+    """Return the recipients for whom this node may owe a success DSN. A hop that supports DSN sends its own."""
+    if result.takes_reports or hop.kind is PEER:
+        return ()
+    return [recipient for recipient in accepted if recipient.notify is not NOTIFY_DEFAULT]
+
+
+def _lifetime_over(last: str) -> Reply:
+    return Reply(451, f"lifetime in the queue is over; last: {last}" if last else LIFETIME_OVER, "4.4.7")
+
+
+def _next_state(
+    claim: Claim,
+    result: AttemptResult,
+    relayed: Sequence[RecipientResult],
+    remaining: tuple[Recipient, ...],
+    reporting: Reporting,
+    at: datetime,
+    rng: random.Random,
+) -> tuple[DeliveryState, tuple[Recipient, ...] | None, datetime | None, bool]:
+    """Return the state, the remaining recipients (None if all), the retry time, and whether to send a delay DSN."""
+    if not remaining:
+        return (DeliveryState.RELAYED if relayed else DeliveryState.FAILED), None, None, False
+    if at >= claim.entry.expires_at:
+        return DeliveryState.EXPIRED, None, None, False
+    left = None if len(remaining) == len(claim.delivery.recipients) else remaining
+    if result.held and {recipient for recipient, _ in result.held} >= set(remaining):
+        return DeliveryState.HELD, left, None, False
+    doubted = claim.delivery.in_doubt_hop
+    soon = not doubted or doubted.startswith(f"{PEER}:")
+    if result.kind is OutcomeKind.IN_DOUBT and soon and not result.own_reply:  # a sink's timeout follows the schedule
+        return DeliveryState.DEFERRED, left, at + timedelta(seconds=IN_DOUBT_RETRY_S), False
+    next_at = reporting.policy.next_attempt_at(claim.delivery.attempts + 1, at, rng)
+    return DeliveryState.DEFERRED, left, next_at, _delay_due(claim, reporting, at)
+
+
+def _delay_due(claim: Claim, reporting: Reporting, at: datetime) -> bool:
+    age_s = (at - claim.entry.received_at).total_seconds()
+    return not claim.delivery.delay_notified and 0 < reporting.policy.delay_notice_s <= age_s
+
+
+def _report(
+    claim: Claim, results: Sequence[RecipientResult], reporting: Reporting, at: datetime
+) -> tuple[tuple[NewEntry, ...], tuple[HistoryNote, ...]]:
+    """Build one DSN for all these results, and its history lines. Both are empty if no DSN is due."""
+    report = build_dsn(reporting.reporter, claim.entry, results, at=at) if results else None
+    if report is not None:
+        actions = dict.fromkeys(result.action.value for result in results)
+        return (report,), (HistoryNote(at, "bounced", detail=f"DSN {report.entry.queue_id} {' '.join(actions)}"),)
+    if not claim.entry.envelope.sender and any(result.action is RecipientAction.FAILED for result in results):
+        return (), (HistoryNote(at, UNTOLD, detail="the reverse-path is null: nobody is told"),)
+    return (), ()

@@ -1,0 +1,137 @@
+"""Groups the recipients of a message by destination class, and regroups stored mail after the routes have changed.
+
+A destination class stands for one route, or for one domain that is delivered directly. A delivery is stored with its
+class, so that claiming and counting need not look at addresses. New routes may split the recipients of a delivery, and
+each part then gets a transfer token of its own (`split_token`). This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+from router.policy import NO_SENDER, DestinationClass, RouteTable, Submission
+from router.priority import Priority
+from smtp_edge.config.routes import TRACE_ROOM_BYTES
+from smtp_edge.core.queue.entry import Claim, ClassGroup, Reclassification
+from smtp_edge.envelope import Recipient
+
+UNROUTABLE = "unroutable:"
+"""The prefix of the class id for recipients without a route. Their domain follows."""
+EXPANSION = "expand:"
+"""The class id for recipients that a sink (plugin) may still replace with others, such as aliases and lists."""
+REFUSED = "refused:"
+"""The class of recipients that were refused after the message had been accepted. They are bounced."""
+OWN_CLASSES = frozenset({EXPANSION, REFUSED})
+"""The ids of the destination classes that are not sent to a next hop, but expanded or bounced by this node."""
+ROUTES_FILE = "routes.digest"
+"""The file in a worker's data folder that records the routes by which the stored mail was classified."""
+Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
+"""For each class id, the class and its recipients. The class is None if there is no route."""
+
+
+class Classifier:
+    """Assigns recipients to destination classes according to one route table.
+
+    `hostname` is the domain of recipients that have none (postmaster).
+    """
+
+    def __init__(self, table: RouteTable, hostname: str) -> None:
+        self.table, self._hostname = table, hostname.lower()
+
+    def classify(
+        self, recipient: Recipient, size_bytes: int, submission: Submission = NO_SENDER
+    ) -> DestinationClass | None:
+        """Return the class of a message of this size to a recipient, or None if there is no route."""
+        if recipient.domain:
+            return self.table.classify(recipient.domain, size_bytes, submission, recipient.address)
+        return self.table.classify(self._hostname, size_bytes, submission, f"{recipient.address}@{self._hostname}")
+
+    def class_of(self, recipient: Recipient) -> str:
+        """Return the class id of small mail without a sender to a recipient."""
+        return _name(self.classify(recipient, 0), recipient.domain)
+
+    def group(self, recipients: Sequence[Recipient], size_bytes: int, submission: Submission = NO_SENDER) -> Groups:
+        """Group the recipients of a message by class, keeping their order."""
+        if len(recipients) == 1:  # nearly always
+            found = self.classify(recipients[0], size_bytes, submission)
+            return {_name(found, recipients[0].domain): (found, tuple(recipients))}
+        groups: dict[str, tuple[DestinationClass | None, list[Recipient]]] = {}
+        for recipient in recipients:
+            found = self.classify(recipient, size_bytes, submission)
+            groups.setdefault(_name(found, recipient.domain), (found, []))[1].append(recipient)
+        return {class_id: (found, tuple(members)) for class_id, (found, members) in groups.items()}
+
+    def plan(self, claim: Claim) -> Reclassification | None:
+        """Return the change of class or priority that the current routes require for a stored delivery, or None."""
+        if claim.delivery.class_id in OWN_CLASSES:  # its recipients are routed when that class has been handled
+            return None
+        if claim.entry.has_events:  # they must never leave by a route for mail
+            return None
+        regrouping = self.regroup(claim)
+        wanted = {(part.class_id, part.priority) for part in regrouping.groups}
+        return None if wanted == {(claim.delivery.class_id, claim.delivery.priority)} else regrouping
+
+    def find_selected(self, claim: Claim) -> tuple[str, ...]:
+        """Return the routes of a delivery's recipients that the message has selected by its listener or header."""
+        submission = claim.entry.submission
+        rules = (
+            self.table.find_rule(item.domain or self._hostname, submission, item.address)
+            for item in claim.delivery.recipients
+        )
+        return tuple({rule.name: None for rule in rules if rule is not None and rule.name in submission.selected})
+
+    def regroup(self, claim: Claim) -> Reclassification:
+        """Divide the recipients of a stored delivery into the classes that they have now."""
+        delivery = claim.delivery
+        entry = claim.entry
+        size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
+        groups = self.group(delivery.recipients, size_bytes, entry.submission)
+        token, whole = delivery.transfer_token, len(groups) == 1
+        parts = tuple(
+            ClassGroup(
+                class_id,
+                members,
+                token if whole else split_token(token, members),
+                choose_priority(found, delivery.priority),
+            )
+            for class_id, (found, members) in groups.items()
+        )
+        return Reclassification(delivery.queue_id, delivery.copy, claim.token, delivery.recipients, parts)
+
+
+def plan_split(claim: Claim, parts: Sequence[tuple[Recipient, ...]]) -> Reclassification:
+    """Return the change that divides a stored delivery into several of the same class, with these recipients."""
+    delivery = claim.delivery
+    groups = tuple(
+        ClassGroup(delivery.class_id, part, split_token(delivery.transfer_token, part), delivery.priority)
+        for part in parts
+    )
+    return Reclassification(delivery.queue_id, delivery.copy, claim.token, delivery.recipients, groups)
+
+
+def choose_priority(found: DestinationClass | None, earlier: Priority) -> Priority:
+    """Return the priority that the route of a class sets, or else the `earlier` priority of the mail."""
+    return earlier if found is None or found.priority is None else found.priority
+
+
+def _name(found: DestinationClass | None, domain: str) -> str:
+    return found.class_id if found is not None else f"{UNROUTABLE}{domain}"
+
+
+def routed_bytes(size_bytes: int, from_peer: bool) -> int:
+    """Return the message size that is compared with the size conditions of routes.
+
+    For mail from a client, an allowance is added for the trace fields that relays will prepend.
+    """
+    return size_bytes if from_peer else size_bytes + TRACE_ROOM_BYTES
+
+
+def split_token(token: str, recipients: Sequence[Recipient]) -> str:
+    """Derive the transfer token for some of the recipients of a message that this relay splits.
+
+    Peers recognise a repeated transfer by its token. The token depends on the recipients, so that relays which split
+    differently never give two different parts one token.
+    """
+    digest = hashlib.sha256("\0".join(sorted(recipient.address for recipient in recipients)).encode())
+    return f"{token}.{digest.hexdigest()[:12]}"

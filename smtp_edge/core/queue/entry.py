@@ -1,0 +1,396 @@
+"""The immutable types that describe queued mail: entries, deliveries, claims, outcomes of attempts, and history.
+
+An entry is one accepted message. It has one or more deliveries: the recipients that share a destination class and are
+sent together. Deliveries are what is claimed, attempted and settled. docs/queue-internals.md lists their states and
+all steps between them.
+
+A settlement names the fencing token of its claim. If that is no longer current nothing changes, so an attempt that ends
+late does no harm."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Final
+
+from router.policy import Submission
+from router.priority import NORMAL, Priority
+from router.value import value
+from smtp_edge.envelope import Envelope, MailData, Recipient, own_sender
+from smtp_edge.reply import Reply
+
+utc_now: Callable[[], datetime] = partial(datetime.now, UTC)
+"""Return the current time as an aware datetime in UTC."""
+EPOCH_AT = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+EVENTS_BODY_TYPE = "delivery events"
+"""The body type under which `QueueEntry.has_events` is stored.
+
+A release without delivery events cannot decode this value. It therefore sets such an entry aside as damaged, whereas
+it would ignore a new key and send the events to a smart host as mail.
+"""
+FROM_OLD_COPY = "taken over from a copy that may be out of date"
+"""The last reply of a delivery that is held because its former owner may have sent or removed it."""
+
+
+class DeliveryState(enum.StrEnum):
+    """The state of a delivery, as docs/queue-internals.md describes it."""
+
+    QUEUED = "queued"
+    CLAIMED = "claimed"
+    DEFERRED = "deferred"
+    HELD = "held"
+    RELAYED = "relayed"
+    FAILED = "failed"
+    EXPIRED = "expired"
+
+    @property
+    def final(self) -> bool:
+        """True if the delivery has ended: it was relayed, has failed or has expired."""
+        return self in (DeliveryState.RELAYED, DeliveryState.FAILED, DeliveryState.EXPIRED)
+
+
+IS_CLAIMED: Final = DeliveryState.CLAIMED
+IS_RELAYED: Final = DeliveryState.RELAYED
+"""An alias of the enum member for code that runs for every message, because reading it from the class is slow."""
+
+
+@value
+class QueueEntry:
+    """A message in the queue, with its envelope and mail data. It never changes; its progress is in its deliveries."""
+
+    queue_id: str
+    """The id on this node: 12 to 20 letters and digits, which sort by time."""
+    received_at: datetime
+    """The aware UTC time at which the first relay accepted the message. Peers pass its age on."""
+    expires_at: datetime
+    envelope: Envelope
+    data: MailData
+    trace: tuple[str, ...] = ()
+    """The ids of the nodes that the message visited before this one, oldest first."""
+    origin: str = ""
+    """`NODE_ID/QUEUE_ID` of the relay that first accepted it; identifies the message in the whole mesh."""
+    received_field: bytes = b""
+    """This relay's own trace field(s), CRLF-terminated, prepended when the message is sent on."""
+    client: str = ""
+    """Address, HELO name and user of the client, for people to read."""
+    user: str = ""
+    """The authenticated user who submitted the message; empty without authentication, or if a peer sent it."""
+    stranger: bool = False
+    """True if the first relay got the message from a client that was not allowed to relay."""
+    selected: tuple[str, ...] = ()
+    """The names of the routes whose `listeners` and `headers` matched the message at the first relay."""
+    subject: str = ""
+    """The subject to store for searches. It is set only with `queue.history_subjects`, and is not read back."""
+    first_client: str = ""
+    """The `submitter` of a message that came from a peer or was expanded. Peers of earlier releases do not send it."""
+    has_events: bool = False
+    """True if the entry is not mail, but holds delivery events for the HTTP endpoint (`features.events`)."""
+
+    @property
+    def submitter(self) -> str:
+        """The IP address of the client that gave the message to the cluster, a blank and its login, if known."""
+        if self.first_client or self.trace:
+            return self.first_client
+        text = f"{self.client.partition(' ')[0]} {self.user}"
+        return text if text.isascii() else text.encode("utf-8", "replace").decode()
+
+    @property
+    def submission(self) -> Submission:
+        """The sender and client of the message, as far as they decide its route."""
+        return Submission(self.envelope.sender, self.user, self.stranger, self.selected)
+
+    def with_lifetime(self, lifetime_s: float) -> QueueEntry:
+        """Return the entry with its expiry postponed if `lifetime_s` is longer than its original lifetime."""
+        expires_at = self.received_at + timedelta(seconds=lifetime_s)
+        return replace(self, expires_at=expires_at) if expires_at > self.expires_at else self
+
+
+@value
+class QueuedDelivery:
+    """The recipients of a stored message that share a destination class, and are attempted together."""
+
+    queue_id: str
+    copy: int
+    """Number of the delivery within its entry, beginning with 0."""
+    class_id: str
+    recipients: tuple[Recipient, ...]
+    state: DeliveryState = DeliveryState.QUEUED
+    attempts: int = 0
+    next_attempt_at: datetime | None = None
+    last_hop: str = ""
+    last_reply: str = ""
+    in_doubt_hop: str = ""
+    """The id of a next hop that may have the message, because the connection was lost after the final dot."""
+    delay_notified: bool = False
+    transfer_token: str = ""
+    """The token by which a peer recognises that it has already received this delivery.
+
+    It stays the same on all hops unless the recipients are split.
+    """
+    priority: Priority = NORMAL
+    lane: int = 0
+    """The number of the sender, under which the delivery takes turns with the mail of others (`find_lane`).
+
+    It is 0 for bounces, and for mail that an earlier release has stored.
+    """
+
+    def but(self, **changes: object) -> QueuedDelivery:
+        """Return a copy with the given fields changed."""
+        return replace(self, **changes)  # type: ignore[arg-type]
+
+
+def as_sent(entry: QueueEntry, delivery: QueuedDelivery) -> QueueEntry:
+    """Return the entry as it is sent for one delivery. With VERP, the reverse-path is built from the recipient."""
+    if not entry.envelope.verp:
+        return entry
+    envelope = entry.envelope
+    sender = own_sender(envelope.sender, delivery.recipients[0].address, envelope.verp_key)
+    return replace(entry, envelope=replace(envelope, sender=sender, verp=False, verp_key=""))
+
+
+Key = tuple[str, int]
+"""Identifies a delivery: the queue id of its message, and its number (`copy`) within that message."""
+
+
+@value
+class Claim:
+    """A queued delivery with its message, reserved for an attempt by this process so that nobody else sends it."""
+
+    entry: QueueEntry
+    delivery: QueuedDelivery
+    token: int
+    """A number that rises with each claim of the delivery, so that the store can ignore the outcome of an older claim.
+    """
+
+
+FRESH_TOKEN = 1
+"""The fencing token of a new delivery that is already claimed for an attempt when it is stored."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class EarlyMark:
+    """A paging position among a class's deferred deliveries, which are ordered by the time of their next attempt."""
+
+    due_at: datetime
+    queue_id: str
+    copy: int
+
+    @classmethod
+    def of(cls, claim: Claim) -> EarlyMark:
+        """Return the position of a claimed delivery that has a time for its next attempt."""
+        assert claim.delivery.next_attempt_at is not None
+        return cls(claim.delivery.next_attempt_at, claim.delivery.queue_id, claim.delivery.copy)
+
+
+class RecipientAction(enum.StrEnum):
+    """Outcome for a recipient (the actions of RFC 3464 section 2.3.3)."""
+
+    FAILED = "failed"
+    DELAYED = "delayed"
+    DELIVERED = "delivered"
+    RELAYED = "relayed"
+    EXPANDED = "expanded"
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientResult:
+    """The outcome of a delivery attempt for one recipient."""
+
+    recipient: Recipient
+    action: RecipientAction
+    reply: Reply | None = None
+    remote: str = ""
+    """`host[address]:port` that sent the reply; empty if this relay made it."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientFate:
+    """What became of the recipients of a delivery that got the same reply in one attempt."""
+
+    state: DeliveryState
+    reply: str
+    recipients: tuple[Recipient, ...]
+
+
+@value
+class Settlement:
+    """The outcome of an attempt on a claimed delivery: its new state, lines of history, and any bounces to store."""
+
+    queue_id: str
+    copy: int
+    token: int
+    state: DeliveryState
+    """The new state. QUEUED releases the claim unchanged, and the delivery is deferred again if it is not yet due."""
+    recipients: tuple[Recipient, ...] | None = None
+    """The recipients that remain after others were delivered or have failed. None means that all remain."""
+    next_attempt_at: datetime | None = None
+    hop: str = ""
+    reply: str = ""
+    attempted: bool = True
+    """True if the claim counts as an attempt. Waiting for an unreachable destination does not count."""
+    in_doubt_hop: str = ""
+    delay_notified: bool = False
+    notes: tuple[HistoryNote, ...] = ()
+    """Lines for the history of the message, which are stored in the same commit."""
+    reports: tuple[NewEntry, ...] = ()
+    """Bounces and other delivery status notifications, which are stored in the same commit."""
+    class_id: str = ""
+    """The new class of the delivery, or an empty string to keep the class."""
+    fates: tuple[RecipientFate, ...] = ()
+    """What became of each recipient, if they did not all get the same reply. The store does not read this."""
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorDecision:
+    """The change that an operator's command makes to one delivery.
+
+    It is applied only if the delivery's state and fencing token have not changed since the delivery was read.
+    """
+
+    before: DeliveryState
+    settlement: Settlement
+
+
+@dataclass(frozen=True, slots=True)
+class ClassGroup:
+    """The recipients of a delivery that belong to one destination class after the routes have changed."""
+
+    class_id: str
+    recipients: tuple[Recipient, ...]
+    transfer_token: str
+    priority: Priority = NORMAL
+
+
+@dataclass(frozen=True, slots=True)
+class Reclassification:
+    """A request to give a delivery another class, or to split it, because the routes have changed.
+
+    If the delivery is claimed, applying the request also releases that claim. The request has no effect if the
+    delivery's recipients or its claim have changed since the request was made.
+    """
+
+    queue_id: str
+    copy: int
+    token: int
+    """The fencing token of the claim, or 0 if the delivery is not claimed."""
+    recipients: tuple[Recipient, ...]
+    """The recipients that the delivery had when the change was planned."""
+    groups: tuple[ClassGroup, ...]
+    """The recipients, divided into one or more classes."""
+    notes: tuple[HistoryNote, ...] = ()
+    """Lines for the history of the message, which are stored before the line about the new class."""
+
+
+@value
+class HistoryNote:
+    """One line of a message's history."""
+
+    at: datetime
+    event: str
+    """`received`, `claimed`, `attempt`, `relayed`, `deferred`, `failed`, `expired`, `bounced`, `held`, `released`,
+    `retried`, `expanded`, `removed`, `moved`, `rerouted`, `adopted` (from a dead relay), `duplicate`,
+    `ended` (before a backup was restored), `dropped` (failed, the reverse-path is null)."""
+    hop: str = ""
+    reply: str = ""
+    detail: str = ""
+
+
+@value
+class NewEntry:
+    """A message that is about to be stored, with its deliveries. All of it is committed in one transaction."""
+
+    entry: QueueEntry
+    deliveries: tuple[QueuedDelivery, ...]
+    complete: Callable[[], NewEntry] | None = None
+    """For a bounce, a blocking function that rebuilds the bounce with the whole original message attached.
+
+    See `dsn.complete_bounces`.
+    """
+
+
+def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
+    """Return a claim for each delivery of a new message, so that it can be attempted without being read back."""
+    entry, claims = new.entry, []
+    for delivery in new.deliveries:
+        born = delivery if delivery.state is IS_CLAIMED else delivery.but(state=DeliveryState.CLAIMED)
+        claims.append(Claim(as_sent(entry, born) if entry.envelope.verp else entry, born, FRESH_TOKEN))
+    return tuple(claims)
+
+
+@value
+class Stored:
+    """The result of storing a message with `MessageStore.put`.
+
+    If a peer has repeated an earlier transfer, nothing was stored and `duplicate_of` is the queue id of the earlier
+    entry.
+    """
+
+    claims: tuple[Claim, ...] = ()
+    duplicate_of: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownRequest:
+    """An HTTP request with an Idempotency-Key that was accepted earlier, and the queue id of its message."""
+
+    token: str
+    queue_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClassBacklog:
+    """The number of undelivered deliveries of one destination class, how many are deferred, and the oldest arrival."""
+
+    class_id: str
+    count: int
+    deferred: int
+    oldest_at: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSummary:
+    """The totals of a queue: undelivered mail by class, and counts of finished deliveries that still have history."""
+
+    classes: tuple[ClassBacklog, ...] = ()
+    held: int = 0
+    relayed: int = 0
+    failed: int = 0
+    expired: int = 0
+    corrupt: int = 0
+    bytes_stored: int = 0
+    moved: int = 0
+    """The deliveries of messages that were taken over or exported. They do not count as relayed, failed or expired."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredMail:
+    """What the node did, when it started, with the deliveries in a queue that had been restored from a backup."""
+
+    ended: int = 0
+    """The number of deliveries that are not sent again, because they ended after the backup was made."""
+    waiting: int = 0
+    """The number of deliveries that are attempted as usual."""
+    held: int = 0
+    """The number of deliveries that are held for the operator."""
+    just_now: bool = False
+    """True if the restore was detected at the start of this process, and False if at an earlier start."""
+
+
+@dataclass(frozen=True, slots=True)
+class MessageHistory:
+    """One message and everything that happened to it on this node."""
+
+    entry: QueueEntry
+    deliveries: tuple[QueuedDelivery, ...]
+    notes: tuple[HistoryNote, ...]
+
+
+def to_us(at: datetime) -> int:
+    """Convert an aware time to microseconds since 1970."""
+    since = at - EPOCH_AT  # faster than dividing by a timedelta
+    return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds

@@ -1,0 +1,107 @@
+"""Records whether a node's queue is in its own directory or in PostgreSQL, and counts the mail that waits in either.
+
+A file in the queue directory names the PostgreSQL database that has the mail. Without that file, mail would be
+forgotten when `queue.store` is changed back, or when a worker is removed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sqlite3
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from urllib.parse import quote
+
+from gossip.durable_file import replace_file
+from smtp_edge.core.queue.folder.layout import DATABASE, find_ready
+
+FILE = "database"
+COUNT = "SELECT count(*) FROM entry WHERE finished_at IS NULL"
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteQueue:
+    """The PostgreSQL database that holds the queue of a data directory."""
+
+    url: str
+    password_file: str
+    name: str
+    """The name of the relay's schema."""
+
+    def save(self, directory: Path) -> None:
+        """Write this record to the queue directory. Raises OSError."""
+        replace_file(directory / FILE, json.dumps(asdict(self)).encode(), mode=0o644)
+
+    def count(self) -> int:
+        """Count the undelivered messages in the database.
+
+        Returns 1 if the database cannot be read, so that callers do not mistake it for an empty one.
+        """
+        try:
+            import psycopg
+
+            from smtp_edge.features.postgres.connection import connect
+        except ImportError:
+            return 1
+        try:
+            connection = connect(self.url, Path(self.password_file) if self.password_file else None, self.name)
+            try:
+                return int(connection.execute(COUNT).fetchone()[0])
+            finally:
+                connection.close()
+        except psycopg.errors.UndefinedTable:
+            return 0
+        except (psycopg.Error, OSError):
+            return 1
+
+
+def find_remote(directory: Path) -> RemoteQueue | None:
+    """Return the database in which a directory's mail was last stored, or None if the mail is in the directory."""
+    try:
+        fields = json.loads((directory / FILE).read_text(encoding="utf-8"))
+        return RemoteQueue(fields["url"], fields["password_file"], fields["name"])
+    except FileNotFoundError:
+        return None
+
+
+def forget_remote(directory: Path) -> None:
+    """Delete the file that names the PostgreSQL database of a queue directory, because the queue is local again."""
+    (directory / FILE).unlink(missing_ok=True)
+
+
+# -- counting ----------------------------------------------------------------------------------------------------------
+
+TIMEOUT_S = 2.0
+COUNT_LOCAL = "SELECT (SELECT count(*) FROM entry) - (SELECT count(*) FROM entry WHERE finished_at IS NOT NULL)"
+"""SQL that counts the undelivered messages. Both subqueries use indexes, so a long history is not read."""
+
+
+def count_mail(directory: Path) -> int:
+    """Count the undelivered messages in a queue directory, or in the PostgreSQL database that it names.
+
+    The queue is neither locked nor changed, and may be in use.
+    """
+    remote = find_remote(directory)
+    return count_local_mail(directory) + (remote.count() if remote is not None else 0)
+
+
+def count_local_mail(directory: Path) -> int:
+    """Count the undelivered messages in `queue.db`.
+
+    Returns 1 if it is unreadable, so that it is not taken for empty.
+    """
+    database = directory / DATABASE
+    if find_ready(directory) is not None:
+        return 1
+    if not database.is_file():
+        return 0
+    try:
+        with contextlib.closing(
+            sqlite3.connect(f"file:{quote(str(database.absolute()))}?mode=ro", uri=True, timeout=TIMEOUT_S)
+        ) as connection:
+            if not connection.execute("PRAGMA user_version").fetchone()[0]:
+                return 0  # nothing was ever stored
+            return int(connection.execute(COUNT_LOCAL).fetchone()[0])
+    except sqlite3.Error:
+        return 1

@@ -1,0 +1,203 @@
+"""Selects deliveries by id, class, recipient domain, sender, state and age.
+
+A delivery must meet one condition of each kind that is given: `--domain a.example --domain b.example --older 1h`
+selects mail to either domain that is an hour old. `Selection.where` narrows the search in SQL, and `Selection.matches`
+makes the exact decision.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from router.addresses import canonical_address, canonical_domain, split_address
+from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, Claim, DeliveryState, Key, to_us
+
+UNFINISHED = tuple(state for state in DeliveryState if not state.final)
+NULL_SENDER = "<>"
+END = "~"
+"""A position after every queue id."""
+_IN_DOCUMENT = "e.document LIKE ? ESCAPE '\\'"
+_OTHER_SPELLINGS = ("%\\\\u%", '%\\\\"%', "%@[ipv6:%")
+"""LIKE patterns for JSON with an address that may not be canonical: one with Unicode, quotes or an IPv6 address."""
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The conditions by which an operator selects deliveries. An empty field is no condition."""
+
+    queue_ids: tuple[str, ...] = ()
+    """Queue ids of this node, or origins (`NODE_ID/QUEUE_ID`)."""
+    class_ids: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+    """Domains of recipients in lower case; `.example.org` means all its subdomains."""
+    senders: tuple[str, ...] = ()
+    """The senders to select. Each is an address, `@domain`, or `<>` for the null sender of bounces."""
+    states: tuple[DeliveryState, ...] = ()
+    """The delivery states to select. If there are none, all states that are not final are selected."""
+    before_at: datetime | None = None
+    """Selects mail that the first relay accepted before this time."""
+    after_at: datetime | None = None
+    recipients: tuple[str, ...] = ()
+    """The recipients to select. Each is an address or `@domain`, in lower case."""
+    message_ids: tuple[str, ...] = ()
+    """Values of the Message-ID field, with their angle brackets."""
+    in_doubt_hop: str = ""
+    """Selects mail that this next hop may have accepted without its reply arriving."""
+    last_reply: str = ""
+    """Selects deliveries with exactly this last reply, which for held mail may be the reason why it is held."""
+    only_mail: bool = False
+    """Leaves out the entries with delivery events."""
+    end_id: str = END
+    """Selects mail whose queue id is below this one."""
+
+    @property
+    def everything(self) -> bool:
+        """True if the selection has no conditions."""
+        return self == Selection()
+
+    @property
+    def reads_entries(self) -> bool:
+        """True if the condition from `where` needs the table `entry e` besides `delivery d`."""
+        return bool(self.queue_ids or self.senders or self.message_ids)
+
+    def matches(self, sender: str, recipients: Sequence[str]) -> bool:
+        """Return True if a delivery that the SQL from `where` has found really meets the conditions."""
+        if self.domains and not any(map(self._has_domain, recipients)):
+            return False
+        if self.recipients and not any(map(self._has_recipient, recipients)):
+            return False
+        return not self.senders or any(_is_from(sender, wanted) for wanted in self.senders)
+
+    def count_others(self, recipients: Sequence[str]) -> int:
+        """Count the recipients of a selected delivery that the conditions on recipients and domains do not name."""
+        if not (self.domains or self.recipients):
+            return 0
+        return sum(not (self._has_domain(address) or self._has_recipient(address)) for address in recipients)
+
+    def _has_recipient(self, address: str) -> bool:
+        return any(_is_from(address, wanted) for wanted in self.recipients)
+
+    def _has_domain(self, address: str) -> bool:
+        domain, selected = canonical_domain(split_address(address)[2]), map(canonical_domain, self.domains)
+        return any(domain == wanted or (wanted[:1] == "." and domain.endswith(wanted)) for wanted in selected)
+
+    def where(self) -> tuple[str, list[Any]]:
+        """Build an SQL condition on `delivery d JOIN entry e`, with its values.
+
+        It may select too much, but misses nothing.
+        """
+        parts: list[str] = [_one_of("d.state", self.states or UNFINISHED)]
+        values: list[Any] = [state.value for state in self.states or UNFINISHED]
+        if self.queue_ids:
+            parts.append(f"({_one_of('e.queue_id', self.queue_ids)} OR {_one_of('e.origin', self.queue_ids)})")
+            values += [*self.queue_ids, *self.queue_ids]
+        if self.class_ids:
+            parts.append(_one_of("d.class_id", self.class_ids))
+            values += self.class_ids
+        if self.last_reply:
+            parts.append("d.last_reply = ?")
+            values.append(self.last_reply)
+        if self.only_mail:
+            mark = "SELECT instr(document, ?) FROM entry WHERE queue_id = d.queue_id"
+            parts.append(f"(d.class_id != ? OR ({mark}) = 0)")  # the class spares reading most entries
+            values += [EVENTS_CLASS, f'"body_type":"{EVENTS_BODY_TYPE}"']
+        if self.in_doubt_hop:
+            parts.append("d.in_doubt_hop = ?")
+            values.append(self.in_doubt_hop)
+        for column, sign, at in (("d.received_at", "<", self.before_at), ("d.received_at", ">", self.after_at)):
+            if at is not None:
+                parts.append(f"{column} {sign} ?")
+                values.append(to_us(at))
+        for column, patterns in (
+            ("d.recipients", [f"%{_from_at(canonical_domain(domain))}%" for domain in self.domains]),
+            ("d.recipients", [f"%{_quoted(canonical_address(recipient))}%" for recipient in self.recipients]),
+            (
+                "e.document",
+                [f"%{_quoted(canonical_address(sender))}%" for sender in self.senders if sender != NULL_SENDER],
+            ),
+        ):
+            if patterns and not (column == "e.document" and NULL_SENDER in self.senders):
+                patterns += _OTHER_SPELLINGS
+                parts.append("(" + " OR ".join(f"{column} LIKE ? ESCAPE '\\'" for _ in patterns) + ")")
+                values += patterns
+        if self.message_ids:
+            parts.append("(" + " OR ".join(_IN_DOCUMENT for _ in self.message_ids) + ")")
+            values += [f"%{_quoted_pair('message_id', message_id)}%" for message_id in self.message_ids]
+        return " AND ".join(parts), values
+
+
+def _one_of(column: str, values: tuple[object, ...]) -> str:
+    return f"{column} IN ({', '.join('?' * len(values))})"
+
+
+def _from_at(domain: str) -> str:
+    return _quoted(domain if domain.startswith(".") else f"@{domain}")
+
+
+def _is_from(sender: str, wanted: str) -> bool:
+    if wanted == NULL_SENDER:
+        return not sender
+    if wanted.startswith("@"):
+        return canonical_address(sender).endswith(canonical_address(wanted))
+    return canonical_address(sender) == canonical_address(wanted)
+
+
+def _quoted(text: str) -> str:
+    """Encode text as it appears in a JSON document, escaped for LIKE."""
+    return _escape(json.dumps(text)[1:-1])
+
+
+def _quoted_pair(key: str, text: str) -> str:
+    """Encode a key and its text as they appear in a JSON document, escaped for LIKE."""
+    return _escape(f"{json.dumps(key)}:{json.dumps(text)}")
+
+
+def _escape(plain: str) -> str:
+    return plain.replace("\\", "\\\\").replace("%", "\\%").replace("_", "\\_")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class SearchPosition:
+    """The key of the last delivery on a page of search results. The next page begins after it."""
+
+    queue_id: str = ""
+    copy: int = -1
+
+
+FIRST = SearchPosition()
+
+
+@dataclass(frozen=True, slots=True)
+class SearchPage:
+    """One page of deliveries. The next page begins after the position `after`, which is None on the last page."""
+
+    found: tuple[Claim, ...]
+    after: SearchPosition | None
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedPage:
+    """What is needed to count a page of selected deliveries. Each list has an item for each delivery, in one order."""
+
+    keys: Sequence[Key]
+    states: Sequence[str]
+    other_recipients: Sequence[int]
+    """The numbers of recipients that the selection does not name (see `Selection.count_others`)."""
+    after: SearchPosition | None
+    """The position after which the next page begins, or None on the last page."""
+
+
+@dataclass(frozen=True, slots=True)
+class Damaged:
+    """A delivery whose rows or files cannot be read."""
+
+    queue_id: str
+    copy: int
+    class_id: str
+    received_at: datetime
+    reason: str

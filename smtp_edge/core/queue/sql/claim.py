@@ -1,0 +1,183 @@
+"""SQL that claims deliveries, makes them due, and releases the claims of an earlier process."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+import structlog
+
+from smtp_edge.core.queue.entry import Claim, DeliveryState, EarlyMark, Key, QueueEntry, as_sent, to_us
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.rows import (
+    BODY_COLUMNS,
+    BODY_WIDTH,
+    CLAIMED,
+    CORRUPT,
+    DEFERRED,
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    ENTRY_WIDTH,
+    GIVEN_BACK,
+    QUEUED,
+    CorruptRow,
+    FindFile,
+    Row,
+    clean_text,
+    decode_delivery,
+    decode_entry,
+    match_keys,
+    split_rows,
+)
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class Claimant:
+    """The process that claims deliveries, and its function for finding spool files."""
+
+    incarnation: str
+    find_file: FindFile
+
+
+def claim(
+    connection: Connection, totals: TotalsChanges, keys: Sequence[Key], at: datetime, by: Claimant
+) -> list[Claim]:
+    """Claim the given deliveries in their order. A delivery that cannot be read is marked as corrupt."""
+    found: dict[Key, Row] = {}
+    for part in split_rows(keys):
+        condition, values = match_keys(part)
+        rows = connection.execute(
+            f"SELECT {DELIVERY_COLUMNS}, d.token, d.received_at FROM delivery d WHERE {condition}"
+            f" AND d.state IN ('{QUEUED}', '{DEFERRED}')",
+            values,
+        )
+        found |= {(row[0], row[1]): row for row in rows}
+    return _claim_rows(connection, totals, [found[key] for key in dict.fromkeys(keys) if key in found], at, by)
+
+
+def claim_early(
+    connection: Connection,
+    totals: TotalsChanges,
+    class_id: str,
+    limit: int,
+    at: datetime,
+    after: EarlyMark | None,
+    by: Claimant,
+) -> list[Claim]:
+    """Claim deferred deliveries of a class that are not yet due, soonest first, from the position `after` on."""
+    mark = (to_us(after.due_at), after.queue_id, after.copy) if after is not None else (0, "", 0)
+    rows = connection.execute(
+        f"SELECT {DELIVERY_COLUMNS}, d.token, d.received_at FROM delivery d WHERE d.state = '{DEFERRED}'"
+        " AND d.class_id = ? AND d.due_at > ? AND (d.due_at, d.queue_id, d.copy) > (?, ?, ?)"
+        " ORDER BY d.due_at, d.queue_id, d.copy LIMIT ?",
+        (class_id, to_us(at), *mark, limit),
+    ).fetchall()
+    return _claim_rows(connection, totals, rows, at, by)
+
+
+def _claim_rows(
+    connection: Connection, totals: TotalsChanges, rows: Sequence[Row], at: datetime, by: Claimant
+) -> list[Claim]:
+    """Claim the deliveries in `rows`. One that is not due keeps its `due_at`, in case it is released unattempted."""
+    claims: list[Claim] = []
+    entries = _Entries(connection, by.find_file)
+    for part in split_rows(rows):
+        entries.load({row[0] for row in part})
+        keys: list[Key] = []
+        for *columns, token, received_us in part:
+            queue_id, copy, class_id, _, before = columns[:5]
+            try:
+                delivery = decode_delivery(columns).but(state=DeliveryState.CLAIMED)
+                entry = entries.decode(queue_id)
+            except CorruptRow as error:
+                set_aside(connection, totals, queue_id, copy, str(error))
+                continue
+            keys.append((queue_id, copy))
+            totals.add(class_id, received_us, before, CLAIMED)
+            claims.append(Claim(as_sent(entry, delivery), delivery, token + 1))
+        if keys:
+            condition, values = match_keys(keys)
+            connection.execute(
+                "UPDATE delivery SET state = ?, token = token + 1, claimed_by = ?,"
+                f" due_at = CASE WHEN due_at > ? THEN due_at END WHERE {condition}",
+                (CLAIMED, by.incarnation, to_us(at), *values),
+            )
+    return claims
+
+
+class _Entries:
+    """A cache of the entries of some deliveries.
+
+    Each is read once, because a list message has thousands of deliveries.
+    """
+
+    def __init__(self, connection: Connection, find_file: FindFile) -> None:
+        self._connection, self._find_file = connection, find_file
+        self._rows: dict[str, Row | None] = {}
+        self._decoded: dict[str, QueueEntry] = {}
+
+    def load(self, queue_ids: set[str]) -> None:
+        """Read the entries that are not in the cache yet."""
+        missing = sorted(queue_ids - self._rows.keys())
+        if missing:
+            rows = self._connection.execute(
+                f"SELECT {ENTRY_COLUMNS}, {BODY_COLUMNS} FROM entry e LEFT JOIN body b USING (queue_id)"
+                f" WHERE e.queue_id IN ({', '.join('?' * len(missing))})",
+                missing,
+            )
+            self._rows |= dict.fromkeys(missing)
+            self._rows |= {row[0]: row for row in rows}
+
+    def decode(self, queue_id: str) -> QueueEntry:
+        """Return a loaded entry. Raises CorruptRow."""
+        if queue_id not in self._decoded:
+            row = self._rows[queue_id]
+            if row is None:
+                raise CorruptRow(f"delivery of an unknown entry {queue_id}")
+            if row[ENTRY_WIDTH] is None:
+                raise CorruptRow(f"entry {queue_id} has lost its mail data")
+            body = row[ENTRY_WIDTH : ENTRY_WIDTH + BODY_WIDTH]
+            self._decoded[queue_id] = decode_entry(row[:ENTRY_WIDTH], body, self._find_file)
+        return self._decoded[queue_id]
+
+
+def set_aside(connection: Connection, totals: TotalsChanges, queue_id: str, copy: int, reason: str) -> None:
+    """Mark a delivery that cannot be read as corrupt; its rows and files are kept for the operator."""
+    log.error("queue.corrupt", queue_id=queue_id, copy=copy, reason=reason)
+    row = connection.execute(
+        "SELECT class_id, received_at, state FROM delivery WHERE queue_id = ? AND copy = ?", (queue_id, copy)
+    ).fetchone()
+    connection.execute(
+        "UPDATE delivery SET state = ?, last_reply = ?, due_at = NULL WHERE queue_id = ? AND copy = ?",
+        (CORRUPT, clean_text(reason), queue_id, copy),
+    )
+    totals.add(row[0], row[1], row[2], CORRUPT)
+
+
+def void_claims(connection: Connection, at: datetime, offers: Mapping[Key, str]) -> int:
+    """Release the deliveries that earlier processes had claimed, and raise their fencing tokens.
+
+    A late result of such a process is then ignored. `offers` names the peers that may have the deliveries whose
+    transfer was interrupted.
+    """
+    connection.executemany(
+        f"UPDATE delivery SET in_doubt_hop = ? WHERE queue_id = ? AND copy = ? AND state = '{CLAIMED}'",
+        [(hop, queue_id, copy) for (queue_id, copy), hop in offers.items()],
+    )
+    return connection.execute(
+        f"UPDATE delivery SET {GIVEN_BACK}, token = token + 1, claimed_by = '' WHERE state = '{CLAIMED}'",
+        {"at": to_us(at)},
+    ).rowcount
+
+
+def wake(connection: Connection, class_id: str, at: datetime, limit: int) -> int:
+    """Make up to `limit` deferred deliveries of a class due at `at`, soonest first."""
+    return connection.execute(
+        "UPDATE delivery SET due_at = :at WHERE (queue_id, copy) IN (SELECT queue_id, copy FROM delivery"
+        f" WHERE state = '{DEFERRED}' AND class_id = :class_id AND due_at > :at ORDER BY due_at LIMIT :limit)",
+        {"at": to_us(at), "class_id": class_id, "limit": limit},
+    ).rowcount

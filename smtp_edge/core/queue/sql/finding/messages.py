@@ -1,0 +1,113 @@
+"""SQL that reads the messages which match a search, with their deliveries and history."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.query import Query, Searchable
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.finding.index import BLOCK_ENTRIES, Span, build_status_test, decode_searchable
+from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_texts
+from smtp_edge.core.queue.sql.rows import (
+    CORRUPT,
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    CorruptRow,
+    Row,
+    decode_delivery,
+    decode_entry,
+    from_us,
+    split_rows,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class FoundMail:
+    """A message that a search has found, with everything that happened to it on this node."""
+
+    queue_id: str
+    facts: Searchable
+    entry: QueueEntry
+    deliveries: tuple[QueuedDelivery, ...]
+    """The deliveries. One that is marked as corrupt appears as held, with the reason as its last reply."""
+    notes: tuple[HistoryNote, ...]
+
+
+def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[list[FoundMail], str]:
+    """Read the newest entries of a span. Return up to `limit` matches, newest first, and the id that was reached.
+
+    The statuses of the query are checked only roughly, by the states of the deliveries. Entries that carry delivery
+    events are left out, because they are not mail.
+    """
+    source = f"entry WHERE {IN_SPAN} ORDER BY queue_id DESC LIMIT ?"
+    rows = fetch_texts(connection, "queue_id, origin, document", source, (*span, BLOCK_ENTRIES))
+    read = Span(rows[0][0], span.end_id) if len(rows) >= BLOCK_ENTRIES else span
+    if query.statuses:
+        source = f"delivery d WHERE {IN_SPAN} AND {build_status_test(query.statuses)}"
+        possible = {row[0] for row in fetch(connection, "queue_id", source, read)}
+        rows = [row for row in rows if row[0] in possible]
+    replies = defaultdict[str, tuple[str, ...]](tuple)
+    if query.reads_replies:
+        for queue_id, reply in fetch_texts(connection, "queue_id, last_reply", f"delivery WHERE {IN_SPAN}", read):
+            replies[queue_id] += (reply,)
+    matches: list[str] = []
+    for row in reversed(rows):
+        facts = decode_searchable(*row)
+        facts.replies = replies[row[0]]
+        if facts.body_type != EVENTS_BODY_TYPE and query.matches(facts):
+            matches.append(row[0])
+            if len(matches) == limit:
+                return _load(connection, matches), row[0]
+    return _load(connection, matches), read.first_id
+
+
+def look_up(connection: Connection, names: Sequence[str]) -> list[FoundMail]:
+    """Return the messages that have one of these queue ids or origins, newest first."""
+    marks = ", ".join("?" * len(names))
+    rows = fetch(connection, "queue_id", f"entry WHERE queue_id IN ({marks}) OR origin IN ({marks})", [*names, *names])
+    return _load(connection, [row[0] for row in reversed(rows)])
+
+
+def find_oldest_end(connection: Connection) -> datetime | None:
+    """Return the earliest time at which a message that is still remembered has finished, or None."""
+    (finished_us,) = connection.execute("SELECT min(finished_at) FROM entry WHERE finished_at IS NOT NULL").fetchone()
+    return None if finished_us is None else from_us(finished_us)
+
+
+def _load(connection: Connection, queue_ids: Sequence[str]) -> list[FoundMail]:
+    """Read these messages in the given order. Those that cannot be decoded are left out; `queue` lists them."""
+    found = []
+    for some in split_rows(queue_ids):
+        where = f"WHERE queue_id IN ({', '.join('?' * len(some))})"
+        entries = {row[0]: row for row in fetch(connection, ENTRY_COLUMNS, f"entry e {where}", some)}
+        deliveries = _group(fetch(connection, DELIVERY_COLUMNS, f"delivery d {where}", some))
+        notes = _group(fetch(connection, "queue_id, at, rowid, event, hop, reply, detail", f"note {where}", some))
+        for queue_id in filter(entries.__contains__, some):
+            try:
+                found.append(_decode(entries[queue_id], deliveries[queue_id], notes[queue_id]))
+            except CorruptRow:
+                continue
+    return found
+
+
+def _group(rows: Sequence[Row]) -> defaultdict[str, list[Row]]:
+    groups = defaultdict[str, list[Row]](list)
+    for row in rows:
+        groups[row[0]].append(row)
+    return groups
+
+
+def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
+    decoded = tuple(
+        decode_delivery([*row[:4], DeliveryState.HELD, *row[5:]] if row[4] == CORRUPT else row)
+        for row in sorted(deliveries, key=lambda row: row[1])
+    )
+    facts = decode_searchable(entry[0], entry[1], entry[-1])
+    facts.replies = tuple(delivery.last_reply for delivery in decoded)
+    history = (HistoryNote(from_us(row[1]), *row[3:]) for row in sorted(notes, key=lambda row: (row[1], row[2])))
+    return FoundMail(entry[0], facts, decode_entry(entry, None, Path), decoded, tuple(history))

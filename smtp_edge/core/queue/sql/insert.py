@@ -1,0 +1,206 @@
+"""SQL that inserts a message into the queue: its entry, its mail data, its deliveries and its lines of history.
+
+The functions also record their effect in a `TotalsChanges`, which updates the counts in memory after the commit.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from datetime import datetime
+from functools import reduce
+from operator import iadd
+from typing import NamedTuple
+
+from smtp_edge.core.queue.entry import (
+    FRESH_TOKEN,
+    HistoryNote,
+    NewEntry,
+    QueuedDelivery,
+    QueueEntry,
+    Stored,
+    claim_fresh,
+    to_us,
+)
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.custody import read_custody
+from smtp_edge.core.queue.sql.rows import (
+    CLAIMED,
+    ROWS_TOGETHER,
+    Row,
+    clean_text,
+    encode_body,
+    encode_entry,
+    encode_recipients,
+    split_rows,
+)
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.envelope import Recipient
+
+NOTE_CHARACTERS_MAX = 1000
+
+
+class KnownTransfer(NamedTuple):
+    """The queue entry, waiting or finished, that was stored when a peer transferred a message to this relay."""
+
+    queue_id: str
+    relays: int
+    """The number of relays that the message had passed before this one."""
+
+    def covers(self, offered: QueueEntry) -> bool:
+        """Return True if `offered` is a repeat of this transfer, so that it can be confirmed without being stored.
+
+        An offer with a longer trace is not a repeat. It may come from the very relay to which this one passed the
+        message, and confirming it without storing it would destroy the last copy.
+        """
+        return self.relays >= len(offered.trace)
+
+
+def put(
+    connection: Connection, totals: TotalsChanges, new: NewEntry, *, accept_token: str, incarnation: str, at: datetime
+) -> Stored:
+    """Insert a new message, unless it repeats an earlier transfer from a peer.
+
+    If `incarnation`, the id of this process, is given, its deliveries are stored as claimed.
+    """
+    key = accept_key(accept_token, new.entry.envelope.recipients) if accept_token else None
+    if key is not None and (known := find_transfers(connection, [key]).get(key)):
+        if known.covers(new.entry):
+            return Stored(duplicate_of=known.queue_id)
+        release_keys(connection, [key])
+    insert(connection, totals, new, key=key, incarnation=incarnation, at=at)
+    return Stored(claim_fresh(new)) if incarnation else Stored()
+
+
+def accept_key(accept_token: str, recipients: Sequence[Recipient]) -> str:
+    """Build the key by which a repeated transfer is recognised: its token and a digest of its recipients.
+
+    If a sender repeats a token with other recipients (those refused the first time), it is a different transfer: a
+    second copy is better than a forgotten recipient.
+    """
+    addresses = sorted([recipient.address for recipient in recipients])
+    digest = hashlib.sha256("\0".join(addresses).encode("utf-8", "surrogatepass")).hexdigest()
+    return f"{accept_token} {digest[:16]}"
+
+
+def find_transfers(connection: Connection, keys: Sequence[str]) -> dict[str, KnownTransfer]:
+    """Return the transfers that this relay has received under these keys (`accept_key`)."""
+    return {
+        key: KnownTransfer(queue_id, read_custody(document).relays)
+        for some in split_rows(keys)
+        for key, queue_id, document in connection.execute(
+            f"SELECT accept_key, queue_id, document FROM entry WHERE accept_key IN ({', '.join('?' * len(some))})", some
+        )
+    }
+
+
+def release_keys(connection: Connection, keys: Sequence[str]) -> None:
+    """Remove these transfer keys from stored entries, so that newer entries of the same messages can use them."""
+    for some in split_rows(keys):
+        connection.execute(
+            f"UPDATE entry SET accept_key = NULL WHERE accept_key IN ({', '.join('?' * len(some))})", some
+        )
+
+
+def insert_all(connection: Connection, insert: str, rows: Sequence[Row], count_max: int = ROWS_TOGETHER) -> None:
+    """Insert many rows with few statements.
+
+    Each statement releases and retakes the GIL, so one statement for each row would waste most of the time on thread
+    switches. The number of rows in a statement is a power of two, so that few different statements are compiled.
+    """
+    into, _, values = insert.partition(" VALUES ")
+    start = 0
+    while left := len(rows) - start:
+        count = min(count_max, 1 << (left.bit_length() - 1))
+        together = f"{into} VALUES {', '.join([values] * count)}"
+        connection.execute(together, reduce(iadd, rows[start : start + count], list[object]()))
+        start += count
+
+
+def insert(
+    connection: Connection, totals: TotalsChanges, new: NewEntry, *, key: str | None, incarnation: str, at: datetime
+) -> None:
+    """Insert the rows of an entry."""
+    entry = new.entry
+    connection.execute(INSERT_ENTRY, build_entry_row(entry, key=key, stored_us=to_us(at)))
+    connection.execute(INSERT_BODY, (entry.queue_id, *encode_body(entry.data)))
+    totals.add_entry(entry.data)
+    token = FRESH_TOKEN if incarnation else 0
+    for delivery in new.deliveries:
+        state = CLAIMED if incarnation else delivery.state.value
+        connection.execute(INSERT_DELIVERY, build_delivery_row(entry, delivery, state, token, incarnation))
+        totals.add(delivery.class_id, to_us(entry.received_at), "", state)
+
+
+def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:
+    """Append a line of history."""
+    connection.execute(INSERT_NOTE, build_note_row(queue_id, note))
+
+
+# -- rows -------------------------------------------------------------------------------------------------------------
+
+ENTRY_COLUMNS = (
+    "queue_id, origin, accept_key, stored_at, received_at, expires_at, finished_at, size_bytes, spool, document"
+)
+DELIVERY_COLUMNS = (
+    "queue_id, copy, class_id, received_at, state, token, claimed_by, attempts, due_at, last_hop, last_reply,"
+    " in_doubt_hop, delay_notified, transfer_token, recipients, priority, lane"
+)
+NOTE_COLUMNS = "queue_id, at, event, hop, reply, detail"
+
+
+def insert_into(table: str, columns: str) -> str:
+    """Build the statement that inserts one row with these columns."""
+    return f"INSERT INTO {table} ({columns}) VALUES ({', '.join('?' * len(columns.split(',')))})"
+
+
+INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
+INSERT_BODY = insert_into("body", "queue_id, header_bytes, content")
+INSERT_DELIVERY = insert_into("delivery", DELIVERY_COLUMNS)
+INSERT_NOTE = insert_into("note", NOTE_COLUMNS)
+
+
+def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int) -> Row:
+    path = entry.data.path
+    return (
+        entry.queue_id,
+        clean_text(entry.origin),
+        key,
+        stored_us,
+        to_us(entry.received_at),
+        to_us(entry.expires_at),
+        None,
+        entry.data.size_bytes,
+        path.name if path is not None else None,
+        encode_entry(entry),
+    )
+
+
+def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, token: int, claimed_by: str) -> Row:
+    return (
+        delivery.queue_id,
+        delivery.copy,
+        delivery.class_id,
+        to_us(entry.received_at),
+        state,
+        token,
+        claimed_by,
+        delivery.attempts,
+        to_us(delivery.next_attempt_at) if delivery.next_attempt_at else None,
+        delivery.last_hop,
+        clean_text(delivery.last_reply),
+        delivery.in_doubt_hop,
+        delivery.delay_notified,
+        clean_text(delivery.transfer_token),
+        encode_recipients(delivery.recipients),
+        int(delivery.priority),
+        delivery.lane,
+    )
+
+
+def build_note_row(queue_id: str, note: HistoryNote) -> Row:
+    whole = f"{note.event}{note.hop}{note.reply}{note.detail}"
+    if len(whole) <= NOTE_CHARACTERS_MAX and clean_text(whole) is whole:
+        return queue_id, to_us(note.at), note.event, note.hop, note.reply, note.detail
+    texts = note.event, note.hop, note.reply, note.detail
+    return queue_id, to_us(note.at), *[clean_text(text)[:NOTE_CHARACTERS_MAX] for text in texts]

@@ -1,0 +1,229 @@
+"""SQL that maintains the queue: it carries out operators' orders, applies changed routes, and prunes the history."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import datetime
+
+from router.priority import NORMAL, WORDS
+from smtp_edge.core.queue.entry import ClassGroup, DeliveryState, HistoryNote, OperatorDecision, Reclassification, to_us
+from smtp_edge.core.queue.sql import requests
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.insert import add_note
+from smtp_edge.core.queue.sql.moved import count_moved
+from smtp_edge.core.queue.sql.rows import (
+    CLAIMED,
+    CORRUPT,
+    HELD,
+    QUEUED,
+    UNCLAIMED,
+    CorruptRow,
+    clean_text,
+    decode_recipients,
+    encode_recipients,
+    split_rows,
+)
+from smtp_edge.core.queue.sql.settle import finish_if_done, settle
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+
+
+def apply(
+    connection: Connection, totals: TotalsChanges, decision: OperatorDecision, incarnation: str, at: datetime
+) -> bool:
+    """Carry out an operator's order for a delivery.
+
+    Returns False and changes nothing if the delivery has changed since it was found, or is final. A final delivery has
+    lost its mail data, so no order can revive it.
+    """
+    end = decision.settlement
+    if decision.before.final:
+        return False
+    row = connection.execute(
+        "SELECT class_id, received_at, state, token, claimed_by FROM delivery WHERE queue_id = ? AND copy = ?",
+        (end.queue_id, end.copy),
+    ).fetchone()
+    if row is None or row[2:4] != (decision.before.value, end.token):
+        return False
+    class_id, received_us, state, token, claimed_by = row
+    if state == CLAIMED:
+        if claimed_by != incarnation:
+            return False
+    else:
+        token += 1
+        connection.execute(
+            "UPDATE delivery SET state = ?, token = ?, claimed_by = ? WHERE queue_id = ? AND copy = ?",
+            (CLAIMED, token, incarnation, end.queue_id, end.copy),
+        )
+        totals.add(class_id, received_us, state, CLAIMED)
+    settle(connection, totals, replace(end, token=token), incarnation, at)
+    return True
+
+
+def retry_corrupt(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str], note: HistoryNote) -> int:
+    """Queue corrupt deliveries again. Those that still cannot be read become corrupt again when they are claimed."""
+    return _change_damaged(connection, totals, queue_ids, QUEUED, note)
+
+
+def discard_corrupt(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str], note: HistoryNote) -> int:
+    """End the corrupt deliveries of these messages as failed, and return their number."""
+    count = _change_damaged(connection, totals, queue_ids, DeliveryState.FAILED.value, note)
+    for queue_id in queue_ids:
+        finish_if_done(connection, totals, queue_id, note.at)
+    return count
+
+
+def _change_damaged(
+    connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str], after: str, note: HistoryNote
+) -> int:
+    changed = 0
+    for queue_id in queue_ids:
+        rows = connection.execute(
+            f"SELECT copy, class_id, received_at FROM delivery WHERE queue_id = ? AND state = '{CORRUPT}'", (queue_id,)
+        ).fetchall()
+        for copy, class_id, received_us in rows:
+            connection.execute(
+                "UPDATE delivery SET state = ?, token = token + 1 WHERE queue_id = ? AND copy = ?",
+                (after, queue_id, copy),
+            )
+            totals.add(class_id, received_us, CORRUPT, after)
+        if rows:
+            add_note(connection, queue_id, note)
+        changed += len(rows)
+    return changed
+
+
+# -- changed routes ----------------------------------------------------------------------------------------------------
+
+PART_COLUMNS = "received_at, attempts, last_hop, last_reply, delay_notified, lane"
+"""The columns that each new delivery inherits from the original when a delivery is split."""
+
+
+def regroup(
+    connection: Connection, totals: TotalsChanges, item: Reclassification, incarnation: str, at: datetime
+) -> bool:
+    """Give a delivery new classes after a change of the routes. Return False if it has changed since this was planned.
+
+    The first part of a split delivery keeps the row, and the others get new rows. Held deliveries stay held. All others
+    become due, because they may have waited for a path that is no longer used. `in_doubt_hop` is kept only if the
+    delivery is not split, since only then would that hop recognise its token.
+    """
+    row = connection.execute(
+        "SELECT class_id, received_at, state, token, claimed_by, recipients FROM delivery"
+        " WHERE queue_id = ? AND copy = ?",
+        (item.queue_id, item.copy),
+    ).fetchone()
+    if row is None or not _holds(row[5], item):
+        return False
+    class_id, received_us, state = row[:3]
+    free = state in UNCLAIMED if not item.token else (state, *row[3:5]) == (CLAIMED, item.token, incarnation)
+    if not free:
+        return False
+    after = HELD if state == HELD else QUEUED
+    _change(connection, item, after)
+    _add_parts(connection, item, after)
+    totals.add(class_id, received_us, state, "")
+    for group in item.groups:
+        totals.add(group.class_id, received_us, "", after)
+    for note in item.notes:
+        add_note(connection, item.queue_id, note)
+    names = ", ".join(map(_describe, item.groups))
+    add_note(connection, item.queue_id, HistoryNote(at, "rerouted", detail=f"{class_id} -> {names}"))
+    return True
+
+
+def _describe(group: ClassGroup) -> str:
+    return group.class_id if group.priority is NORMAL else f"{group.class_id} (priority {WORDS[group.priority]})"
+
+
+def _holds(recipients: str, item: Reclassification) -> bool:
+    try:
+        return decode_recipients(recipients) == item.recipients
+    except CorruptRow:  # counted and logged when it is claimed
+        return False
+
+
+def _change(connection: Connection, item: Reclassification, after: str) -> None:
+    group, parted = item.groups[0], len(item.groups) > 1
+    connection.execute(
+        "UPDATE delivery SET class_id = ?, priority = ?, recipients = ?, transfer_token = ?, state = ?, due_at = NULL,"
+        " claimed_by = '', in_doubt_hop = CASE WHEN ? THEN '' ELSE in_doubt_hop END WHERE queue_id = ? AND copy = ?",
+        (
+            group.class_id,
+            int(group.priority),
+            encode_recipients(group.recipients),
+            clean_text(group.transfer_token),
+            after,
+            parted,
+            item.queue_id,
+            item.copy,
+        ),
+    )
+
+
+def _add_parts(connection: Connection, item: Reclassification, after: str) -> None:
+    for group in item.groups[1:]:
+        connection.execute(
+            f"INSERT INTO delivery (queue_id, copy, class_id, state, token, claimed_by, in_doubt_hop,"
+            f" priority, transfer_token, recipients, {PART_COLUMNS})"
+            " SELECT queue_id, (SELECT max(copy) + 1 FROM delivery WHERE queue_id = :queue_id), :class_id, :state, 0,"
+            f" '', '', :priority, :token, :recipients, {PART_COLUMNS} FROM delivery"
+            " WHERE queue_id = :queue_id AND copy = :copy",
+            {
+                "queue_id": item.queue_id,
+                "copy": item.copy,
+                "class_id": group.class_id,
+                "state": after,
+                "priority": int(group.priority),
+                "token": clean_text(group.transfer_token),
+                "recipients": encode_recipients(group.recipients),
+            },
+        )
+
+
+# -- old history -------------------------------------------------------------------------------------------------------
+
+END_OF_TIME_US = 2**63 - 1
+
+
+def prune(
+    connection: Connection,
+    totals: TotalsChanges,
+    before: datetime,
+    excess: int,
+    limit: int,
+    keys_before: datetime,
+    from_us: int,
+) -> tuple[int, int, int]:
+    """Delete the history of up to `limit` finished messages, oldest first.
+
+    A message is deleted if it finished earlier than `before`, or is among the `excess` oldest. One with the token of an
+    HTTP request must also have been stored before `keys_before`. Returns the number of messages, the number of deleted
+    rows in all tables, and the `from_us` for the next step, with which that step does not read the spared rows again.
+    """
+    before_us = to_us(before)
+    finished = connection.execute(
+        "SELECT queue_id, finished_at FROM entry WHERE finished_at >= ? AND finished_at < ?"
+        f" AND (accept_key IS NULL OR stored_at < ? OR substr(accept_key, 1, {len(requests.PREFIX)}) <> ?)"
+        " ORDER BY finished_at LIMIT ?",
+        (from_us, END_OF_TIME_US if excess else before_us, to_us(keys_before), requests.PREFIX, limit),
+    ).fetchall()
+    over = [queue_id for number, (queue_id, at_us) in enumerate(finished) if number < excess or at_us < before_us]
+    rows = sum(forget(connection, totals, part) for part in split_rows(over))
+    return len(over), rows, finished[-1][1] if finished else from_us
+
+
+def forget(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str]) -> int:
+    """Delete finished messages with their history and transfer keys, and return the number of deleted rows."""
+    condition = f"queue_id IN ({', '.join('?' * len(queue_ids))})"
+    deliveries = f"SELECT class_id, received_at, state FROM delivery WHERE {condition}"
+    rows = connection.execute(deliveries, queue_ids).fetchall()
+    if DeliveryState.FAILED in {row[2] for row in rows}:
+        count_moved(connection, totals, queue_ids, sign=-1)
+    for class_id, received_us, state in rows:
+        totals.add(class_id, received_us, state, "")
+    totals.finished -= len(queue_ids)
+    return sum(
+        connection.execute(f"DELETE FROM {table} WHERE {condition}", queue_ids).rowcount
+        for table in ("note", "delivery", "entry")
+    )

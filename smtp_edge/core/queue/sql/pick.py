@@ -1,0 +1,221 @@
+"""SQL that chooses which of the deliveries on disk are loaded into memory next.
+
+Classes take turns, and so do the senders within a class (their *lanes*, see `fair_share`). Whoever has the fewest
+deliveries in memory for its priority goes first, and a sender's oldest mail goes before its newer mail.
+
+Each lane is read through an index, so one with a hundred thousand deliveries costs no more than one with ten. If there
+are very many classes (each domain of direct delivery is one) or lanes, a search continues where the last one ended.
+
+Messages that a host has deferred may fill only their own share of memory. When that share is full, the due messages are
+searched for those that only lacked a next hop, `PASSED_MAX` at a time.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from itertools import islice
+from typing import NamedTuple
+
+from router.policy import DIRECT_PREFIX
+from router.priority import WEIGHTS, Priority
+from smtp_edge.core.queue.entry import Key, to_us
+from smtp_edge.core.queue.fair_share import FairShare, GroupKey
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.rows import DEFERRED, QUEUED
+
+CLASSES_MAX = 1000
+"""Most destination classes of one priority that a search examines. The next search continues after them."""
+ROUTES_MAX = 50
+"""The number of named routes with waiting mail that every search examines, however many other classes there are."""
+AFTER_DIRECT = f"{DIRECT_PREFIX[:-1]};"
+"""A text that sorts directly after all class ids of direct delivery, because `;` follows `:`."""
+PASSED_MAX = 1000
+"""Most due deliveries of a class that one search reads to find those that were deferred for lack of a next hop."""
+PUT_OFF = re.compile(r"4(?!21)\d\d ")
+"""Matches the last reply of a message that a host has deferred. 421 is excluded, because it concerns the session."""
+DUE_MAX = 200
+"""If at most this many deferred deliveries are due, they are read at once, and not class by class.
+
+That avoids visiting thousands of classes and senders for which nothing is due.
+"""
+UNLIMITED = FairShare(1 << 62, {})
+
+
+class Candidate(NamedTuple):
+    """A delivery on disk that could be loaded. Candidates sort by sender, and then by how long they have waited."""
+
+    lane: int
+    since_us: int
+    """When the message arrived, or when it became due if it is deferred."""
+    queue_id: str
+    copy: int
+    retry: bool
+    """True if the delivery counts towards the share of memory for retries."""
+
+
+@dataclass(slots=True)
+class SearchMarks:
+    """The positions at which the next search for deliverable mail continues, if the last did not reach the end."""
+
+    classes: dict[tuple[str, Priority], str] = field(default_factory=dict)
+    """For each delivery state (queued or deferred) and priority, the class id at which the next search begins."""
+    lanes: dict[tuple[str, GroupKey], int] = field(default_factory=dict)
+    """For each delivery state, class and priority, the number of the sender at which the next search begins."""
+    passed: dict[GroupKey, tuple[int, str, int]] = field(default_factory=dict)
+    """For each class and priority, where the search for mail that was deferred for lack of a next hop continues."""
+
+
+def pick(connection: Connection, limit: int, at: datetime, shares: FairShare | None, marks: SearchMarks) -> list[Key]:
+    """Choose up to `limit` deliveries that are queued, or deferred and due, and update `marks`."""
+    shares = shares or UNLIMITED
+    ranked = []
+    for group, candidates in _Search(connection, limit, to_us(at), shares, marks).run().items():
+        weight = WEIGHTS[group[1]]
+        for places, found in enumerate(_take_turns(group, candidates, shares, limit), shares.count(group) + 1):
+            ranked.append((places / weight, found.since_us, found.queue_id, found.copy))
+    return [(queue_id, copy) for _, _, queue_id, copy in sorted(ranked)[:limit]]
+
+
+def _take_turns(group: GroupKey, candidates: Iterable[Candidate], shares: FairShare, limit: int) -> list[Candidate]:
+    """Choose up to `limit` candidates of one class and priority, from each sender in turn while it has room."""
+    ranked, lane, places = [], -1, 0
+    for found in sorted(candidates):
+        if found.lane != lane:
+            lane, places = found.lane, shares.count((*group, found.lane))
+        places += 1
+        ranked.append((places, found.since_us, found))
+    chosen, added = list[Candidate](), defaultdict[int, int](int)
+    for _, _, found in sorted(ranked):
+        in_group = shares.count(group, deferred=found.retry) + len(chosen)
+        in_lane = shares.count((*group, found.lane), deferred=found.retry) + added[found.lane]
+        if shares.room(in_group, in_lane, loaded=len(chosen)):
+            chosen.append(found)
+            added[found.lane] += 1
+            if len(chosen) == limit:
+                break
+    return chosen
+
+
+@dataclass(frozen=True, slots=True)
+class _Search:
+    """One search of the queue for the first few deliveries of each class and sender that can be sent at `now_us`."""
+
+    connection: Connection
+    limit: int
+    now_us: int
+    shares: FairShare
+    marks: SearchMarks
+
+    def run(self) -> dict[GroupKey, list[Candidate]]:
+        """Return the candidates by class and priority."""
+        found = self._read_due()
+        if found is None:
+            found = self._read_classes(DEFERRED)
+        for group, due in found.items():
+            if self._is_full_of_retries(group):
+                others = self._read_without_way(group)
+                keys = {(item.queue_id, item.copy) for item in others}
+                due[:] = [*others, *(item for item in due if (item.queue_id, item.copy) not in keys)]
+        for group, queued in self._read_classes(QUEUED).items():
+            found.setdefault(group, []).extend(queued)
+        return found
+
+    def _read_due(self) -> dict[GroupKey, list[Candidate]] | None:
+        """Return all deferred deliveries that are due, or None if there are more than `DUE_MAX`."""
+        rows = self.connection.execute(
+            "SELECT class_id, priority, lane, due_at, queue_id, copy FROM delivery"
+            f" WHERE state = '{DEFERRED}' AND due_at <= ? ORDER BY due_at LIMIT ?",
+            (self.now_us, DUE_MAX + 1),
+        ).fetchall()
+        found = defaultdict[GroupKey, list[Candidate]](list)
+        for class_id, priority, lane, due_us, queue_id, copy in rows:
+            found[class_id, priority].append(Candidate(lane, due_us, queue_id, copy, True))
+        return found if len(rows) <= DUE_MAX else None
+
+    def _read_classes(self, state: str) -> dict[GroupKey, list[Candidate]]:
+        """Return the first deliveries in a state for the next classes of each priority.
+
+        Of very many classes only some are read. The classes of named routes are then read as well, so that they do not
+        wait for a round through all the domains of direct delivery.
+        """
+        found: dict[GroupKey, list[Candidate]] = {}
+        for priority in Priority:
+            mark, with_mail = self.marks.classes.pop((state, priority), ""), 0
+            for number, class_id in enumerate(self._find_classes(state, priority, mark)):
+                if number >= CLASSES_MAX or with_mail >= self.limit + ROUTES_MAX:
+                    mark = self.marks.classes[state, priority] = class_id
+                    break
+                found[class_id, priority] = self._read_lanes(state, (class_id, priority))
+                with_mail += bool(found[class_id, priority])
+            for first in ("", AFTER_DIRECT) if mark else ():
+                for class_id in islice(self._find_classes(state, priority, first), ROUTES_MAX):
+                    if (class_id, priority) not in found:
+                        found[class_id, priority] = self._read_lanes(state, (class_id, priority))
+                    if class_id.startswith(DIRECT_PREFIX):
+                        break
+        return found
+
+    def _find_classes(self, state: str, priority: Priority, first: str) -> Iterator[str]:
+        """Yield the classes from `first` on that have deliveries of a state and priority, with one look-up for each."""
+        query = (
+            f"SELECT class_id FROM delivery WHERE state = '{state}' AND priority = ? AND class_id >= ?"
+            " ORDER BY class_id, lane LIMIT 1"
+        )
+        while row := self.connection.execute(query, (int(priority), first)).fetchone():
+            yield row[0]
+            first = f"{row[0]}\x01"  # the next possible class id
+
+    def _read_lanes(self, state: str, group: GroupKey) -> list[Candidate]:
+        """Return the first deliveries of the next `limit` or so senders of a class, unless the class has no room.
+
+        Each query reads the beginning of one sender's mail, and runs on into that of the next senders if it is short.
+        """
+        retry = state == DEFERRED
+        count = min(self.limit, self.shares.room(self.shares.count(group, deferred=retry), 0))
+        if not count:
+            return []
+        since, due = ("due_at", f"AND due_at <= {self.now_us}") if retry else ("received_at", "")
+        query = (
+            f"SELECT lane, {since}, queue_id, copy FROM delivery WHERE state = '{state}' AND priority = ?"
+            f" AND class_id = ? AND lane >= ? {due} ORDER BY lane, {since}, queue_id, copy LIMIT ?"
+        )
+        lane = mark = self.marks.lanes.pop((state, group), 0)
+        found, lanes = list[Candidate](), set[int]()
+        while len(lanes) < self.limit:
+            rows = self.connection.execute(query, (int(group[1]), group[0], lane, count)).fetchall()
+            found += [Candidate(row[0], row[1], row[2], row[3], retry) for row in rows if row[0] not in lanes]
+            lanes.update(row[0] for row in rows)
+            if len(rows) == count:
+                lane = rows[-1][0] + 1
+            elif mark:  # go on with the senders before the mark
+                lane = mark = 0
+            else:
+                return found
+        self.marks.lanes[state, group] = lane
+        return found
+
+    def _is_full_of_retries(self, group: GroupKey) -> bool:
+        """Return True if retries in memory keep a class from loading mail for which it would otherwise have room."""
+        taken, with_retries = self.shares.count(group), self.shares.count(group, deferred=True)
+        return self.shares.room(with_retries, with_retries) < min(self.limit, self.shares.room(taken, taken))
+
+    def _read_without_way(self, group: GroupKey) -> list[Candidate]:
+        """Return due deliveries that were deferred for lack of a next hop, and not by a host's reply."""
+        rows = self.connection.execute(
+            "SELECT due_at, queue_id, copy, priority, lane, attempts, last_reply FROM delivery"
+            f" WHERE state = '{DEFERRED}' AND class_id = ? AND due_at <= ? AND (due_at, queue_id, copy) > (?, ?, ?)"
+            " ORDER BY due_at, queue_id, copy LIMIT ?",
+            (group[0], self.now_us, *self.marks.passed.pop(group, (0, "", 0)), PASSED_MAX),
+        ).fetchall()
+        found = [
+            Candidate(lane, due_us, queue_id, copy, False)
+            for due_us, queue_id, copy, priority, lane, attempts, reply in rows
+            if priority == group[1] and not (attempts and PUT_OFF.match(reply))
+        ][: self.limit]
+        if len(rows) == PASSED_MAX:
+            self.marks.passed[group] = found[-1][1:4] if len(found) == self.limit else tuple(rows[-1][:3])
+        return found

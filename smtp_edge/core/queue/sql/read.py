@@ -1,0 +1,153 @@
+"""SQL that reads the queue.
+
+Lists omit rows that cannot be decoded; these are counted and logged when they are claimed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+from itertools import islice
+
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Key, MessageHistory, NewEntry, as_sent
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.insert import accept_key, find_transfers
+from smtp_edge.core.queue.sql.moved import count_moved
+from smtp_edge.core.queue.sql.rows import (
+    BODY_COLUMNS,
+    CORRUPT,
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    ENTRY_WIDTH,
+    UNCLAIMED,
+    CorruptRow,
+    FindFile,
+    Row,
+    decode_body,
+    decode_delivery,
+    decode_entry,
+    from_us,
+)
+from smtp_edge.core.queue.sql.totals import TotalsChange, TotalsChanges
+from smtp_edge.envelope import MailData
+
+
+def next_due_at(connection: Connection) -> datetime | None:
+    """Return when the next deferred delivery is due, or None if there is none."""
+    row = connection.execute(
+        f"SELECT min(due_at) FROM delivery WHERE state = '{DeliveryState.DEFERRED.value}'"
+    ).fetchone()
+    return None if row[0] is None else from_us(row[0])
+
+
+def find_accepted(connection: Connection, new: NewEntry, accept_token: str) -> str:
+    """Return the queue id under which this message from a peer was accepted before, or an empty string if it is new."""
+    key = accept_key(accept_token, new.entry.envelope.recipients)
+    known = find_transfers(connection, [key]).get(key)
+    return known.queue_id if known is not None and known.covers(new.entry) else ""
+
+
+def mail_data(connection: Connection, queue_id: str, find_file: FindFile) -> MailData:
+    """Return the mail data of an unfinished entry. Raises StoreError."""
+    row = connection.execute(
+        f"SELECT e.size_bytes, e.spool, {BODY_COLUMNS} FROM entry e JOIN body b USING (queue_id) WHERE e.queue_id = ?",
+        (queue_id,),
+    ).fetchone()
+    if row is None:
+        raise StoreError(f"{queue_id}: no mail data is stored under this queue id")
+    try:
+        return decode_body(row[0], row[1], row[2:], find_file)
+    except CorruptRow as error:
+        raise StoreError(f"{queue_id}: {error}") from error
+
+
+def list_deliveries(
+    connection: Connection, states: Sequence[DeliveryState], class_id: str, limit: int, find_file: FindFile
+) -> list[Claim]:
+    """Return deliveries with their entries, without mail data, in the order of their ids."""
+    wanted = [state.value for state in states] or [state.value for state in DeliveryState if not state.final]
+    where, values = f"d.state IN ({', '.join('?' * len(wanted))})", [*wanted]
+    if class_id:
+        where, values = where + " AND d.class_id = ?", [*values, class_id]
+    cursor = connection.execute(
+        f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS} FROM delivery d JOIN entry e USING (queue_id) WHERE {where}"
+        " ORDER BY d.queue_id, d.copy LIMIT ?",
+        (*values, limit),
+    )
+    return list(_decode_claims(cursor, find_file))
+
+
+def _decode_claims(rows: Iterable[Row], find_file: FindFile) -> Iterator[Claim]:
+    for row in rows:
+        try:
+            entry = decode_entry(row[:ENTRY_WIDTH], None, find_file)
+            delivery = decode_delivery(row[ENTRY_WIDTH:])
+            yield Claim(as_sent(entry, delivery), delivery, 0)
+        except CorruptRow:  # counted and logged when it is claimed
+            continue
+
+
+def page(connection: Connection, after: Key, limit: int, find_file: FindFile) -> list[Claim]:
+    """Return the unclaimed deliveries after a given one, without mail data, in the order of their ids."""
+    cursor = connection.execute(
+        f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS} FROM delivery d JOIN entry e USING (queue_id)"
+        " WHERE (d.queue_id, d.copy) > (?, ?) AND d.state IN (?, ?, ?) ORDER BY d.queue_id, d.copy",
+        (*after, *UNCLAIMED),
+    )
+    return list(islice(_decode_claims(cursor, find_file), limit))
+
+
+def history(connection: Connection, name: str, find_file: FindFile) -> MessageHistory | None:
+    """Return a message with its history, or None. `name` is a queue id, or an origin (`NODE_ID/QUEUE_ID`).
+
+    If several entries have that origin, the newest is chosen.
+    """
+    row = connection.execute(
+        f"SELECT {ENTRY_COLUMNS}, e.stored_at FROM entry e WHERE e.queue_id = :name OR e.origin = :name"
+        " ORDER BY e.queue_id = :name DESC, e.queue_id DESC LIMIT 1",
+        {"name": name},
+    ).fetchone()
+    if row is None:
+        return None
+    queue_id = row[0]
+    deliveries = connection.execute(
+        f"SELECT {DELIVERY_COLUMNS} FROM delivery d WHERE d.queue_id = ? AND d.state != '{CORRUPT}' ORDER BY d.copy",
+        (queue_id,),
+    ).fetchall()
+    notes = connection.execute(
+        "SELECT at, event, hop, reply, detail FROM note WHERE queue_id = ? ORDER BY at, rowid", (queue_id,)
+    ).fetchall()
+    try:
+        entry = decode_entry(row[:ENTRY_WIDTH], None, find_file)
+        received = HistoryNote(from_us(row[-1]), "received", detail=entry.client)
+        return MessageHistory(
+            entry,
+            tuple(decode_delivery(columns) for columns in deliveries),
+            (received, *(HistoryNote(from_us(at), *words) for at, *words in notes)),
+        )
+    except CorruptRow as error:
+        raise StoreError(f"{queue_id} cannot be read: {error}") from error
+
+
+def find_spooled(connection: Connection) -> set[str]:
+    """Return the names of the spool files that are in use."""
+    return {row[0] for row in connection.execute("SELECT spool FROM entry WHERE spool IS NOT NULL")}
+
+
+def count_everything(connection: Connection) -> TotalsChanges:
+    """Compute the totals of the queue by counting all rows."""
+    totals = TotalsChanges()
+    totals.entries, size_bytes = connection.execute(
+        "SELECT count(*), coalesce(sum(e.size_bytes), 0) FROM body b JOIN entry e USING (queue_id)"
+    ).fetchone()
+    totals.bytes_stored = int(size_bytes)  # PostgreSQL adds up to a Decimal
+    totals.finished = connection.execute("SELECT count(*) FROM entry WHERE finished_at IS NOT NULL").fetchone()[0]
+    rows: list[Row] = connection.execute(
+        "SELECT class_id, received_at / 1000000, state, count(*) FROM delivery GROUP BY 1, 2, 3"
+    ).fetchall()
+    for class_id, second, state, count in rows:
+        totals.deliveries.append(TotalsChange(class_id, second * 1_000_000, "", state, count))
+    if DeliveryState.FAILED in {row[2] for row in rows}:
+        count_moved(connection, totals, None)
+    return totals

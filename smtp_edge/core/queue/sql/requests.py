@@ -1,0 +1,30 @@
+"""Recognises a repeated HTTP request by the token that was stored with its message.
+
+The token is kept in `entry.accept_key`, like that of a transfer from a peer, so it needs no table of its own, and
+releases that know nothing of HTTP can open the queue. It consists of `PREFIX`, a digest of the Idempotency-Key and its
+owner, the digit 0, and a digest of the request. The digit lets one range find a key in any collation.
+"""
+
+from __future__ import annotations
+
+from smtp_edge.core.queue.entry import KnownRequest
+from smtp_edge.core.queue.sql.connection import Connection
+
+PREFIX = "request"
+"""The token of a transfer cannot begin with this, because it begins with a node id in hexadecimal."""
+KEPT_S = 86400
+"""For how long after its arrival a message with such a token is exempt from the limits on the history."""
+
+
+def build_token(key_digest: str, request_digest: str) -> str:
+    """Build the token that is passed to `MessageStore.put`."""
+    return f"{PREFIX}{key_digest}0{request_digest}"
+
+
+def find_request(connection: Connection, key_digest: str) -> KnownRequest | None:
+    """Return the request that was accepted with this key, or None."""
+    row = connection.execute(
+        "SELECT accept_key, queue_id FROM entry WHERE accept_key >= ? AND accept_key < ?",
+        (f"{PREFIX}{key_digest}0", f"{PREFIX}{key_digest}1"),
+    ).fetchone()
+    return None if row is None else KnownRequest(row[0].partition(" ")[0], row[1])

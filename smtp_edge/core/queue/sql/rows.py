@@ -1,0 +1,315 @@
+"""The tables of the queue, and the conversion between values and rows.
+
+    entry      one per message, kept until its history is pruned; `finished_at` is NULL while it is undelivered
+    body       its mail data (only the header if the data is spooled), removed when all its deliveries are final
+    delivery   one per destination class; `token` is the fencing token, `claimed_by` the process that claimed it
+    note       lines of history
+
+Times are microseconds since 1970. Fields that are only read together (envelope, trace, Received) are one JSON document,
+so that a new field needs no new column. A row that cannot be decoded raises CorruptRow.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from router.priority import Priority
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueuedDelivery, QueueEntry
+from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
+
+SCHEMA_VERSION = 2
+PAGE_BYTES = 8192
+ROWS_TOGETHER = 64
+"""Most rows in one statement. SQLite allows 32,766 values."""
+CORRUPT = "corrupt"
+"""State of a delivery that cannot be read: it is counted and shown, but not attempted."""
+QUEUED, CLAIMED, DEFERRED, HELD = (
+    state.value for state in (DeliveryState.QUEUED, DeliveryState.CLAIMED, DeliveryState.DEFERRED, DeliveryState.HELD)
+)
+RELAYED = DeliveryState.RELAYED.value
+UNCLAIMED = (QUEUED, DEFERRED, HELD)
+FINAL_STATES = tuple(state.value for state in DeliveryState if state.final)
+BODY_TABLE = """\
+CREATE TABLE body (queue_id TEXT PRIMARY KEY, header_bytes INTEGER NOT NULL, content BLOB NOT NULL);
+"""
+SCHEMA = f"""
+CREATE TABLE entry (
+    queue_id TEXT PRIMARY KEY, origin TEXT NOT NULL, accept_key TEXT, stored_at INTEGER NOT NULL,
+    received_at INTEGER NOT NULL, expires_at INTEGER NOT NULL, finished_at INTEGER,
+    size_bytes INTEGER NOT NULL, spool TEXT, document TEXT NOT NULL
+);
+CREATE UNIQUE INDEX entry_accept_key ON entry (accept_key) WHERE accept_key IS NOT NULL;
+CREATE INDEX entry_origin ON entry (origin);
+CREATE INDEX entry_spool ON entry (spool) WHERE spool IS NOT NULL;
+CREATE INDEX entry_finished ON entry (finished_at) WHERE finished_at IS NOT NULL;
+{BODY_TABLE}CREATE TABLE delivery (
+    queue_id TEXT NOT NULL, copy INTEGER NOT NULL, class_id TEXT NOT NULL, received_at INTEGER NOT NULL,
+    state TEXT NOT NULL, token INTEGER NOT NULL, claimed_by TEXT NOT NULL, attempts INTEGER NOT NULL, due_at INTEGER,
+    last_hop TEXT NOT NULL, last_reply TEXT NOT NULL, in_doubt_hop TEXT NOT NULL, delay_notified INTEGER NOT NULL,
+    transfer_token TEXT NOT NULL, recipients TEXT NOT NULL,
+    PRIMARY KEY (queue_id, copy)
+) WITHOUT ROWID;
+CREATE INDEX delivery_class_queued ON delivery (class_id, received_at) WHERE state = 'queued';
+CREATE INDEX delivery_due ON delivery (due_at) WHERE state = 'deferred';
+CREATE INDEX delivery_class_due ON delivery (class_id, due_at) WHERE state = 'deferred';
+CREATE INDEX delivery_claimed ON delivery (queue_id) WHERE state = 'claimed';
+CREATE TABLE note (
+    queue_id TEXT NOT NULL, at INTEGER NOT NULL, event TEXT NOT NULL,
+    hop TEXT NOT NULL, reply TEXT NOT NULL, detail TEXT NOT NULL
+);
+CREATE INDEX note_queue_id ON note (queue_id);
+"""
+ADDITIONS = """
+ALTER TABLE delivery ADD COLUMN priority INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE delivery ADD COLUMN lane INTEGER NOT NULL DEFAULT 0;
+DROP INDEX IF EXISTS delivery_class_queued;
+CREATE INDEX delivery_lane_queued ON delivery (priority, class_id, lane, received_at, queue_id, copy)
+    WHERE state = 'queued';
+CREATE INDEX delivery_lane_due ON delivery (priority, class_id, lane, due_at, queue_id, copy) WHERE state = 'deferred';
+CREATE INDEX delivery_held ON delivery (queue_id) WHERE state = 'held'
+"""
+"""The statements that complete `SCHEMA`. They run when a queue without the column `lane` is opened.
+
+They need no new schema version, because earlier releases can still use the tables. In PostgreSQL a new version would
+keep relays of those releases from taking over this relay's mail.
+"""
+
+ENTRY_COLUMNS = "e.queue_id, e.origin, e.received_at, e.expires_at, e.size_bytes, e.spool, e.document"
+BODY_COLUMNS = "b.header_bytes, b.content"
+DELIVERY_COLUMNS = (
+    "d.queue_id, d.copy, d.class_id, d.recipients, d.state, d.attempts, d.due_at, d.last_hop, d.last_reply, "
+    "d.in_doubt_hop, d.delay_notified, d.transfer_token, d.priority, d.lane"
+)
+ENTRY_WIDTH, BODY_WIDTH, DELIVERY_WIDTH = 7, 2, 14
+_NOT_DUE = "CASE WHEN due_at > :at THEN"
+GIVEN_BACK = f"state = {_NOT_DUE} '{DEFERRED}' ELSE '{QUEUED}' END, due_at = {_NOT_DUE} due_at END"
+"""SQL assignments that undo a claim. A delivery that was claimed before its time is deferred again."""
+
+
+_encode = msgspec.json.Encoder().encode
+_encode_escaped = json.JSONEncoder(separators=(",", ":")).encode
+
+T = TypeVar("T")
+Row = Sequence[Any]
+_Packed = list[tuple[str, str, Notify]]
+FindFile = Callable[[str], Path]
+"""A function that returns the path of a spool file, given its name."""
+
+
+def split_rows(rows: Sequence[T]) -> Iterator[Sequence[T]]:
+    """Yield slices of `ROWS_TOGETHER` rows. Fewer statements mean fewer thread switches or round trips to a server."""
+    for start in range(0, len(rows), ROWS_TOGETHER):
+        yield rows[start : start + ROWS_TOGETHER]
+
+
+def match_keys(keys: Sequence[Key]) -> tuple[str, list[Any]]:
+    """Build an SQL condition, with its values, that finds deliveries by their keys.
+
+    The two IN lists make PostgreSQL use the primary key. With the OR alternatives alone it would read the whole index.
+    """
+    queue_ids, copies = list({key[0] for key in keys}), list({key[1] for key in keys})
+    condition = f"queue_id IN ({', '.join('?' * len(queue_ids))}) AND copy IN ({', '.join('?' * len(copies))})"
+    if len(queue_ids) == 1 or len(copies) == 1:
+        return condition, [*queue_ids, *copies]
+    pairs = " OR ".join(["(queue_id = ? AND copy = ?)"] * len(keys))
+    return f"{condition} AND ({pairs})", [*queue_ids, *copies, *(value for key in keys for value in key)]
+
+
+class CorruptRow(Exception):
+    """A row cannot be decoded; `str()` says why."""
+
+
+def from_us(number: int) -> datetime:
+    """Convert microseconds since 1970 to an aware UTC time. Raises CorruptRow if the number is out of range."""
+    try:
+        return EPOCH_AT + timedelta(microseconds=number)
+    except (OverflowError, TypeError) as error:
+        raise CorruptRow(f"impossible time {number!r}") from error
+
+
+def clean_text(text: str) -> str:
+    """Make outside text storable: NUL and characters that UTF-8 cannot encode are replaced with `?`."""
+    return (text if text.isascii() else text.encode("utf-8", "replace").decode()).replace("\0", "?")
+
+
+def to_json(value: object) -> str:
+    """Encode a value as JSON in printable ASCII, which searches expect. msgspec is faster, but escapes less."""
+    try:
+        text = _encode(value).decode("ascii")
+    except UnicodeError:
+        return _encode_escaped(msgspec.to_builtins(value))
+    return text.replace("\x7f", "\\u007f")
+
+
+class _Document(msgspec.Struct, gc=False, omit_defaults=True):
+    """The fields of an entry that are stored as one JSON document."""
+
+    sender: str
+    recipients: _Packed
+    body_type: str
+    smtputf8: bool
+    envid: str
+    ret: str
+    requiretls: bool
+    verp: bool
+    verp_key: str
+    trace: tuple[str, ...]
+    received_field: str
+    client: str
+    user: str
+    stranger: bool
+    selected: tuple[str, ...]
+    message_id: str
+    subject: str = ""
+    first_client: str = ""
+
+
+def encode_entry(entry: QueueEntry) -> str:
+    """Encode the JSON document of an entry."""
+    envelope = entry.envelope
+    return to_json(
+        _Document(
+            envelope.sender,
+            _pack_recipients(envelope.recipients),
+            EVENTS_BODY_TYPE if entry.has_events else envelope.body_type,
+            envelope.smtputf8,
+            envelope.envid,
+            envelope.ret,
+            envelope.requiretls,
+            envelope.verp,
+            envelope.verp_key,
+            entry.trace,
+            entry.received_field.decode("latin-1"),
+            entry.client,
+            entry.user,
+            entry.stranger,
+            entry.selected,
+            find_message_id(entry.received_field + entry.data.header),
+            entry.subject,
+            entry.first_client,
+        )
+    )
+
+
+def encode_recipients(recipients: Sequence[Recipient]) -> str:
+    return to_json(_pack_recipients(recipients))
+
+
+def decode_recipients(text: str) -> tuple[Recipient, ...]:
+    """Decode the column `recipients` of a delivery. Raises CorruptRow."""
+    try:
+        return _unpack_recipients(json.loads(text))
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise CorruptRow(f"recipients: {describe_error(error)}") from error
+
+
+def encode_body(data: MailData) -> tuple[int, bytes]:
+    """Return the columns `header_bytes` and `content`. The content of spooled mail data is only its header.
+
+    `header_bytes` is 0 if the header is not the beginning of the inline data.
+    """
+    if data.inline is None:
+        return len(data.header), data.header
+    return (len(data.header) if data.inline.startswith(data.header) else 0), data.inline
+
+
+def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
+    """Decode an entry from its row. Without `body` the mail data is empty, but has its true size. Raises CorruptRow."""
+    queue_id, origin, received_at, expires_at, size_bytes, spooled, document = row
+    try:
+        fields = json.loads(document)
+        has_events = fields["body_type"] == EVENTS_BODY_TYPE
+        envelope = Envelope(
+            sender=_text(fields["sender"]),
+            recipients=_unpack_recipients(fields["recipients"]),
+            body_type=BodyType.SEVEN_BIT if has_events else BodyType(fields["body_type"]),
+            smtputf8=bool(fields["smtputf8"]),
+            envid=_text(fields["envid"]),
+            ret=_text(fields["ret"]),
+            requiretls=bool(fields.get("requiretls", False)),
+            verp=bool(fields.get("verp", False)),
+            verp_key=_text(fields.get("verp_key", "")),
+        )
+        return QueueEntry(
+            queue_id=queue_id,
+            received_at=from_us(received_at),
+            expires_at=from_us(expires_at),
+            envelope=envelope,
+            data=MailData(size_bytes, b"") if body is None else decode_body(size_bytes, spooled, body, find_file),
+            trace=tuple(_text(node) for node in fields["trace"]),
+            origin=origin,
+            received_field=_text(fields["received_field"]).encode("latin-1"),
+            client=_text(fields["client"]),
+            user=_text(fields.get("user", "")),
+            stranger=bool(fields.get("stranger", False)),
+            selected=tuple(map(_text, fields.get("selected", ()))),
+            first_client=_text(fields.get("first_client", "")),
+            has_events=has_events,
+        )
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error
+
+
+def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: FindFile) -> MailData:
+    """Decode mail data from its row. Raises CorruptRow if the size is wrong or the spool file is missing."""
+    header_bytes, content = body
+    if not isinstance(content, bytes):
+        raise CorruptRow("no mail data")
+    if spooled is None:
+        if len(content) != size_bytes:
+            raise CorruptRow(f"mail data has {len(content)} bytes instead of {size_bytes}")
+        return MailData(size_bytes, inline=content, header=content[:header_bytes])
+    path = find_file(spooled)
+    try:
+        actual_bytes = path.stat().st_size
+    except OSError as error:
+        raise CorruptRow(f"spool file {spooled}: {error.strerror}") from error
+    if actual_bytes != size_bytes:
+        raise CorruptRow(f"spool file {spooled} has {actual_bytes} bytes instead of {size_bytes}")
+    return MailData(size_bytes, path=path, header=content)
+
+
+def decode_delivery(row: Row) -> QueuedDelivery:
+    """Decode a delivery from its row. Raises CorruptRow."""
+    queue_id, copy, class_id, recipients, state, attempts, due_at, hop, reply, doubt, notified, token = row[:12]
+    try:
+        return QueuedDelivery(
+            queue_id=queue_id,
+            copy=copy,
+            class_id=class_id,
+            recipients=_unpack_recipients(json.loads(recipients)),
+            state=DeliveryState(state),
+            attempts=attempts,
+            next_attempt_at=None if due_at is None else from_us(due_at),
+            last_hop=hop,
+            last_reply=reply,
+            in_doubt_hop=doubt,
+            delay_notified=bool(notified),
+            transfer_token=token,
+            priority=Priority(row[12]),
+            lane=row[13],
+        )
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise CorruptRow(f"delivery {queue_id}/{copy}: {describe_error(error)}") from error
+
+
+def _pack_recipients(recipients: Sequence[Recipient]) -> _Packed:
+    return [(recipient.address, recipient.orcpt, recipient.notify) for recipient in recipients]
+
+
+def _unpack_recipients(packed: Any) -> tuple[Recipient, ...]:
+    return tuple(Recipient(_text(address), _text(orcpt), Notify(notify)) for address, orcpt, notify in packed)
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str):
+        raise TypeError(f"{value!r} is not text")
+    return value

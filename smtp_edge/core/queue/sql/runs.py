@@ -1,0 +1,144 @@
+"""SQL that records each start of a node in its queue, so that the node can detect a restore from a backup.
+
+It also reads the summaries of waiting mail (memos) that neighbours keep for that purpose; see queue_memo.py.
+
+The table `run` has one row for each start. Its column `memos` is incremented before a memo is read from the queue, so a
+backup of the database shows which memos are newer than the backup. The columns `ended`, `waiting` and `held` say what
+the start did with restored mail. Releases that do not know the table leave it alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from smtp_edge.core.queue.entry import RestoredMail
+from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.queue_memo import RUNS_MAX, QueueMemo, Run, WaitingList, list_waiting
+from smtp_edge.core.queue.sql.rows import FINAL_STATES, CorruptRow, decode_recipients
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.envelope import Recipient
+
+T = TypeVar("T")
+TABLE = """CREATE TABLE IF NOT EXISTS run (
+    position INTEGER PRIMARY KEY, number INTEGER NOT NULL, memos INTEGER NOT NULL,
+    ended INTEGER NOT NULL, waiting INTEGER NOT NULL, held INTEGER NOT NULL
+)"""
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+class Asking(Protocol):
+    """A function that runs a read-only query on the queue's database and returns its result, or raises StoreError."""
+
+    async def __call__(self, query: Callable[[Connection], T], /) -> T: ...
+
+
+class Committing(Protocol):
+    """A function that commits a change to the queue's database and returns its result, or raises StoreError."""
+
+    def __call__(self, change: Change[T], /) -> Awaitable[T]: ...
+
+
+class QueueRuns:
+    """Records each start (run) of the node in its queue's database, so that a restored backup can be recognised.
+
+    All methods raise StoreError.
+    """
+
+    def __init__(self, ask: Asking, commit: Committing) -> None:
+        self._ask, self._commit = ask, commit
+
+    async def has_mail(self) -> bool:
+        """Return True if any message waits."""
+        return await self._ask(_has_mail)
+
+    async def read(self) -> tuple[Run, ...]:
+        """Return the latest recorded starts of the node, oldest first. Older releases recorded none."""
+        return await self._ask(_read_runs)
+
+    async def begin(self, number: int, restored: RestoredMail | None = None) -> None:
+        """Record a start of the node under a random `number`, and what it did with mail restored from a backup."""
+        await self._commit(BeginRun(number, restored or RestoredMail()))
+
+    async def find_restored(self) -> RestoredMail | None:
+        """Return what was done with the mail after the last restore, or None if there was no restore."""
+        return await self._ask(_find_restored)
+
+    async def read_waiting(self) -> WaitingList:
+        """Return digests of the undelivered messages and their recipients, as many as fit into a memo."""
+        return await self._ask(_read_waiting)
+
+    async def write_memo(self) -> QueueMemo:
+        """Build a summary (memo) of the waiting mail, for the neighbours to keep.
+
+        The count of memos in the database is incremented first, so that every earlier backup has a lower count.
+        """
+        await self._commit(CountMemo())
+        return QueueMemo(await self.read(), await self.read_waiting())
+
+
+@dataclass(frozen=True, slots=True)
+class BeginRun(Change[None]):
+    """Record a new start of the node in the table `run`."""
+
+    number: int
+    restored: RestoredMail
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        restored = self.restored
+        connection.execute(TABLE)
+        connection.execute(
+            "INSERT INTO run (number, memos, ended, waiting, held) VALUES (?, 0, ?, ?, ?)",
+            (self.number, restored.ended, restored.waiting, restored.held),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CountMemo(Change[None]):
+    """Increment the number of queue summaries (memos) that the node has written since its current start."""
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> None:
+        connection.execute("UPDATE run SET memos = memos + 1 WHERE position = (SELECT max(position) FROM run)")
+
+
+def _has_mail(connection: Connection) -> bool:
+    return connection.execute("SELECT 1 FROM body LIMIT 1").fetchone() is not None
+
+
+def _has_table(connection: Connection) -> bool:
+    return connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'run'").fetchone() is not None
+
+
+def _read_runs(connection: Connection) -> tuple[Run, ...]:
+    if not _has_table(connection):
+        return ()
+    rows = connection.execute("SELECT number, memos FROM run ORDER BY position DESC LIMIT ?", (RUNS_MAX,)).fetchall()
+    return tuple(Run(number, memos) for number, memos in reversed(rows))
+
+
+def _find_restored(connection: Connection) -> RestoredMail | None:
+    if not _has_table(connection):
+        return None
+    row: Any = connection.execute(
+        "SELECT ended, waiting, held, position = (SELECT max(position) FROM run) FROM run"
+        " WHERE ended + waiting + held > 0 ORDER BY position DESC LIMIT 1"
+    ).fetchone()
+    return RestoredMail(row[0], row[1], row[2], just_now=bool(row[3])) if row is not None else None
+
+
+def _read_waiting(connection: Connection) -> WaitingList:
+    rows = connection.execute(  # `body` has a row for each message that is not finished, and nothing else
+        "SELECT d.queue_id, d.recipients FROM body b CROSS JOIN delivery d ON d.queue_id = b.queue_id"
+        f" WHERE d.state NOT IN ({_FINAL}) ORDER BY b.queue_id"
+    )
+    return list_waiting(_decode(iter(rows)))
+
+
+def _decode(rows: Iterator[Any]) -> Iterator[tuple[str, tuple[Recipient, ...] | None]]:
+    for queue_id, recipients in rows:
+        try:
+            yield queue_id, decode_recipients(recipients)
+        except CorruptRow:
+            yield queue_id, None

@@ -1,0 +1,127 @@
+"""SQL that records the outcome of a delivery attempt, with its history and its bounces, in one transaction.
+
+The outcome counts only while the attempt's claim is current: the delivery is still claimed, by the same process and
+with the same fencing token. An attempt that ends late therefore does no harm.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+import structlog
+
+from smtp_edge.core.queue.entry import DeliveryState, Settlement, to_us
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.insert import NOTE_CHARACTERS_MAX, add_note, insert
+from smtp_edge.core.queue.sql.rows import (
+    CLAIMED,
+    DEFERRED,
+    FINAL_STATES,
+    GIVEN_BACK,
+    QUEUED,
+    clean_text,
+    encode_recipients,
+)
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+
+log = structlog.get_logger()
+
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+def settle(
+    connection: Connection, totals: TotalsChanges, settlement: Settlement, incarnation: str, at: datetime
+) -> None:
+    """Record the outcome of an attempt: the new state of the delivery, its history and its bounces.
+
+    Changes nothing if the process no longer holds the claim on the delivery.
+    """
+    row = connection.execute(
+        "SELECT class_id, received_at, due_at FROM delivery"
+        " WHERE queue_id = ? AND copy = ? AND token = ? AND claimed_by = ?"
+        f" AND state = '{CLAIMED}'",
+        (settlement.queue_id, settlement.copy, settlement.token, incarnation),
+    ).fetchone()
+    if row is None:
+        log_stale(settlement)
+        return
+    if settlement.state is DeliveryState.QUEUED:
+        after = DEFERRED if row[2] is not None and row[2] > to_us(at) else QUEUED
+        connection.execute(
+            f"UPDATE delivery SET {GIVEN_BACK}, claimed_by = '' WHERE queue_id = :queue_id AND copy = :copy",
+            {"at": to_us(at), "queue_id": settlement.queue_id, "copy": settlement.copy},
+        )
+    else:
+        after = settlement.state.value
+        _end_claim(connection, settlement, at)
+    class_id, received_us, _ = row
+    if settlement.class_id and settlement.class_id != class_id:
+        _move(connection, totals, settlement, class_id, received_us)
+        class_id = settlement.class_id
+    totals.add(class_id, received_us, CLAIMED, after)
+    for note in settlement.notes:
+        add_note(connection, settlement.queue_id, note)
+    for report in settlement.reports:
+        insert(connection, totals, report, key=None, incarnation="", at=at)
+    if settlement.state.final:
+        finish_if_done(connection, totals, settlement.queue_id, at)
+
+
+def log_stale(settlement: Settlement) -> None:
+    """Log an outcome that was ignored because its claim had expired; as a warning if the message may arrive twice."""
+    sent = settlement.state is DeliveryState.RELAYED or settlement.in_doubt_hop or settlement.recipients is not None
+    write = log.warning if sent else log.debug
+    write("queue.stale_settlement", queue_id=settlement.queue_id, copy=settlement.copy)
+
+
+def _move(
+    connection: Connection, totals: TotalsChanges, settlement: Settlement, class_id: str, received_us: int
+) -> None:
+    """Change the class of a claimed delivery."""
+    connection.execute(
+        "UPDATE delivery SET class_id = ? WHERE queue_id = ? AND copy = ?",
+        (settlement.class_id, settlement.queue_id, settlement.copy),
+    )
+    totals.add(class_id, received_us, CLAIMED, "")
+    totals.add(settlement.class_id, received_us, "", CLAIMED)
+
+
+def _end_claim(connection: Connection, settlement: Settlement, at: datetime) -> None:
+    due_at = settlement.next_attempt_at
+    if settlement.state is DeliveryState.DEFERRED and due_at is None:
+        due_at = at
+    columns: dict[str, Any] = {
+        "state": settlement.state.value,
+        "claimed_by": "",
+        "due_at": to_us(due_at) if due_at is not None and not settlement.state.final else None,
+        "in_doubt_hop": settlement.in_doubt_hop,
+        "delay_notified": settlement.delay_notified,
+        "last_reply": clean_text(settlement.reply)[:NOTE_CHARACTERS_MAX],
+    }
+    if settlement.hop:
+        columns["last_hop"] = settlement.hop
+    if settlement.recipients is not None:
+        columns["recipients"] = encode_recipients(settlement.recipients)
+    names = ", ".join(f"{name} = ?" for name in columns)
+    connection.execute(
+        f"UPDATE delivery SET {names}, attempts = attempts + ? WHERE queue_id = ? AND copy = ?",
+        (*columns.values(), int(settlement.attempted), settlement.queue_id, settlement.copy),
+    )
+
+
+def finish_if_done(connection: Connection, totals: TotalsChanges, queue_id: str, at: datetime) -> None:
+    """Delete the mail data of a message if all its deliveries are final. The retention of its history then begins."""
+    open_row = connection.execute(
+        f"SELECT 1 FROM delivery WHERE queue_id = ? AND state NOT IN ({_FINAL}) ORDER BY copy DESC LIMIT 1",
+        (queue_id,),  # deliveries tend to end in order, so the last is most likely open
+    ).fetchone()
+    row = connection.execute(
+        "SELECT size_bytes, spool FROM entry WHERE queue_id = ? AND finished_at IS NULL", (queue_id,)
+    ).fetchone()
+    if open_row is not None or row is None:
+        return
+    size_bytes, spool = row
+    connection.execute("DELETE FROM body WHERE queue_id = ?", (queue_id,))
+    connection.execute("UPDATE entry SET finished_at = ?, spool = NULL WHERE queue_id = ?", (to_us(at), queue_id))
+    totals.finish_entry(size_bytes, spool)

@@ -1,0 +1,620 @@
+"""The part of `MessageStore` that SQLite and PostgreSQL share. Subclasses open the database and run its threads.
+
+Changes go through a writer with group commit (group_commit.py), queries through a second connection, and totals are
+answered from memory (totals.py). Mail data above `queue.inline_bytes_max` is in spool files (spool.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import abstractmethod
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+from typing import TypeVar
+
+import structlog
+
+from smtp_edge.base.smtp.subject import find_subject
+from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind, StoreFull
+from smtp_edge.base.storage.spool import SPOOL, write_whole
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.age_histogram import AgeHistogram, ShapeBy
+from smtp_edge.core.queue.cut_through import CutThrough, CutThroughMessage, CutThroughResult, RecentTransfers
+from smtp_edge.core.queue.entry import (
+    Claim,
+    ClassBacklog,
+    DeliveryState,
+    EarlyMark,
+    HistoryNote,
+    Key,
+    KnownRequest,
+    MessageHistory,
+    NewEntry,
+    OperatorDecision,
+    QueueSummary,
+    Reclassification,
+    RestoredMail,
+    Settlement,
+    Stored,
+)
+from smtp_edge.core.queue.fair_share import FairShare
+from smtp_edge.core.queue.ownership import OwnershipObserver
+from smtp_edge.core.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, SelectedPage, Selection
+from smtp_edge.core.queue.sql import changes, requests
+from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql import search as sql_search
+from smtp_edge.core.queue.sql.claim import Claimant
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.finding.finder import MailFinder
+from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter
+from smtp_edge.core.queue.sql.peer_offers import PeerOffers
+from smtp_edge.core.queue.sql.pick import SearchMarks
+from smtp_edge.core.queue.sql.runs import QueueRuns
+from smtp_edge.core.queue.sql.totals import Totals, TotalsChanges
+from smtp_edge.core.queue.sql.transfer import (
+    AddMessages,
+    GiveUp,
+    Message,
+    decode_data,
+    find_adopted,
+    find_received,
+    read_messages,
+)
+from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.queue.tally import Tally
+from smtp_edge.envelope import MailData
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+STEP_COUNT_MAX = 200
+"""Most entries that are pruned, or deliveries that are woken, in one transaction. New mail is committed in between."""
+PRUNE_STEPS_MAX = 5000
+"""Most transactions in one call of `prune`. The next call continues the work."""
+COUNT_WAIT_S = 0.2
+"""How long opening the store waits for its rows to be counted. For a large queue, counting continues afterwards."""
+
+
+class DatabaseStore(MessageStore):
+    """The base class of stores on an SQL database. The spool files are below `directory`."""
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: QueueSettings,
+        *,
+        incarnation: str,
+        clock: Callable[[], datetime],
+        offers: PeerOffers,
+    ) -> None:
+        self._directory = directory.absolute()
+        self._spool = self._directory / SPOOL
+        self._settings, self._incarnation, self._clock, self._offers = settings, incarnation, clock, offers
+        self._search_marks = SearchMarks()
+        self._totals = Totals()
+        self._puts_pending = 0
+        self._writer: GroupCommitWriter | None = None
+        self._cut: CutThrough | None = None
+        self._recent: RecentTransfers | None = None
+        self._counting: asyncio.Task[None] | None = None
+        self._giving_back: set[asyncio.Task[None]] = set()
+        self.tally = Tally()
+        self.finder = MailFinder(
+            self.tally,
+            ask=self._ask,
+            commit=self._commit,
+            write_history=self._write_history,
+            is_writable=lambda: self.trouble is None,
+            settings=lambda: self._settings,
+            incarnation=incarnation,
+            clock=clock,
+        )
+        """Answers searches and reports."""
+        self.runs: QueueRuns | None = None
+        """The record of starts, by which a restored backup is recognised. Only a queue in a folder has one."""
+        self.on_ownership = OwnershipObserver()
+        """Receives notifications about takeovers in a shared database. Replace it before `open`."""
+        self.adopted: Mapping[str, Mapping[str, int]] = {}
+        """For each dead relay, how many messages each other relay took over from second copies.
+
+        `heirs` returns this unless the queue is in a shared database.
+        """
+
+    def configure(self, settings: QueueSettings) -> None:
+        """Use these settings from now on."""
+        self._settings = settings
+
+    # -- for the implementations ---------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def _ask(self, query: Callable[[Connection], T]) -> T:
+        """Run a query on the reading connection. Raises StoreError."""
+
+    async def _sync_file(self, path: Path) -> None:
+        """Make a spool file durable before an entry that names it is committed. Raises StoreError."""
+
+    def _find_file(self, name: str) -> Path:
+        """Return the path of a spool file. Called on the reading and the writing thread."""
+        return self._spool / name
+
+    def _remove_file(self, name: str) -> None:
+        """Remove a spool file. Thread-safe."""
+        with contextlib.suppress(OSError):  # if it stays, the next start removes it
+            (self._spool / name).unlink()
+
+    async def _start(self, writer: GroupCommitWriter, count: Callable[[], TotalsChanges]) -> None:
+        """Start the writer, and run `count` in a thread to get the totals from before the writer's first change.
+
+        With a long history counting takes longer than a start may. Until it ends `summary` waits, and the other totals
+        contain only what has changed since the start.
+        """
+        self._writer = writer
+        writer.start()
+        self._recent = RecentTransfers(asyncio.get_running_loop().time())
+        self._cut = CutThrough(self._accept, self._record, self._clock, self._totals.note_passing, self._offers.note)
+        self._counting = asyncio.get_running_loop().create_task(self._count(count))
+        await asyncio.wait({self._counting}, timeout=COUNT_WAIT_S)
+
+    async def _count(self, count: Callable[[], TotalsChanges]) -> None:
+        self._totals.begin(await asyncio.to_thread(count))
+
+    async def _stop(self) -> None:
+        """Store the cut-through messages, commit pending changes and stop the writer. A second call does nothing."""
+        if self._counting is not None:
+            await self._counting
+        cut, self._cut = self._cut, None
+        if cut is not None:
+            await cut.close()
+        await asyncio.gather(*self._giving_back, return_exceptions=True)
+        if self.finder.has_run:
+            with contextlib.suppress(StoreError):  # only the counts and refusals of the last seconds are lost
+                await self.finder.save()
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            await asyncio.to_thread(writer.stop)
+
+    def _open_writer(self) -> GroupCommitWriter:
+        if self._writer is None:
+            raise StoreError("the queue is not open")
+        return self._writer
+
+    def _commit(self, change: changes.Change[T]) -> Coroutine[None, None, T]:
+        return self._open_writer().submit(change)
+
+    # -- new mail ------------------------------------------------------------------------------------------------------
+
+    async def put(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        """Store an entry (see `MessageStore.put`). Raises StoreFull if `entries_max` messages are undelivered."""
+        if self.trouble is not None and self.trouble.kind in (StoreFaultKind.DAMAGED, StoreFaultKind.FULL):
+            raise self.trouble.error
+        if self._totals.entries + self._puts_pending >= self._settings.entries_max:
+            raise StoreFull(f"queue.entries_max: {self._settings.entries_max} messages are undelivered")
+        if accept_token:
+            self._is_first(new, accept_token)
+            await self._write_down(accept_token)
+        return await self._accept(new, accept_token, claim=claim)
+
+    def _is_first(self, new: NewEntry, accept_token: str) -> bool:
+        """Remember a transfer from a peer, and return True if it is certainly not a repeat of an earlier one."""
+        if self._recent is None:
+            return False
+        age_s = (self._clock() - new.entry.received_at).total_seconds()
+        first = self._recent.add(accept_token, age_s, asyncio.get_running_loop().time())
+        return first and not new.deliveries[0].attempts
+
+    async def _write_down(self, accept_token: str) -> None:
+        """Write an earlier transfer with this token to disk if it is still only in memory, so that SQL can find it."""
+        if self._cut is not None and accept_token in self._cut.transfers:
+            await self._cut.write_down(accept_token)
+
+    async def _accept(self, new: NewEntry, accept_token: str, *, claim: bool = True) -> Stored:
+        """Store a new message, and count it for reports."""
+        if self._settings.history_subjects:
+            new = _add_subject(new)
+        stored = await self._keep(new, accept_token=accept_token, claim=claim)
+        if not stored.duplicate_of:
+            self.tally.add_accepted((new.entry,), self._clock())
+        return stored
+
+    async def _keep(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        if not self._is_too_large(new.entry.data):
+            return await self._keep_as_it_is(new, accept_token=accept_token, claim=claim)
+        spooled = await self._spool_if_large(new)
+        try:
+            stored = await self._keep_as_it_is(spooled, accept_token=accept_token, claim=claim)
+        except StoreError as error:
+            if not isinstance(error, StoreDoubt):
+                await self._remove_soon(spooled.entry.data)
+            raise
+        if stored.duplicate_of:
+            await self._remove_soon(spooled.entry.data)
+        return stored
+
+    def _is_too_large(self, data: MailData) -> bool:
+        """Return True if mail data is in memory, and has to move to a spool file because it is too large for a row."""
+        return data.inline is not None and data.size_bytes > self._settings.inline_bytes_max
+
+    async def _spool_if_large(self, new: NewEntry) -> NewEntry:
+        """Return the entry, with its mail data moved to a spool file if the data is too large for a row."""
+        data = new.entry.data
+        if not self._is_too_large(data):
+            return new
+        return replace(new, entry=replace(new.entry, data=await write_whole(self._directory, data)))
+
+    async def _spool_reports(self, settlement: Settlement) -> Settlement:
+        """Prepare a settlement's new messages for storage: keep their subjects, and put large data in durable files."""
+        news = map(_add_subject, settlement.reports) if self._settings.history_subjects else settlement.reports
+        reports = [await self._spool_if_large(new) for new in news]
+        for report in reports:
+            if report.entry.data.path is not None:
+                await self._sync_file(report.entry.data.path)
+        return replace(settlement, reports=tuple(reports))
+
+    async def _remove_soon(self, data: MailData) -> None:
+        if data.path is not None:
+            await asyncio.to_thread(self._remove_file, data.path.name)
+
+    async def _keep_as_it_is(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        path, at = new.entry.data.path, self._clock()
+        if path is not None and path.parent != self._spool:
+            raise StoreError(f"{path} is not a spool file of {self._directory}")
+        self._puts_pending += 1
+        try:
+            if path is not None:
+                await self._sync_file(path)
+            return await self._commit(changes.Put(new, accept_token, self._incarnation if claim else "", at))
+        finally:
+            self._puts_pending -= 1
+
+    def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
+        cut, trouble = self._cut, self.trouble
+        if not self._settings.cut_through or cut is None or len(new.deliveries) != 1:
+            return None
+        if trouble is not None and trouble.kind is not StoreFaultKind.AWAY:
+            return None
+        if self._totals.entries + self._puts_pending + len(cut) >= self._settings.entries_max:
+            return None
+        path = new.entry.data.path
+        if path is not None and path.parent != self._spool:
+            return None
+        if accept_token and not self._is_first(new, accept_token):
+            return None
+        return cut.begin(new, accept_token)
+
+    def end_cut_through(self, queue_id: str) -> None:
+        if self._cut is not None:
+            self._cut.store_if_passing(queue_id)
+
+    async def _record(self, relayed: Sequence[CutThroughResult]) -> None:
+        self.tally.add_cut_through(relayed)
+        if self._settings.history_subjects:
+            relayed = [replace(item, new=_add_subject(item.new)) for item in relayed]
+        try:
+            await self._commit(changes.RecordHistory(relayed))
+        except StoreError:
+            for item in relayed:
+                await self._remove_soon(item.new.entry.data)
+            raise
+
+    # -- claims --------------------------------------------------------------------------------------------------------
+
+    async def claim(self, limit: int, now_at: datetime, *, shares: FairShare | None = None) -> list[Claim]:
+        return await self._commit(changes.ClaimNext(limit, now_at, shares, self._claimant, self._search_marks))
+
+    async def claim_these(self, keys: Sequence[Key], now_at: datetime) -> list[Claim]:
+        return await self._commit(changes.ClaimThese(keys, now_at, self._claimant))
+
+    async def claim_early(
+        self, class_id: str, limit: int, now_at: datetime, *, after: EarlyMark | None = None
+    ) -> list[Claim]:
+        return await self._commit(changes.ClaimEarly(class_id, limit, now_at, after, self._claimant))
+
+    @property
+    def _claimant(self) -> Claimant:
+        return Claimant(self._incarnation, self._find_file)
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
+        """Record the outcomes of claims in one transaction (see `MessageStore.settle`)."""
+        ended = [(settlement.queue_id, settlement.copy) for settlement in settlements]
+        if self._cut:  # some messages are in cut-through
+            settlements = await self._cut.settle(settlements)
+        if settlements:
+            await self._settle_stored(settlements)
+        self._offers.forget(ended)
+        return settlements
+
+    def settle_relayed(self, settlement: Settlement) -> bool:
+        return self._cut is not None and self._cut.settle_relayed(settlement)
+
+    async def _settle_stored(self, settlements: Sequence[Settlement]) -> None:
+        at = self._clock()
+        if any(map(attrgetter("reports"), settlements)):
+            settlements = [await self._spool_reports(settlement) for settlement in settlements]
+        await self._commit(changes.Settle(settlements, self._incarnation, at))
+
+    def _give_back(self, claims: Sequence[Claim]) -> None:
+        """Release claims whose caller was cancelled before it received them."""
+        settlements = [
+            Settlement(claim.delivery.queue_id, claim.delivery.copy, claim.token, DeliveryState.QUEUED)
+            for claim in claims
+        ]
+        task = asyncio.get_running_loop().create_task(self._settle_quietly(settlements))
+        self._giving_back.add(task)
+        task.add_done_callback(self._giving_back.discard)
+
+    async def _settle_quietly(self, settlements: Sequence[Settlement]) -> None:
+        try:
+            await self._settle_stored(settlements)  # cut-through would take them for the end of its own attempt
+        except StoreError as error:
+            log.error("queue.give_back_failed", claims=len(settlements), reason=str(error))
+
+    def note_offer(self, queue_id: str, copy: int, hop: str) -> None:
+        if self._cut is None or not self._cut.offer(queue_id, hop):
+            self._offers.note((queue_id, copy), hop)
+
+    def withdraw_offer(self, queue_id: str, copy: int) -> None:
+        if self._cut is None or not self._cut.offer(queue_id, ""):
+            self._offers.withdraw((queue_id, copy))
+
+    def owns(self, queue_id: str) -> bool:
+        """Return True, because no other relay can take the mail over.
+
+        Subclasses that share their mail override this.
+        """
+        return True
+
+    def may_attempt(self, queue_id: str) -> bool:
+        return True
+
+    def _is_passing(self, queue_id: str) -> bool:
+        """Return True for a cut-through message. It is not stored, so no other relay can have taken it over."""
+        return self._cut is not None and queue_id in self._cut
+
+    def suspect(self, relay: str) -> None:
+        """Note that gossip cannot reach `relay`, so that a store in a shared database can take over its mail sooner."""
+
+    async def confirm_changes(self) -> None:
+        """Do nothing, because this store has no second copies. Subclasses that make copies override this."""
+
+    def heirs(self) -> Mapping[str, Mapping[str, int]]:
+        return self.adopted
+
+    async def find_elsewhere(self, name: str) -> str:
+        return ""
+
+    # -- other changes -------------------------------------------------------------------------------------------------
+
+    async def regroup(self, items: Sequence[Reclassification]) -> int:
+        if self._cut is not None:
+            await self._cut.store(item.queue_id for item in items)
+        return await self._commit(changes.Reclassify(items, self._incarnation, self._clock()))
+
+    async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
+        """Make the deferred deliveries of these classes due, `STEP_COUNT_MAX` in each transaction."""
+        woken = 0
+        for class_id in class_ids:
+            step = STEP_COUNT_MAX
+            while step == STEP_COUNT_MAX:
+                step = await self._commit(changes.Wake(class_id, now_at, STEP_COUNT_MAX))
+                woken += step
+        return woken
+
+    async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:
+        return await self._commit(changes.Decide(decided, self._incarnation, self._clock()))
+
+    async def retry_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
+        return await self._commit(changes.RetryCorrupt(queue_ids, note))
+
+    async def discard_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
+        return await self._commit(changes.DiscardCorrupt(queue_ids, note))
+
+    async def prune(self, now_at: datetime) -> int:
+        """Delete old history with its transfer keys, `STEP_COUNT_MAX` entries in each transaction."""
+        removed, before = 0, now_at - timedelta(seconds=self._settings.history_s)
+        keys_before, from_us = now_at - timedelta(seconds=requests.KEPT_S), 0
+        for _ in range(PRUNE_STEPS_MAX):
+            excess = max(0, self._totals.finished - self._settings.history_max)
+            step = changes.PruneHistory(before, excess, STEP_COUNT_MAX, keys_before, from_us)
+            entries, rows, from_us = await self._commit(step)
+            removed += rows
+            if entries < STEP_COUNT_MAX:
+                break
+        await self.finder.prune(now_at)
+        return removed
+
+    # -- moving mail to another store ----------------------------------------------------------------------------------
+
+    async def read_messages(self, after: str, limit: int) -> list[Message]:
+        """Read complete undelivered messages after a queue id, in the order of their ids."""
+        return await self._ask(lambda connection: read_messages(connection, after, limit, self._find_file))
+
+    async def add_message(self, message: Message, note: HistoryNote) -> bool:
+        """Adopt a message of an export file. Return False if this queue has it already."""
+        return bool(await self.adopt([(message, decode_data(message))], note))
+
+    async def find_received(self, transfers: Mapping[str, int]) -> dict[str, str]:
+        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids.
+
+        `transfers` is a result of `transfer.list_transfers`.
+        """
+        return await self._ask(lambda connection: find_received(connection, transfers))
+
+    async def find_adopted(self, adoptions: Mapping[str, int]) -> dict[str, int]:
+        """Return those of the given messages that this relay has already taken over, even if they have ended since.
+
+        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+        """
+        return await self._ask(lambda connection: find_adopted(connection, adoptions))
+
+    async def adopt(
+        self,
+        messages: Sequence[tuple[Message, MailData]],
+        note: HistoryNote,
+        received: Mapping[str, str] | None = None,
+    ) -> int:
+        """Add messages that are taken over from another queue, and return how many were stored (see `AddMessages`).
+
+        `received` names the transfers of these messages that other relays have received. Those deliveries are not sent
+        again.
+        """
+        stored = [(message, await self._spool_whole(data)) for message, data in messages]
+        added = await self._commit(AddMessages(stored, note, received or {}))
+        self._expect_repeats()
+        self.finder.doubt_index()
+        for message, data in stored:
+            if message["entry"]["queue_id"] not in added:
+                await self._remove_soon(data)
+        return len(added)
+
+    def _expect_repeats(self) -> None:
+        """Reset the memory of recent transfers, so that older mail from peers is checked on disk for repeats.
+
+        This is needed after a takeover: a peer may resend a message that this relay has just taken over.
+        """
+        self._recent = RecentTransfers(asyncio.get_running_loop().time())
+
+    async def _spool_whole(self, data: MailData) -> MailData:
+        """Return the mail data, moved to a durable spool file if it is too large for a row."""
+        if data.size_bytes > self._settings.inline_bytes_max:
+            data = await write_whole(self._directory, data)
+            assert data.path is not None
+            await self._sync_file(data.path)
+        return data
+
+    async def give_up(self, adoptions: Mapping[str, int], note: HistoryNote) -> frozenset[str]:
+        """End the waiting messages that another queue has taken over or imported, and return their ids.
+
+        `adoptions` has each message's count of takeovers there. A message stays unless that is higher than its count
+        here.
+        """
+        return await self._commit(GiveUp(adoptions, note))
+
+    async def hold_stopped_relays(self, note: HistoryNote) -> int:
+        """Hold the mail of the relays that share this database and are not running. Return the number of deliveries."""
+        return 0
+
+    # -- queries -------------------------------------------------------------------------------------------------------
+
+    async def next_due_at(self) -> datetime | None:
+        return await self._ask(sql_read.next_due_at)
+
+    async def find_accepted(self, new: NewEntry, accept_token: str) -> str:
+        await self._write_down(accept_token)
+        return await self._ask(lambda connection: sql_read.find_accepted(connection, new, accept_token))
+
+    async def find_request(self, key_digest: str) -> KnownRequest | None:
+        return await self._ask(lambda connection: requests.find_request(connection, key_digest))
+
+    async def data(self, queue_id: str) -> MailData:
+        """Return the mail data of a message. Raises StoreError if the message is unknown, finished or damaged."""
+        return await self._ask(lambda connection: sql_read.mail_data(connection, queue_id, self._find_file))
+
+    async def page(self, after: Key, limit: int) -> list[Claim]:
+        return await self._ask(lambda connection: sql_read.page(connection, after, limit, self._find_file))
+
+    async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
+        """Return deliveries for display, by default all that are not final. Their mail data has only its size."""
+        return await self._ask(
+            lambda connection: sql_read.list_deliveries(connection, states, class_id, limit, self._find_file)
+        )
+
+    async def find(
+        self, selection: Selection, limit: int, *, after: SearchPosition = FIRST, with_data: bool = False
+    ) -> SearchPage:
+        """Return a page of selected deliveries (see `MessageStore.find`). Other queries run between its steps."""
+        step = partial(sql_search.find, selection=selection, find_file=self._find_file, with_data=with_data)
+        found: tuple[Claim, ...] = ()
+        while True:
+            page = await self._ask(partial(step, limit=limit - len(found), after=after))
+            found += page.found
+            if page.after is None or len(found) == limit:
+                return SearchPage(found, page.after)
+            after = page.after
+
+    async def list_selected(self, selection: Selection, after: SearchPosition = FIRST) -> SelectedPage:
+        return await self._ask(partial(sql_search.list_selected, selection=selection, after=after))
+
+    async def count_by_reply(self, patterns: Sequence[str], *, held: bool = False) -> tuple[int, str]:
+        return await self._ask(lambda connection: sql_search.count_by_reply(connection, patterns, held=held))
+
+    async def damaged(self, limit: int) -> tuple[Damaged, ...]:
+        return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))
+
+    async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
+        """Count deliveries by age and by domain or class, in pages, so that other queries can run in between."""
+        shape, after = AgeHistogram(), FIRST
+        while True:
+            page = partial(sql_search.add_page, shape=shape, by=by, states=states, at=at, after=after)
+            found = await self._ask(page)
+            if found is None:
+                return shape
+            after = found
+
+    async def _write_history(self) -> None:
+        if self._cut is not None:
+            await self._cut.write_history()
+
+    async def history(self, queue_id: str) -> MessageHistory | None:
+        await self._write_history()
+        return await self._ask(lambda connection: sql_read.history(connection, queue_id, self._find_file))
+
+    # -- from memory ---------------------------------------------------------------------------------------------------
+
+    async def count_unfinished(self, *, only_mail: bool) -> dict[DeliveryState, int]:
+        await self.summary()  # waits for the count after a start
+        return self._totals.count_unfinished(only_mail=only_mail)
+
+    async def count_held(self) -> dict[str, int]:
+        query = "SELECT last_reply, count(*) FROM delivery WHERE state = 'held' GROUP BY last_reply"
+        return await self._ask(lambda connection: {row[0]: row[1] for row in connection.execute(query).fetchall()})
+
+    async def summary(self) -> QueueSummary:
+        """Return the totals of the queue. After a start, this waits until the rows have been counted."""
+        if self._counting is not None:
+            await asyncio.shield(self._counting)
+        return self._totals.summary()
+
+    async def find_restored(self) -> RestoredMail | None:
+        restored = await self.runs.find_restored() if self.runs is not None else None
+        if restored is None or restored.just_now or (restored.held and (await self.summary()).held):
+            return restored
+        return None
+
+    def backlog_counts(self) -> dict[str, int]:
+        return self._totals.backlogs()
+
+    def waiting(self) -> tuple[ClassBacklog, ...]:
+        """Return for each class the number of undelivered deliveries, except held ones, and their oldest time."""
+        return self._totals.summary().classes
+
+    def moving(self) -> Mapping[str, int]:
+        return self._totals.moving
+
+    def count_event_entries(self) -> int:
+        return self._totals.event_entries
+
+    @property
+    def queued_count(self) -> int:
+        return self._totals.queued
+
+    @property
+    def entries_count(self) -> int:
+        return self._totals.entries
+
+    @property
+    def trouble(self) -> StoreFault | None:
+        return self._writer.fault if self._writer is not None else None
+
+    @property
+    def commits_count(self) -> int:
+        """The number of transactions that were committed since the store was opened."""
+        return self._writer.commits if self._writer is not None else 0
+
+
+def _add_subject(new: NewEntry) -> NewEntry:
+    return replace(new, entry=replace(new.entry, subject=find_subject(new.entry.data.header)))

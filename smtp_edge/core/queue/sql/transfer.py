@@ -1,0 +1,269 @@
+"""SQL that moves whole messages from one queue to another, for takeovers from second copies and for export files.
+
+A message is a JSON object with the rows of its entry, its deliveries and its history, each by column. In an export file
+it also has its mail data in base64. It keeps its queue id, state, age, attempts and transfer tokens. `custody` has the
+rule that decides which of two queues may give a message up.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, TypeAlias
+
+from router.priority import WEIGHTS
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
+from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.custody import read_custody, set_adoptions
+from smtp_edge.core.queue.sql.insert import (
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    NOTE_COLUMNS,
+    accept_key,
+    add_note,
+    build_note_row,
+    find_transfers,
+    insert_all,
+    insert_into,
+)
+from smtp_edge.core.queue.sql.maintain import forget
+from smtp_edge.core.queue.sql.moved import EXPORTED, TAKEN_OVER, count_moved
+from smtp_edge.core.queue.sql.rows import (
+    CLAIMED,
+    FINAL_STATES,
+    QUEUED,
+    CorruptRow,
+    FindFile,
+    Row,
+    decode_recipients,
+    encode_body,
+    split_rows,
+)
+from smtp_edge.core.queue.sql.settle import finish_if_done
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.envelope import MailData
+
+Message: TypeAlias = "dict[str, Any]"
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+def read_messages(connection: Connection, after: str, limit: int, find_file: FindFile) -> list[Message]:
+    """Read undelivered messages after a queue id, in the order of their ids. Raises OSError if mail data is missing."""
+    rows = connection.execute(
+        f"SELECT {_prefix('e', ENTRY_COLUMNS)}, b.header_bytes, b.content FROM body b JOIN entry e USING (queue_id)"
+        " WHERE b.queue_id > ? ORDER BY b.queue_id LIMIT ?",
+        (after, limit),
+    ).fetchall()
+    return [_read_message(connection, row, find_file) for row in rows]
+
+
+def _read_message(connection: Connection, row: Sequence[Any], find_file: FindFile) -> Message:
+    *columns, header_bytes, content = row
+    entry = dict(zip(ENTRY_COLUMNS.split(", "), columns, strict=True))
+    spool = entry.pop("spool")
+    message: Message = {"entry": entry, "header_bytes": header_bytes}
+    message["data"] = base64.b64encode(content if spool is None else find_file(spool).read_bytes()).decode()
+    for name, columns_text, order in (("delivery", DELIVERY_COLUMNS, "copy"), ("note", NOTE_COLUMNS, "at, rowid")):
+        rows = connection.execute(
+            f"SELECT {columns_text} FROM {name} WHERE queue_id = ? ORDER BY {order}", (entry["queue_id"],)
+        )
+        message[name] = [dict(zip(columns_text.split(", "), item, strict=True)) for item in rows]
+    return message
+
+
+def _prefix(table: str, columns: str) -> str:
+    return ", ".join(f"{table}.{column}" for column in columns.split(", "))
+
+
+def decode_data(message: Mapping[str, Any]) -> MailData:
+    """Decode the mail data of a message in an export file."""
+    content = base64.b64decode(message["data"], validate=True)
+    return MailData(len(content), content, header=content[: message["header_bytes"]])
+
+
+def count_adoptions(message: Mapping[str, Any]) -> int:
+    """Return how often a message was taken over or imported since it was last sent between relays."""
+    return read_custody(message["entry"]["document"]).adoptions
+
+
+@dataclass(frozen=True, slots=True)
+class AddMessages(Change[frozenset[str]]):
+    """Add messages that are taken over or imported from another queue. The result is the ids of those stored.
+
+        this queue has                                          what happens
+        no entry with the id                                    the message is stored
+        an entry that waits                                     the entry gets the new number, if that is higher
+        a finished entry that was given up, or a lower number   the message is stored in its place
+        another finished entry                                  nothing: this takeover or import is a repeat
+
+    In every case the other queue may give the message up afterwards.
+    """
+
+    messages: Sequence[tuple[Message, MailData]]
+    """Each message with its mail data as it is to be stored."""
+    note: HistoryNote
+    received: Mapping[str, str] = field(default_factory=dict)
+    """The deliveries that other relays have already received, and that must not be sent again.
+
+    It maps their transfer keys (see `list_transfers`) to their queue ids at those relays.
+    """
+    adds_mail: ClassVar[bool] = True
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
+        """Store the messages with few statements, because each statement has to wait for the GIL again."""
+        new = self._make_room(connection, totals)
+        in_use = set(find_transfers(connection, [key for message, _ in new if (key := message["entry"]["accept_key"])]))
+        transfers = {key: count for message, _ in new for key, count in list_transfers(message).items()}
+        elsewhere = {**find_received(connection, transfers), **self.received}
+        entries, bodies, deliveries, notes = list[Row](), list[Row](), list[Row](), list[Row]()
+        over = list[str]()
+        for message, data in new:
+            entry = dict(message["entry"])
+            queue_id, key = entry["queue_id"], entry["accept_key"]
+            entry["accept_key"] = key if key not in in_use else None
+            in_use.add(key)
+            entry["spool"] = data.path.name if data.path is not None else None
+            entry["document"] = set_adoptions(entry["document"], count_adoptions(message) + 1)
+            entries.append([entry[name] for name in ENTRY_COLUMNS.split(", ")])
+            bodies.append((queue_id, *encode_body(data)))
+            totals.add_entry(data)
+            notes += [[note[name] for name in NOTE_COLUMNS.split(", ")] for note in message["note"]]
+            notes.append(build_note_row(queue_id, self.note))
+            for item in message["delivery"]:
+                delivery = _give_back(item)
+                if elsewhere and delivery["state"] not in FINAL_STATES and (there := elsewhere.get(_find_key(item))):
+                    delivery |= {"state": DeliveryState.RELAYED.value, "due_at": None, "in_doubt_hop": ""}
+                    text = f"was received before as {there}"
+                    notes.append(build_note_row(queue_id, HistoryNote(self.note.at, "relayed", detail=text)))
+                    over.append(queue_id)
+                deliveries.append([delivery[name] for name in DELIVERY_COLUMNS.split(", ")])
+                totals.add(delivery["class_id"], delivery["received_at"], "", delivery["state"])
+        insert_all(connection, insert_into("entry", ENTRY_COLUMNS), entries)
+        insert_all(connection, "INSERT INTO body VALUES (?, ?, ?)", bodies)
+        insert_all(connection, insert_into("delivery", DELIVERY_COLUMNS), deliveries)
+        insert_all(connection, insert_into("note", NOTE_COLUMNS), notes)
+        for queue_id in over:
+            finish_if_done(connection, totals, queue_id, self.note.at)
+        return frozenset(message["entry"]["queue_id"] for message, _ in new)
+
+    def _make_room(self, connection: Connection, totals: TotalsChanges) -> list[tuple[Message, MailData]]:
+        """Return the messages that have to be stored, after dealing with existing entries that have the same ids.
+
+        A waiting entry is kept and updated. A finished entry is deleted if the new message supersedes it.
+        """
+        ids = [message["entry"]["queue_id"] for message, _ in self.messages]
+        documents = dict(_select(connection, "queue_id, document FROM entry", ids))
+        waiting = {row[0] for row in _select(connection, "queue_id FROM body", ids)}  # in PostgreSQL: at any relay
+        new = []
+        for queue_id, (message, data) in zip(ids, self.messages, strict=True):
+            document, adoptions = documents.get(queue_id), count_adoptions(message) + 1
+            is_older = document is not None and read_custody(document).adoptions < adoptions
+            if queue_id in waiting:
+                if is_older:
+                    raised = set_adoptions(documents[queue_id], adoptions)
+                    connection.execute("UPDATE entry SET document = ? WHERE queue_id = ?", (raised, queue_id))
+            elif document is None:
+                new.append((message, data))
+            elif is_older or _was_given_up(connection, queue_id):
+                forget(connection, totals, [queue_id])
+                new.append((message, data))
+        return new
+
+
+def _select(connection: Connection, columns_from_table: str, queue_ids: Sequence[str]) -> Iterator[Any]:
+    for some in split_rows(queue_ids):
+        marks = ", ".join("?" * len(some))
+        yield from connection.execute(f"SELECT {columns_from_table} WHERE queue_id IN ({marks})", some).fetchall()
+
+
+def _give_back(delivery: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the row of a delivery from another queue, with any claim released.
+
+    Rows of earlier releases have no priority and no lane.
+    """
+    state = QUEUED if delivery["state"] == CLAIMED else delivery["state"]
+    notified = bool(delivery["delay_notified"])
+    priority = delivery.get("priority")
+    turns = {"priority": priority if priority in WEIGHTS else 0, "lane": max(0, delivery.get("lane", 0))}
+    return {**delivery, **turns, "state": state, "claimed_by": "", "delay_notified": notified}
+
+
+def _was_given_up(connection: Connection, queue_id: str) -> bool:
+    replies = connection.execute("SELECT last_reply FROM delivery WHERE queue_id = ?", (queue_id,)).fetchall()
+    return any(reply.startswith((EXPORTED, TAKEN_OVER)) for (reply,) in replies)
+
+
+def list_transfers(message: Mapping[str, Any]) -> dict[str, int]:
+    """Return the keys under which a peer would have stored the open deliveries of a message, had it received them.
+
+    Each key maps to the number of relays that the message had passed before its current one.
+    """
+    relays, found = read_custody(message["entry"]["document"]).relays, dict[str, int]()
+    for delivery in message["delivery"]:
+        if delivery["transfer_token"] and delivery["state"] not in FINAL_STATES and (key := _find_key(delivery)):
+            found[key] = relays
+    return found
+
+
+def _find_key(delivery: Mapping[str, Any]) -> str:
+    try:
+        return accept_key(delivery["transfer_token"], decode_recipients(delivery["recipients"]))
+    except CorruptRow:  # counted and logged when it is claimed
+        return ""
+
+
+def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
+    """Return the queue ids under which this relay has received any of `transfers` (see `list_transfers`).
+
+    An entry counts only if it has passed more relays than `transfers` says, so that it lies further along the path.
+    """
+    known = find_transfers(connection, list(transfers))
+    return {key: item.queue_id for key, item in known.items() if item.relays > transfers[key]}
+
+
+def find_adopted(connection: Connection, adoptions: Mapping[str, int]) -> dict[str, int]:
+    """Return those of the given messages that this queue has already taken over, even if they have ended since.
+
+    `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+    """
+    rows = _select(connection, "queue_id, document FROM entry", list(adoptions))
+    return {key: adoptions[key] for key, document in rows if read_custody(document).adoptions >= adoptions[key]}
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp(Change[frozenset[str]]):
+    """End the waiting messages that another queue has taken over or imported. The result is their ids.
+
+    A message stays unless its count of takeovers is higher there than here. Otherwise the other side may be about to
+    drop it in favour of this relay.
+    """
+
+    adoptions: Mapping[str, int]
+    """For each queue id, the count of takeovers and imports that the message has in the other queue."""
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
+        rows = _select(connection, "queue_id, document, finished_at FROM entry", list(self.adoptions))
+        outranked = [
+            queue_id
+            for queue_id, document, finished_us in rows
+            if finished_us is None and read_custody(document).adoptions < self.adoptions[queue_id]
+        ]
+        for queue_id in outranked:
+            condition = f"queue_id = ? AND state NOT IN ({_FINAL})"
+            for class_id, received_us, state in connection.execute(
+                f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", (queue_id,)
+            ).fetchall():
+                totals.add(class_id, received_us, state, DeliveryState.FAILED.value)
+            connection.execute(
+                f"UPDATE delivery SET state = '{DeliveryState.FAILED}', token = token + 1, claimed_by = '',"
+                f" due_at = NULL, last_reply = ? WHERE {condition}",
+                (self.note.detail, queue_id),
+            )
+            add_note(connection, queue_id, self.note)
+            finish_if_done(connection, totals, queue_id, self.note.at)
+        for some in split_rows(outranked):
+            count_moved(connection, totals, some)
+        return frozenset(outranked)

@@ -1,0 +1,74 @@
+"""Bulk SQL for SQLite, which stores many messages or outcomes of attempts with few statements (see `sql.sets`).
+
+Rows are passed as one JSON array, so that a statement is compiled once. Results are returned as one JSON array too,
+because the thread has to wait for the GIL again after each row that it fetches.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Sequence
+from typing import Any
+
+from smtp_edge.core.queue.sql.group_commit import Job
+from smtp_edge.core.queue.sql.insert import INSERT_BODY, INSERT_DELIVERY, INSERT_ENTRY, INSERT_NOTE, insert_all
+from smtp_edge.core.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
+from smtp_edge.core.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
+
+VERSION_MIN = (3, 38)
+"""The first SQLite that always has JSON and `->>`. With an older one, changes are made one by one."""
+COUNT_MIN = 4
+"""The fewest changes in a batch for which bulk statements are faster than making the changes one by one."""
+
+_FIELDS = ", ".join(f"value ->> {index} AS {name}" for index, name in enumerate(END_COLUMNS.split(", ")))
+_ENDS = f"(SELECT {_FIELDS} FROM json_each(?)) s"
+_IS_CURRENT = f"""d.queue_id = s.queue_id AND d.copy = s.copy
+ AND d.token = s.token AND d.claimed_by = ? AND +d.state = '{CLAIMED}'"""
+"""An SQL condition for a claim that is still current. The unary plus makes SQLite use the primary key."""
+_LISTED = "IN (SELECT value FROM json_each(?))"
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+_FIND_CURRENT = f"""SELECT json_group_array(json_array(d.queue_id, d.copy, d.class_id, d.received_at))
+ FROM {_ENDS} CROSS JOIN delivery d WHERE {_IS_CURRENT}"""
+_SETTLE = f"""UPDATE delivery AS d SET state = s.state, claimed_by = '', due_at = s.due_at,
+  in_doubt_hop = s.in_doubt_hop, delay_notified = s.delay_notified, last_reply = s.last_reply,
+  attempts = d.attempts + s.attempts, last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)
+ FROM {_ENDS} WHERE {_IS_CURRENT}"""
+_FIND_FINISHED = f"""SELECT json_group_array(json_array(queue_id, size_bytes, spool)) FROM entry e
+ WHERE queue_id {_LISTED} AND finished_at IS NULL AND (SELECT 1 FROM delivery
+  WHERE queue_id = e.queue_id AND state NOT IN ({_FINAL}) ORDER BY copy DESC LIMIT 1) IS NULL"""
+
+
+def apply_sets(connection: sqlite3.Connection, batch: Sequence[Job[Any]]) -> Done:
+    """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
+    if sqlite3.sqlite_version_info < VERSION_MIN:
+        return {}
+    puts, ends = find_puts(batch), EndSet(batch)
+    done = _put(connection, puts) if len(puts) >= COUNT_MIN else {}
+    return done | _settle(connection, ends) if len(ends.rows) >= COUNT_MIN else done
+
+
+def _put(connection: sqlite3.Connection, puts: Puts) -> Done:
+    rows = PutSet(connection, puts)
+    insert_all(connection, INSERT_ENTRY, rows.entries)
+    insert_all(connection, INSERT_BODY, rows.bodies)
+    insert_all(connection, INSERT_DELIVERY, rows.deliveries)
+    return rows.done
+
+
+def _settle(connection: sqlite3.Connection, ends: EndSet) -> Done:
+    values = to_json(ends.rows), ends.incarnation
+    notes, final = ends.note_current(_select(connection, _FIND_CURRENT, *values))
+    connection.execute(_SETTLE, values)
+    insert_all(connection, INSERT_NOTE, notes)
+    finished = _select(connection, _FIND_FINISHED, to_json(final))
+    ids = to_json([row[0] for row in finished])
+    connection.execute(f"DELETE FROM body WHERE queue_id {_LISTED}", (ids,))
+    connection.execute(f"UPDATE entry SET finished_at = ?, spool = NULL WHERE queue_id {_LISTED}", (ends.at_us, ids))
+    return ends.conclude(finished)
+
+
+def _select(connection: sqlite3.Connection, query: str, *values: str) -> list[Row]:
+    rows: list[Row] = json.loads(connection.execute(query, values).fetchone()[0])
+    return rows

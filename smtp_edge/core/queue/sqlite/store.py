@@ -1,0 +1,216 @@
+"""The default queue: a `MessageStore` on SQLite, in a directory of its own (see `folder.layout`).
+
+The database uses a write-ahead log with synchronous=FULL, so a commit is on stable storage when it returns.
+`disk_faults` explains what happens when the disk fails. A `put` that has failed with a disk error may still be found
+after a crash in the same second. Its client got 4yz and sends the message again, so the message may arrive twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sqlite3
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from pathlib import Path
+from typing import TypeVar
+
+import structlog
+
+from smtp_edge.base.storage.disk_faults import translate
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.spool import (
+    create_directories,
+    make_durable,
+    remove_orphans,
+    sync_directory,
+    translate_os_error,
+    try_disk,
+)
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock, demand_fresh, demand_no_repair, demand_whole_log
+from smtp_edge.core.queue.folder.remote import FILE as REMOTE
+from smtp_edge.core.queue.folder.remote import find_remote, forget_remote
+from smtp_edge.core.queue.sql import claim as sql_claim
+from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
+from smtp_edge.core.queue.sql.peer_offers import PeerOffers
+from smtp_edge.core.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION, CorruptRow
+from smtp_edge.core.queue.sql.runs import QueueRuns
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sqlite.checkpoint import CheckpointLock, WriteAheadLog
+from smtp_edge.core.queue.sqlite.migrations import migrate
+from smtp_edge.core.queue.sqlite.writer import DiskReserve, SQLiteWriter
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+BUSY_TIMEOUT_S = 5.0
+
+
+class SQLiteStore(DatabaseStore):
+    """The message store in an SQLite database, in a directory that this process locks.
+
+    It cannot be opened again after `close`.
+    """
+
+    _writer_type = SQLiteWriter
+
+    def __init__(
+        self,
+        directory: Path,
+        settings: QueueSettings,
+        *,
+        incarnation: str,
+        clock: Callable[[], datetime],
+    ) -> None:
+        offers = PeerOffers(directory.absolute() / OFFERS)
+        super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
+        self._lock = DirectoryLock(self._directory)
+        self._reserve = DiskReserve(self._directory)
+        self._checkpoint_lock = CheckpointLock()
+        self._reader: sqlite3.Connection | None = None
+        self._reading = ThreadPoolExecutor(1, "queue-reader")
+        self.runs = QueueRuns(self._ask, self._commit)
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Create or open the queue directory (mode 0700), release old claims and remove orphaned spool files."""
+        if self._writer is not None:
+            raise StoreError(f"{self._directory} is open already")
+        connection, snapshot = await self._read(self._open)
+        writer = self._create_writer(connection)
+
+        def count() -> TotalsChanges:
+            try:
+                with self._checkpoint_lock.reading(), contextlib.closing(snapshot):
+                    return sql_read.count_everything(snapshot)
+            except sqlite3.Error as error:
+                writer.note_error(error)
+                return TotalsChanges()
+
+        await self._start(writer, count)
+
+    def _create_writer(self, connection: sqlite3.Connection) -> SQLiteWriter:
+        return self._writer_type(
+            connection,
+            WriteAheadLog(connection, self._checkpoint_lock),
+            test_disk=self._test_disk,
+            free_reserve=self._reserve.release,
+            remove_file=self._remove_file,
+            on_committed=self._totals.apply,
+            on_abandoned=self._give_back,
+        )
+
+    async def close(self) -> None:
+        """Commit pending changes and close the queue. A second call does nothing."""
+        await self._stop()
+        if self._reader is not None:
+            await self._read(self._close_reader)
+        self._offers.close()
+        self._lock.release()
+        self._reading.shutdown(wait=False)
+
+    def _open(self) -> tuple[sqlite3.Connection, sqlite3.Connection]:
+        """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting."""
+        try:
+            create_directories(self._directory)
+            self._lock.acquire(self._incarnation)
+            _demand_no_remote_mail(self._directory)
+            demand_no_repair(self._directory)
+            demand_whole_log(self._directory)
+            self._recover()
+            return self._connect(), self._take_snapshot()
+        except BaseException as error:
+            self._close_reader()
+            self._lock.release()
+            if isinstance(error, OSError):
+                raise translate_os_error(error, self._directory) from error
+            raise
+
+    def _take_snapshot(self) -> sqlite3.Connection:
+        connection = self._connect()
+        connection.execute("BEGIN")
+        connection.execute("SELECT 1 FROM entry LIMIT 1").fetchall()  # the first read takes the snapshot
+        return connection
+
+    def _recover(self) -> None:
+        """Create or upgrade the tables, give back claims and remove orphans.
+
+        The log is emptied first: it may contain changes that an earlier process could not sync.
+        """
+        self._reader = connection = self._connect()
+        WriteAheadLog(connection, CheckpointLock()).empty()
+        connection.execute("BEGIN IMMEDIATE")
+        schema = migrate(connection, str(self._directory / DATABASE))
+        if not schema:
+            demand_fresh(self._directory)
+        voided = sql_claim.void_claims(connection, self._clock(), self._offers.read())
+        connection.execute("COMMIT")
+        self._offers.restart()
+        if schema not in (0, SCHEMA_VERSION):
+            log.warning("queue.migrated", schema_before=schema, schema=SCHEMA_VERSION)
+        orphans = remove_orphans(self._directory, sql_read.find_spooled(connection))
+        sync_directory(self._directory)
+        sync_directory(self._directory.parent)
+        with contextlib.suppress(OSError):  # a relay must start on a full disk, to deliver its mail
+            self._reserve.hold()
+        log.info("queue.open", claims_voided=voided, orphans_removed=orphans)
+
+    def _connect(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(
+            self._directory / DATABASE, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+        )
+        connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        return connection
+
+    def _close_reader(self) -> None:
+        """Close the last connection: SQLite then empties the log."""
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            with contextlib.suppress(sqlite3.Error):
+                reader.close()
+
+    # -- files and threads ---------------------------------------------------------------------------------------------
+
+    def _test_disk(self) -> None:
+        self._reserve.hold()
+        try_disk(self._directory)
+
+    async def _sync_file(self, path: Path) -> None:
+        await asyncio.to_thread(make_durable, path)
+
+    async def _ask(self, query: Callable[[Connection], T]) -> T:
+        reader = self._reader
+        if self._writer is None or reader is None:
+            raise StoreError("the queue is not open")
+
+        def ask() -> T:
+            with self._checkpoint_lock.reading():
+                return query(reader)
+
+        return await self._read(ask)
+
+    async def _read(self, function: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._reading, function)
+        except (sqlite3.Error, StoreError, CorruptRow) as error:
+            raise translate(error) from error
+
+
+def _demand_no_remote_mail(directory: Path) -> None:
+    """Raise StoreError if mail of this directory still waits in a PostgreSQL database."""
+    remote = find_remote(directory)
+    if remote is None:
+        return
+    if count := remote.count():
+        what = f"{count} message{'s wait' if count > 1 else ' waits'} in {remote.url}, or it cannot be reached"
+        raise StoreError(f"{what}: deliver them with that queue.store first, or remove {directory / REMOTE}")
+    forget_remote(directory)

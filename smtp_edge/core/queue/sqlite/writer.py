@@ -1,0 +1,220 @@
+"""The writer of the SQLite queue: commits batches, and handles a full, failing or damaged disk.
+
+    well ──no space──> full: the reserve is freed and each change is tried alone; every `TRIAL_S` as when suspect
+      ^  ──I/O error─> suspect: every change is refused; every `TRIAL_S` the log is emptied, then a test write
+      (disk_faults.py) └─── the test has succeeded, and there is a reserve again ───┘
+    any ──damage──> damaged: no new mail until the next start; stored mail is delivered as far as it can be read
+
+A checkpoint follows a commit if the log has grown.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from smtp_edge.base.storage.disk_faults import find_fault, translate
+from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
+from smtp_edge.core.queue.sqlite.sets import apply_sets
+
+log = structlog.get_logger()
+
+TRIAL_S = 1.0
+"""The shortest time between two tests of a failing disk."""
+
+
+class SQLiteWriter(GroupCommitWriter):
+    """The thread that commits batches of changes to SQLite, and handles a full or failing disk.
+
+    `test_disk` writes a test file and recreates the file that reserves disk space, or raises. `free_reserve` deletes
+    that file, and returns False if there was none. Both are called on the thread.
+    """
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        wal: WriteAheadLog,
+        *,
+        test_disk: Callable[[], None],
+        free_reserve: Callable[[], bool],
+        remove_file: Callable[[str], None],
+        on_committed: Callable[[Sequence[TotalsChanges]], None],
+        on_abandoned: Callable[[Sequence[Claim]], None],
+    ) -> None:
+        super().__init__(remove_file, on_committed, on_abandoned)
+        self._connection, self._wal = connection, wal
+        self._test_disk, self._free_reserve = test_disk, free_reserve
+        self._tested_at = 0.0
+        self._doubtful_files: set[str] = set()
+        """The spool files of commits that reported an error but may have reached the disk. They must be kept."""
+
+    def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        if self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT:
+            return [JobResult(job, error=self.fault.error) for job in batch]
+        try:
+            return self._commit_once(batch)
+        except Exception as error:
+            self.note_error(error)
+            found = find_fault(error)
+            if found is not None and found.kind is StoreFaultKind.FULL:
+                return self._commit_on_full_disk(batch, found)
+            if len(batch) == 1 or (self.fault is not None and self.fault.kind is StoreFaultKind.SUSPECT):
+                self._doubtful_files |= {job.change.file for job in batch} - {""}
+                return [JobResult(job, error=translate(error)) for job in batch]
+        return [result for job in batch for result in self.commit([job])]
+
+    def _commit_on_full_disk(self, batch: Sequence[Job[Any]], fault: StoreFault) -> list[JobResult]:
+        """Retry a batch that found the disk full, and refuse the changes in it that add new mail.
+
+        The reserved disk space is freed for the other changes. If that is not enough, they are tried one by one.
+        """
+        urgent = [job for job in batch if not job.change.adds_mail]
+        results = [JobResult(job, error=fault.error) for job in batch if job.change.adds_mail]
+        if not urgent:
+            return results
+        if self._free_reserve() or len(urgent) < len(batch):
+            return results + self.commit(urgent)
+        if len(urgent) == 1:
+            return [*results, JobResult(urgent[0], error=fault.error)]
+        return results + [result for job in urgent for result in self.commit([job])]
+
+    def _commit_once(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        connection = self._connection
+        connection.execute("BEGIN IMMEDIATE")
+        try:
+            done = apply_sets(connection, batch)
+            results = [done.get(job) or job.apply(connection) for job in batch]
+            connection.execute("COMMIT")
+        except BaseException:
+            if connection.in_transaction:  # SQLite has rolled back already if the disk was full
+                connection.execute("ROLLBACK")
+            raise
+        self.commits += 1
+        return results
+
+    def clean_up(self, results: Sequence[JobResult]) -> None:
+        """Remove spool files and make a checkpoint if one is due. This delays the next batch, but no caller."""
+        super().clean_up(results)
+        try:
+            self._wal.note(len(results))
+        except sqlite3.Error as error:
+            self.note_error(error)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        """Return monotonic seconds. The simulator overrides this."""
+        return time.monotonic()
+
+    def note_error(self, error: Exception) -> None:
+        """Record the disk fault that an error of the writer or a reader indicates.
+
+        Damage lasts until the next start.
+        """
+        found, known = find_fault(error), self.fault
+        if found is None:
+            if not isinstance(error, (StoreError, sqlite3.Error)):
+                log.error("queue.bug", exc_info=error)
+            return
+        if known is not None and (known.kind is StoreFaultKind.DAMAGED or known == found):
+            return
+        log.error("queue.trouble", kind=found.kind.value, reason=found.reason)
+        self.fault = found
+        if known is None:
+            self._tested_at = self.now()
+
+    @property
+    def wait_s(self) -> float | None:
+        return None if self.fault is None else TRIAL_S
+
+    def recover(self) -> None:
+        """Test a failing disk, at most every `TRIAL_S`."""
+        fault, now = self.fault, self.now()
+        if fault is None or fault.kind is StoreFaultKind.DAMAGED or now - self._tested_at < TRIAL_S:
+            return
+        self._tested_at = now
+        if not self._empty_log() and fault.kind is StoreFaultKind.SUSPECT:
+            return
+        try:
+            self._test_disk()
+            self._wal.try_commit()
+        except Exception as error:
+            self._free_reserve()
+            self.note_error(error)
+        else:
+            log.warning("queue.trouble_over", reason=fault.reason)
+            self.fault = None
+
+    def _empty_log(self) -> bool:
+        """Empty the write-ahead log, so that failed commits cannot reappear, and remove their spool files.
+
+        Return False if the disk still fails.
+        """
+        try:
+            self._wal.empty()
+        except Exception as error:
+            log.error("queue.trouble_goes_on", reason=str(error))
+            return False
+        for name in self._doubtful_files:
+            self._remove_file(name)
+        self._doubtful_files.clear()
+        return True
+
+
+# -- the reserve -------------------------------------------------------------------------------------------------------
+
+RESERVE = "reserve"
+RESERVE_BYTES_MAX = 8 * 1024 * 1024
+"""The most disk space that is reserved for recording the outcomes of deliveries when the disk is full.
+
+It is enough for some hundred outcomes. A checkpoint then frees the log, and the space is reserved again.
+"""
+SHARE = 32
+"""The space that is reserved for use on a full disk is at most the size of the disk divided by this number."""
+
+
+class DiskReserve:
+    """A file that reserves disk space for recording the outcomes of deliveries. Used on the writer's thread.
+
+    A relay with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
+    sends that mail again. The file is deleted when a commit finds no space, and new mail is refused until the file can
+    be created again.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / RESERVE
+
+    def hold(self) -> None:
+        """Reserve the space unless it is reserved already. If OSError is raised, no space is reserved."""
+        if self._path.exists():
+            return
+        disk = os.statvfs(self._path.parent)
+        number = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(number, 0, min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // SHARE))
+        except OSError:
+            self.release()
+            raise
+        finally:
+            os.close(number)
+
+    def release(self) -> bool:
+        """Free the reserved space. Return False if there was no reserve."""
+        try:
+            self._path.unlink()
+        except OSError:
+            return False
+        return True

@@ -1,0 +1,182 @@
+"""Counts the mail that enters and leaves the mesh at this node, for each quarter of an hour, for `smtpmesh report`.
+
+A message counts as accepted only at its first relay, and as delivered only where an exit takes it, so the counts of all
+nodes can be added. Volumes and delays are exact. Of senders, recipients and reasons only the most frequent are kept, so
+that memory and storage have a bound whatever clients send. Entries that carry delivery events are not counted.
+
+The counts are made from events and not from the history of messages, because a busy node prunes that within hours.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+from itertools import groupby, repeat
+
+import msgspec
+
+from smtp_edge.core.queue.cut_through import CutThroughResult
+from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.queue.selection import NULL_SENDER
+from smtp_edge.envelope import RefusedMail
+
+QUARTER_S = 900
+"""The length of the periods that are counted. Days begin at a quarter of an hour in every time zone."""
+DELAY_BOUNDS_S = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 86_400.0)
+NAMES_MAX, NAMES_KEPT = 4000, 500
+"""When a ranking in memory has more than `NAMES_MAX` names, all but the `NAMES_KEPT` most frequent are dropped."""
+NAMES_STORED = 100
+"""The number of names of each ranking that are stored for a quarter of an hour."""
+UNSAVED_MAX = 96
+"""The most quarters of an hour that stay in memory while they cannot be saved. The oldest are dropped."""
+REASON_CHARACTERS_MAX = 120
+DOMAINS_OF = {"senders": "sender_domains", "recipients": "recipient_domains"}
+"""The rankings of addresses, each with the ranking of domains that is derived from it."""
+EXPIRED = "still undelivered at the end of its lifetime in the queue"
+_PEER = "peer:"
+_VARIABLE = re.compile(r"[@\d]")
+_CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
+
+
+class Counts(msgspec.Struct):
+    """The counts of a period as they are stored. The keys are the field names of the admin call `GetReport`."""
+
+    volumes: dict[str, int] = {}
+    delays: dict[int, int] = {}
+    """The number of deliveries, by the index of the first of `DELAY_BOUNDS_S` that their delay does not exceed."""
+    rankings: dict[str, dict[str, int]] = {}
+
+
+class Quarter:
+    """The running counts of one quarter of an hour. `number` tells it from other counts of the same time."""
+
+    def __init__(self, start_s: int, number: int) -> None:
+        self.start_s, self.number = start_s, number
+        self.changed = True
+        self.volumes, self.delays = Counter[str](), Counter[int]()
+        self._rankings: dict[str, Counter[str]] = {}
+
+    def rank(self, ranking: str, names: Iterable[str]) -> None:
+        """Count each of the names once in a ranking."""
+        counts = self._rankings.get(ranking)
+        if counts is None:
+            counts = self._rankings[ranking] = Counter()
+        counts.update(names)
+        if len(counts) > NAMES_MAX:
+            ordered = counts.most_common()
+            self._rankings[ranking] = Counter(dict(ordered[:NAMES_KEPT]))
+            if ranking in DOMAINS_OF:  # the domains of the addresses that stay are counted by `summarise`
+                self.rank(DOMAINS_OF[ranking], _count_domains(ordered[NAMES_KEPT:]))
+
+    def summarise(self) -> Counts:
+        """Return the counts with the `NAMES_STORED` most frequent names of each ranking."""
+        rankings = dict(self._rankings)
+        for ranking, domains in DOMAINS_OF.items():
+            addresses = Counter[str]()
+            for address, count in rankings.get(ranking, Counter()).items():
+                addresses[address.lower() or NULL_SENDER] += count
+            rankings[ranking] = addresses
+            rankings[domains] = _count_domains(addresses.items()) + rankings.get(domains, Counter())
+        top = {
+            ranking: {name.encode(errors="replace").decode(): count for name, count in counts.most_common(NAMES_STORED)}
+            for ranking, counts in rankings.items()
+        }
+        return Counts(dict(self.volumes), dict(self.delays), top)
+
+
+class Tally:
+    """The counts of this process that are still in memory. Use it on the event loop only."""
+
+    def __init__(self) -> None:
+        self.quarters: dict[int, Quarter] = {}
+        """The quarters of an hour that may still change or are not saved, by their start in seconds since 1970."""
+        self.arrived_count = 0
+        """The number of messages that have arrived since the start, from clients and from peers."""
+        self._begun_count = 0
+
+    def add_accepted(self, entries: Sequence[QueueEntry], at: datetime) -> None:
+        """Count messages for which this node has taken responsibility. Those from peers were counted before."""
+        self.arrived_count += len(entries)
+        if own := [entry for entry in entries if not entry.trace and not entry.has_events]:
+            quarter = self._find(at)
+            quarter.volumes["accepted"] += len(own)
+            quarter.volumes["accepted_bytes"] += sum([entry.data.size_bytes for entry in own])
+            quarter.rank("senders", [entry.envelope.sender for entry in own])
+
+    def add_cut_through(self, relayed: Sequence[CutThroughResult]) -> None:
+        """Count a batch of messages that were accepted and relayed without being stored."""
+        at = relayed[-1].at
+        self.add_accepted([item.new.entry for item in relayed], at)
+        left = [item for item in relayed if item.settlement.hop[:5] != _PEER]
+        plain = [item for item in left if not item.settlement.fates]
+        addresses = [recipient.address for item in plain for recipient in item.new.deliveries[0].recipients]
+        delays = [item.at - item.new.entry.received_at for item in plain for _ in item.new.deliveries[0].recipients]
+        self._add_delivered(addresses, map(timedelta.total_seconds, delays), at)
+        for item in left:
+            if item.settlement.fates:
+                self.add_settled(Claim(item.new.entry, item.new.deliveries[0], 0), item.settlement, at)
+
+    def add_settled(self, claim: Claim, settlement: Settlement, at: datetime) -> None:
+        """Count the recipients of a delivery that an attempt has delivered, deferred or bounced."""
+        if claim.entry.has_events:
+            return
+        whole = RecipientFate(settlement.state, settlement.reply, claim.delivery.recipients)
+        for fate in settlement.fates or (whole,):
+            count = len(fate.recipients)
+            if fate.state is DeliveryState.DEFERRED:
+                self._add_failure("deferred", "deferral_reasons", fate.reply, count, at)
+            elif fate.state is DeliveryState.FAILED:
+                self._add_failure("bounced", "bounce_reasons", fate.reply, count, at)
+            elif fate.state is DeliveryState.EXPIRED:
+                self._add_failure("bounced", "bounce_reasons", EXPIRED, count, at)
+            elif fate.state is DeliveryState.RELAYED and settlement.hop and not settlement.hop.startswith(_PEER):
+                delay_s = (at - claim.entry.received_at).total_seconds()
+                self._add_delivered([recipient.address for recipient in fate.recipients], [delay_s] * count, at)
+
+    def add_refused(self, refused: RefusedMail, at: datetime) -> None:
+        """Count a negative reply to a client."""
+        self._add_failure("refused", "refusal_reasons", refused.reply.line, 1, at)
+        self._find(at).rank("refused_clients", [refused.client.address])
+
+    def _add_delivered(self, addresses: Sequence[str], delays_s: Iterable[float], at: datetime) -> None:
+        if addresses:
+            quarter = self._find(at)
+            quarter.volumes["delivered"] += len(addresses)
+            quarter.delays.update(map(bisect_left, repeat(DELAY_BOUNDS_S), delays_s))
+            quarter.rank("recipients", addresses)
+
+    def _add_failure(self, volume: str, ranking: str, reply: str, count: int, at: datetime) -> None:
+        quarter = self._find(at)
+        quarter.volumes[volume] += count
+        quarter.rank(ranking, [_generalise(reply)] * count)
+
+    def _find(self, at: datetime) -> Quarter:
+        """Return the counts of the quarter of an hour that contains `at`, and mark them as changed."""
+        start_s = int(at.timestamp()) // QUARTER_S * QUARTER_S
+        quarter = self.quarters.get(start_s)
+        if quarter is None:
+            if len(self.quarters) >= UNSAVED_MAX:
+                del self.quarters[min(self.quarters)]
+            self._begun_count += 1
+            quarter = self.quarters[start_s] = Quarter(start_s, self._begun_count)
+        quarter.changed = True
+        return quarter
+
+
+def _count_domains(addresses: Iterable[tuple[str, int]]) -> Counter[str]:
+    domains = Counter[str]()
+    for address, count in addresses:
+        domains[address[address.rfind("@") + 1 :].lower() or NULL_SENDER] += count
+    return domains
+
+
+def _generalise(reply: str) -> str:
+    """Return a reply without addresses, ids and numbers, so that replies with one reason are counted together."""
+    reply = reply.partition(" [about ")[0][: 4 * REASON_CHARACTERS_MAX]  # the note of a deferral has times in it
+    codes = _CODES.match(reply)
+    prefix = codes[0] if codes else ""
+    words = ["..." if _VARIABLE.search(word) else word for word in reply[len(prefix) :].split()]
+    return (prefix + " ".join(word for word, _ in groupby(words)))[:REASON_CHARACTERS_MAX] or "no reply"

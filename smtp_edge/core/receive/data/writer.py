@@ -1,0 +1,264 @@
+"""Checks and keeps incoming mail data: in memory, or in a spool file if it is large or memory is short.
+
+Mail that may be passed on without being stored stays in memory up to `kept_bytes_max`, because writing it to a file and
+reading it back costs much more. Its memory is counted until the last reference to it is gone.
+
+Size, lines, header and line ends are checked while the data arrives. After a refusal the rest is only counted, so that
+the client gets the reply at the end. Nothing is decoded, and only line ends are changed (`bare_newlines`).
+"""
+
+from __future__ import annotations
+
+import re
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+import structlog
+
+from smtp_edge.base.smtp.dot_stuffing import DotCount
+from smtp_edge.core.queue.store import StoreError, StoreFull
+from smtp_edge.core.receive.data.parser import BdatConversion, LineEnds
+from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
+from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
+
+log = structlog.get_logger()
+
+TOO_LARGE = Reply(552, "message exceeds the size limit", "5.3.4")
+BARE_NEWLINE = Reply(550, "bare CR or LF in mail data", "5.6.0")
+LINE_TOO_LONG = Reply(554, "a line of the message is too long", "5.6.0")
+HEADER_TOO_LARGE = Reply(552, "the header is too large", "5.3.4")
+TOO_MANY_FIELDS = Reply(552, "the header has too many fields", "5.3.4")
+LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6")
+PARTS_MAX = 64
+"""When a message in memory consists of more pieces than this, they are joined, since tiny pieces waste memory."""
+_FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
+
+
+class SpoolWriter(Protocol):
+    """Writes a large body to a file (`smtp_edge.base.storage.spool.SpoolWriter`)."""
+
+    size_bytes: int
+
+    def write(self, chunk: bytes) -> None:
+        """Append bytes to the file. Raises StoreError."""
+        ...
+
+    async def commit(self, header: bytes) -> MailData:
+        """Put the file on stable storage and return it as mail data. Raises StoreError."""
+        ...
+
+    async def abort(self) -> None:
+        """Remove the file."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class MailDataOptions:
+    """A listener's limits on the size, header and line ends of incoming messages, and on keeping them in memory."""
+
+    size_bytes_max: int
+    inline_bytes_max: int
+    """Larger mail data is stored in a spool file."""
+    bare_newlines: Literal["refuse", "normalise"] = "refuse"
+    line_bytes_max: int = 0
+    """Longest line with its CRLF; 0 means no limit."""
+    header_bytes_max: int = 16 * 1024 * 1024
+    header_fields_max: int = 1_000_000
+    hops_max: int = 50
+    kept_bytes_max: int = 0
+    """Large messages up to this size stay in memory, in case they can be passed on without being stored.
+
+    With 0, every message above `inline_bytes_max` is written to a spool file as it arrives.
+    """
+
+
+def find_header_end(data: bytes | bytearray, start: int = 0) -> int:
+    """Return the size of the header with its empty line (RFC 5322 section 2.1), or 0 if there is no empty line.
+
+    The search begins at `start`.
+    """
+    if data.startswith(b"\r\n"):
+        return 2
+    found = data.find(b"\n\r\n", start)
+    return found + 3 if found >= 0 else 0
+
+
+def check_header(header: bytes, options: MailDataOptions) -> Reply | None:
+    """Return the refusal if a header is too large, has too many fields or shows a loop (RFC 5321 section 6.3)."""
+    if len(header) > options.header_bytes_max:
+        return HEADER_TOO_LARGE
+    lines_max = header.count(b"\n") + 1
+    if lines_max <= options.header_fields_max and lines_max < options.hops_max:  # too few lines to reach a limit
+        return None
+    names = _FIELD.findall(header.lower())
+    if len(names) > options.header_fields_max:
+        return TOO_MANY_FIELDS
+    return LOOPING if names.count(b"received") >= options.hops_max else None
+
+
+class MailDataWriter:
+    """Checks one incoming message against the limits, and collects it in memory or in a spool file.
+
+    Call `feed` for each piece, then `finish` or `abort`. Call `close` once the queue has the data.
+    """
+
+    def __init__(
+        self,
+        options: MailDataOptions,
+        begin_spool: Callable[[], SpoolWriter],
+        memory: ReceiveMemory,
+        conversion: BdatConversion | None = None,
+    ) -> None:
+        self._options, self._begin_spool, self._memory = options, begin_spool, memory
+        self._conversion = conversion or LineEnds(repair=options.bare_newlines == "normalise")
+        self._header_so_far = bytearray()
+        self._header: bytes | None = None
+        """The first `HEADER_KEPT_MAX` bytes of the header; None until its end has arrived."""
+        self._parts: list[bytes] = []
+        self._taken_bytes = 0
+        self._large = False
+        """Whether this message's memory counts against the separate limit for large messages."""
+        self.size_bytes = 0
+        """Bytes received so far, including those after a refusal."""
+        self._dot_count: DotCount | None = None
+        """Counts the dots added by dot-stuffing, which do not count towards the size limit.
+
+        None without a spool file.
+        """
+        self._line_bytes = 0
+        self._spool_writer: SpoolWriter | None = None
+        self.refusal: Reply | None = None
+
+    def feed(self, chunk: bytes) -> None:
+        """Check and keep a piece of mail data. After a refusal, only count it."""
+        self._add(self._conversion.feed(chunk))
+
+    def refuse(self, refusal: Reply) -> None:
+        """Mark the message as refused and release its memory. If it was refused before, the earlier reply is kept."""
+        self.refusal = self.refusal or refusal
+        self.close()
+
+    def finish(self) -> MailData | Reply | None:
+        """Return the complete data or the refusal. If there is a spool file, return None: call `finish_file` then."""
+        if rest := self._conversion.finish():
+            self._add(rest)
+        if self._conversion.bare and self._options.bare_newlines == "refuse":
+            self.refuse(BARE_NEWLINE)
+        if self._header is None:  # mail data without an empty line is all header
+            header = bytes(self._header_so_far)
+            self._header = header[:HEADER_KEPT_MAX]
+            if refusal := check_header(header, self._options):
+                self.refuse(refusal)
+        if self._spool_writer is not None:
+            return None
+        if self.refusal is not None:
+            return self.refusal
+        data = MailData(self.size_bytes, b"".join(self._parts), None, self._header)
+        if self._large:  # it stays in memory after the transaction, and is counted until nothing uses it
+            weakref.finalize(data, self._memory.give_back_large, self._taken_bytes).atexit = False
+            self._taken_bytes = 0
+        return data
+
+    async def finish_file(self) -> MailData | Reply:
+        """Make the spool file durable and return the complete data, or delete the file and return the refusal."""
+        if self.refusal is not None:
+            await self.abort()
+            return self.refusal
+        assert self._spool_writer is not None
+        writer, self._spool_writer = self._spool_writer, None  # `abort` must not remove a file that an entry may name
+        try:
+            return await writer.commit(self._header or b"")
+        except StoreError as error:
+            return _refuse(error)
+
+    async def abort(self) -> None:
+        """Delete the message."""
+        self.close()
+        if self._spool_writer is not None:
+            writer, self._spool_writer = self._spool_writer, None
+            await writer.abort()
+
+    def close(self) -> None:
+        """Release the memory of this message."""
+        self._parts.clear()
+        give_back = self._memory.give_back_large if self._large else self._memory.give_back
+        give_back(self._taken_bytes)
+        self._taken_bytes = 0
+
+    def _add(self, chunk: bytes) -> None:
+        """Check a converted piece against the limits, and keep it in memory or in the spool file."""
+        self.size_bytes += len(chunk)
+        if self.refusal is not None or not chunk:
+            return
+        options, refusal = self._options, None
+        if self.size_bytes > options.size_bytes_max and self._exceeds(chunk):
+            refusal = TOO_LARGE
+        elif self._header is None:
+            so_far, searched = self._header_so_far, max(0, len(self._header_so_far) - 2)
+            so_far += chunk
+            if (end := find_header_end(so_far, searched)) or len(so_far) > options.header_bytes_max:
+                header = bytes(so_far[:end] if end else so_far)
+                self._header, refusal = header[:HEADER_KEPT_MAX], check_header(header, options)
+                so_far.clear()
+        if refusal is None and options.line_bytes_max and self._overlong(chunk):
+            refusal = LINE_TOO_LONG
+        if refusal is not None:
+            self.refuse(refusal)
+        elif self._spool_writer is None and self._reserve_memory(len(chunk)):
+            self._parts.append(chunk)
+            if len(self._parts) > PARTS_MAX:
+                self._parts = [b"".join(self._parts)]
+        else:
+            self._write_to_file(chunk)
+
+    def _exceeds(self, chunk: bytes) -> bool:
+        """Return True if the message with this chunk is too large. Doubled dots do not count (RFC 1870 section 6)."""
+        dots = self._dot_count or DotCount()
+        if self._dot_count is None:
+            for part in self._parts:
+                dots.feed(part)
+        dots_count = dots.count + dots.peek(chunk)
+        return self.size_bytes - dots_count > self._options.size_bytes_max
+
+    def _overlong(self, chunk: bytes) -> bool:
+        """Return True if the chunk makes a line longer than allowed, counting its CRLF."""
+        first, *others = chunk.split(b"\n")
+        if self._line_bytes + len(first) + bool(others) > self._options.line_bytes_max:
+            return True
+        self._line_bytes = len(others[-1]) if others else self._line_bytes + len(first)
+        return any(len(line) >= self._options.line_bytes_max for line in others)
+
+    def _reserve_memory(self, size_bytes: int) -> bool:
+        """Reserve memory for another piece. Return False if the message has to go to a spool file."""
+        options, memory = self._options, self._memory
+        if self.size_bytes <= options.inline_bytes_max:
+            found = memory.take(size_bytes)
+        elif self.size_bytes > options.kept_bytes_max:
+            return False
+        elif self._large:
+            found = memory.take_large(size_bytes)
+        else:
+            found = self._large = memory.take_large(self._taken_bytes + size_bytes)
+            memory.give_back(self._taken_bytes if found else 0)
+        self._taken_bytes += size_bytes if found else 0
+        return found
+
+    def _write_to_file(self, chunk: bytes) -> None:
+        """Append a piece to the spool file. The first call creates the file and moves the earlier pieces there."""
+        try:
+            if self._spool_writer is None or self._dot_count is None:
+                self._spool_writer, self._dot_count = self._begin_spool(), DotCount()
+            for part in (*self._parts, chunk):
+                self._dot_count.feed(part)
+                self._spool_writer.write(part)
+        except StoreError as error:
+            self.refusal = _refuse(error)
+        self.close()
+
+
+def _refuse(error: StoreError) -> Reply:
+    log.error("spool.failed", reason=str(error))
+    return NO_SPACE if isinstance(error, StoreFull) else LOCAL_ERROR

@@ -1,0 +1,400 @@
+"""Accepts connections on one socket, does their PROXY and TLS handshakes, and enforces limits and timeouts.
+
+This module accepts connections itself. The event loop's server does not report failed handshakes, cannot read a PROXY
+header before them, and with uvloop takes one connection in each turn of the loop, which is slower than many in a row.
+
+Every connection is counted before a byte is read from it. One that exceeds a limit gets 421, or is closed without a
+reply where the reply would need a TLS handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Sized
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+import structlog
+
+from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.base.runtime.descriptors import find_client_limit
+from smtp_edge.config.sections.listeners import LimitsSettings
+from smtp_edge.config.values.networks import Networks
+from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.listeners.listen_address import listen_on
+from smtp_edge.core.receive.policy.client_limits import LISTENER_FULL, ClientEvent, ClientLimits
+from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
+from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient, ProxyFault, read_proxy
+from smtp_edge.core.receive.session.session import SmtpSession
+from smtp_edge.reply import DRAINED, Reply
+
+log = structlog.get_logger()
+
+BACKLOG = 4096
+"""Connections that the kernel holds until they are accepted. Beyond it the SYN of a client is dropped, and the client
+tries again after a second or more. Linux limits it to net.core.somaxconn, 4096 by default."""
+BUSY_HANDSHAKE_S = 2.0
+"""While `handshakes_max` is reached, the oldest handshake is aborted if it takes longer than this."""
+HANDSHAKES_CHECK_S = 0.02
+ACCEPT_PAUSE_S = 0.5
+ACCEPTS_PER_TURN_MAX = 16
+CHECKS_PER_TURN_MAX = 1000
+"""Most sessions whose timeouts are checked in a row before other tasks get to run."""
+REFUSALS_LOGGED_S = 1.0
+"""Shortest time between two log lines about refused connections; each has the number refused since the last."""
+MESH = "mesh"
+REASONS = {
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not of this cluster's authority",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
+}
+"""Plain explanations for the log of OpenSSL's reason codes for a failed TLS handshake."""
+
+
+class TooManyConnections(ConnectionError):
+    """Raised to close a new connection that exceeds a connection or handshake limit, before its TLS handshake."""
+
+
+class Session(Protocol):
+    """What a listening socket needs of an SMTP or HTTP session. `SmtpSession` describes the members."""
+
+    options: SessionOptions
+    connection: Any
+
+    @property
+    def read_buffer(self) -> Sized: ...
+    def check_timeout(self, now: float) -> None: ...
+    def close_soon(self) -> None: ...
+    def drain(self, draining: bool) -> None: ...
+    def abort(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class SocketOptions:
+    """The connection limits and handshake settings of a listening socket, with the options for its sessions."""
+
+    session: SessionOptions
+    connections_max: int
+    connections_per_client_max: int
+    tls: ssl.SSLContext | None = None
+    """The TLS context if connections begin with a TLS handshake (implicit TLS), otherwise None."""
+    proxies: Networks = field(default_factory=lambda: Networks(()))
+    http_session: Callable[..., Session] | None = None
+    """Builds a session of an HTTP listener from the arguments of `SmtpSession`. None for an SMTP listener."""
+
+    @property
+    def has_handshake(self) -> bool:
+        """True if TLS or a PROXY header may come before the greeting."""
+        return self.tls is not None or bool(self.proxies)
+
+
+@dataclass(slots=True)
+class CountedConnection:
+    """A connection that counts against its client's limit on open connections until it is closed."""
+
+    key: str
+    refusal: Reply | None
+    closed: bool = False
+
+
+class ListenerSocket:
+    """A listening socket with its sessions. Sessions keep the options that they began with.
+
+    With `reuse_port`, other processes of this user can listen on the same address; the kernel distributes connections.
+    """
+
+    def __init__(
+        self, name: str, listen: str, acceptor: Acceptor, memory: ReceiveMemory, *, reuse_port: bool = False
+    ) -> None:
+        self.name, self.listen, self.memory, self._reuse_port = name, listen, memory, reuse_port
+        self._acceptor = acceptor
+        self._client_limits = ClientLimits(LimitsSettings(), connections_max=0, connections_per_client_max=0)
+        self._sessions: dict[Session, CountedConnection] = {}
+        self._socket: socket.socket | None = None
+        self._background = BackgroundTasks()
+        self._rests: list[asyncio.Task[None]] = []
+        self._pending: dict[asyncio.Task[None], tuple[float, SocketOptions]] = {}
+        """Connections without a session yet, oldest first, with the time of their arrival and their options."""
+        self._drained = False
+        self._refused_count = 0
+        self._refused_logged = float("-inf")
+        self._descriptors_max = find_client_limit()
+        # aiosmtpd warns about bad PROXY headers and cancelled logins without naming the listener; our events suffice.
+        logging.getLogger("mail.log").setLevel(logging.ERROR)
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
+    def configure(self, options: SocketOptions) -> None:
+        """Set the options of new connections."""
+        self._client_limits.configure(
+            options.session.limits,
+            connections_max=options.connections_max,
+            connections_per_client_max=options.connections_per_client_max,
+        )
+        self._options = options
+
+    def check_rate(self, event: ClientEvent, address: str) -> Reply | None:
+        """Count an event of a client. Return the refusal if there were too many within a minute, else None."""
+        return self._client_limits.count(event, address, time.monotonic())
+
+    def bind(self) -> str:
+        """Bind the address and return it as host:port. Raises ListenerError."""
+        self._socket = listen_on(self.listen, backlog=BACKLOG, reuse_port=self._reuse_port)
+        self._socket.setblocking(False)
+        bound = self._socket.getsockname()
+        return f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
+
+    async def serve(self) -> None:
+        """Accept connections, including those that arrived since `bind`."""
+        assert self._socket is not None
+        self._background.start("session timeouts", self._check_sessions)
+        self._watch_socket()
+
+    async def pause(self) -> None:
+        """Stop accepting until `serve` is called. New connections wait in the kernel's backlog."""
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket)
+        rests, self._rests = self._rests, []
+        for task in rests:
+            task.cancel()
+        await self._background.stop()
+        await asyncio.gather(*rests, return_exceptions=True)
+
+    async def release(self) -> None:
+        """Stop accepting and release the address. `bind` and `serve` take it again."""
+        await self.pause()
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    async def close(self) -> None:
+        """Accept the connections in the kernel's backlog, and then close the listening socket.
+
+        Open sessions continue, and their timeouts are still checked.
+        """
+        await self.pause()
+        self._take_waiting()
+        await self.release()
+        self._background.start("session timeouts", self._check_sessions)
+
+    def _take_waiting(self) -> None:
+        """Accept what is in the kernel's backlog, which would be reset when the socket is closed."""
+        while self._socket is not None:
+            try:
+                accepted, address = self._socket.accept()
+            except OSError:
+                break
+            self._admit(accepted, address[0])
+
+    def drain(self, drained: bool) -> None:
+        """Refuse new connections with 421, and end sessions after their transactions. With False, serve again."""
+        self._drained = drained
+        for session in list(self._sessions):
+            session.drain(drained)
+
+    async def stop(self, grace_s: float) -> None:
+        """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
+        await self.release()
+        self._background.start("session timeouts", self._check_sessions)
+        for caller in list(self._pending):
+            caller.cancel()
+        for session in list(self._sessions):
+            session.close_soon()
+        deadline = time.monotonic() + grace_s
+        while self._sessions and time.monotonic() < deadline:  # noqa: ASYNC110  (polling is good enough here)
+            await asyncio.sleep(0.02)
+        for session in list(self._sessions):
+            session.abort()
+        await self.pause()
+        self.memory.unread_bytes.pop(id(self), None)
+
+    @property
+    def session_count(self) -> int:
+        """Number of open sessions."""
+        return len(self._sessions)
+
+    @property
+    def present_count(self) -> int:
+        """The number of open sessions, plus the connections that are still in their TLS or PROXY handshake."""
+        return len(self._sessions) + len(self._pending)
+
+    @property
+    def stale_count(self) -> int:
+        """The number of sessions and connections that still use the options from before the last reload."""
+        current = self._options.session
+        stale = sum(session.options is not current for session in self._sessions)
+        return stale + sum(options is not self._options for _, options in self._pending.values())
+
+    # -- implementation of SessionRegistry -----------------------------------------------------------------------------
+
+    @property
+    def session_options(self) -> SessionOptions:
+        """The options that a new session would get."""
+        return self._options.session
+
+    def enter(self, session: Session) -> Reply | None:
+        """Register a new session. Return the refusal if the listener is full or drained, else None."""
+        connection: CountedConnection = session.connection
+        self._sessions[session] = connection
+        return DRAINED if self._drained else connection.refusal
+
+    def leave(self, session: Session) -> None:
+        """Unregister a session that has ended."""
+        connection = self._sessions.pop(session, None)
+        if connection is not None:
+            self._uncount(connection)
+
+    def _count(self, address: str, descriptor: int) -> CountedConnection:
+        key, refusal = self._client_limits.connect(address, time.monotonic())
+        if self._drained:
+            return CountedConnection(key, DRAINED)
+        if refusal is None and (self.memory.full or descriptor >= self._descriptors_max):
+            refusal = LISTENER_FULL
+        if refusal is not None:
+            self._log_refused(address, refusal)
+        return CountedConnection(key, refusal)
+
+    def _uncount(self, connection: CountedConnection) -> None:
+        """Remove a closed connection from the counts. Further calls do nothing."""
+        if not connection.closed:
+            connection.closed = True
+            self._client_limits.disconnect(connection.key)
+
+    def _log_refused(self, address: str, refusal: Reply) -> None:
+        now = time.monotonic()
+        self._refused_count += 1
+        if now - self._refused_logged >= REFUSALS_LOGGED_S:
+            connections = self._client_limits.open_count
+            log.warning("listener.full", listener=self.name, client=address, connections=connections,
+                        refused=self._refused_count, reply=str(refusal))  # fmt: skip
+            self._refused_count, self._refused_logged = 0, now
+
+    # -- accepting -----------------------------------------------------------------------------------------------------
+
+    def _watch_socket(self) -> None:
+        assert self._socket is not None
+        asyncio.get_running_loop().add_reader(self._socket, self._accept, self._socket)
+
+    def _accept(self, listening: socket.socket) -> None:
+        """Accept the connections that are waiting, up to `ACCEPTS_PER_TURN_MAX`."""
+        options = self._options
+        for _ in range(ACCEPTS_PER_TURN_MAX):
+            if options.has_handshake and len(self._pending) >= options.session.limits.handshakes_max:
+                self._rest(listening, self._await_handshake_slot)
+                break
+            try:
+                accepted, address = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                break
+            except OSError as error:  # for example too many open files, until sessions end
+                log.error("listener.accept_failed", listener=self.name, reason=str(error))
+                self._rest(listening, partial(asyncio.sleep, ACCEPT_PAUSE_S))
+                break
+            self._admit(accepted, address[0])
+
+    def _rest(self, listening: socket.socket, wait: Callable[[], Awaitable[None]]) -> None:
+        """Accept nothing until `wait` returns."""
+
+        async def rest() -> None:
+            await wait()
+            self._watch_socket()
+
+        asyncio.get_running_loop().remove_reader(listening)
+        self._rests = [*(task for task in self._rests if not task.done()), asyncio.create_task(rest())]
+
+    def _admit(self, accepted: socket.socket, address: str) -> None:
+        task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self._options))
+        self._pending[task] = time.monotonic(), self._options
+        task.add_done_callback(self._pending.pop)
+
+    async def _await_handshake_slot(self) -> None:
+        """Wait until another handshake may begin, and abort slow ones meanwhile, so that they cannot block the rest."""
+        while len(self._pending) >= self._options.session.limits.handshakes_max:
+            oldest, (accepted_at, _) = next(iter(self._pending.items()))
+            if time.monotonic() - accepted_at >= BUSY_HANDSHAKE_S:
+                oldest.cancel()
+            await asyncio.sleep(HANDSHAKES_CHECK_S)
+
+    async def _receive(self, accepted: socket.socket, address: str, options: SocketOptions) -> None:
+        """Read the PROXY header, count the connection, do the TLS handshake and begin the session."""
+        connection: CountedConnection | None = None
+        try:
+            proxied = await self._read_proxy(accepted, options) if options.proxies.hold(address) else None
+            client = proxied.address if proxied is not None else address
+            connection = self._count(client, accepted.fileno())
+            refusal = connection.refusal
+            if refusal is DRAINED and options.http_session is not None:  # the client is to get 503 with Retry-After
+                refusal = None
+            if options.tls is not None:
+                refusal = refusal or self._client_limits.count(ClientEvent.HANDSHAKE, client, time.monotonic())
+            if options.tls is not None and refusal is not None:
+                raise TooManyConnections(refusal.text)
+            await self._begin(accepted, client, options, proxied, connection)
+        except (OSError, ssl.SSLError, ProxyFault, TimeoutError, asyncio.CancelledError) as error:
+            accepted.close()
+            if connection is not None:
+                self._uncount(connection)
+            if options.has_handshake:
+                self._log_failed(address, error)
+
+    async def _begin(
+        self,
+        accepted: socket.socket,
+        client: str,
+        options: SocketOptions,
+        proxied: ProxiedClient | None,
+        connection: CountedConnection,
+    ) -> None:
+        loop = asyncio.get_running_loop()
+
+        def build() -> asyncio.Protocol:
+            kind: Callable[..., Any] = options.http_session or SmtpSession
+            session: asyncio.Protocol = kind(
+                options.session, self._acceptor, self, loop=loop, proxied=proxied, connection=connection
+            )
+            return session
+
+        tls = options.session.choose_tls(options.tls, client)
+        if tls is None:
+            await loop.connect_accepted_socket(build, accepted)
+        else:
+            timeout_s = options.session.limits.handshake_timeout_s
+            await loop.connect_accepted_socket(build, accepted, ssl=tls, ssl_handshake_timeout=timeout_s)
+
+    async def _read_proxy(self, accepted: socket.socket, options: SocketOptions) -> ProxiedClient | None:
+        """Return the client that a load balancer names, or None if it names none. Raises ProxyFault or OSError."""
+        accepted.setblocking(False)
+        try:
+            async with asyncio.timeout(options.session.limits.proxy_timeout_s):
+                return await read_proxy(partial(asyncio.get_running_loop().sock_recv, accepted))
+        except TimeoutError:
+            raise ProxyFault("no PROXY header in time") from None
+
+    def _log_failed(self, address: str, error: BaseException) -> None:
+        if isinstance(error, TooManyConnections):
+            return
+        if isinstance(error, ProxyFault):
+            log.warning("proxy.refused", client=address, listener=self.name, reason=str(error))
+            return
+        reason = getattr(error, "reason", None) or str(error)
+        event = "mesh.peer_refused" if self.name == MESH else "tls.failed"
+        write = log.warning if reason else log.debug  # port scanners and load balancers hang up all the time
+        write(event, client=address, listener=self.name, reason=REASONS.get(reason, reason) or "hung up, or too slow")
+
+    # -- periodic checks -----------------------------------------------------------------------------------------------
+
+    async def _check_sessions(self) -> None:
+        """Check the timeouts of all sessions, and measure how much received data is unread."""
+        while True:
+            await asyncio.sleep(self._options.session.timeouts.check_interval_s)
+            unread = 0
+            for number, session in enumerate(list(self._sessions)):
+                session.check_timeout(time.monotonic())
+                unread += len(session.read_buffer)
+                if number % CHECKS_PER_TURN_MAX == CHECKS_PER_TURN_MAX - 1:
+                    await asyncio.sleep(0)
+            self.memory.unread_bytes[id(self)] = unread

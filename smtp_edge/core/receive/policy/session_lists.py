@@ -1,0 +1,46 @@
+"""Lets the handlers of SMTP commands, which cannot wait, consult lists that contain tables.
+
+A handler that asks about a new key gets the exception LookupNeeded. The session then waits for the look-up, and runs
+the command again. A handler must therefore ask before it changes anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from smtp_edge.base.tables.match_list import MatchList
+from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.reply import Reply
+
+LOOKUP_FAILED = Reply(451, "temporary lookup failure", "4.3.0")
+
+
+class LookupNeeded(Exception):
+    """Raised if an answer is not known yet. `look_up` fetches the answer, and returns False if that fails."""
+
+    def __init__(self, look_up: Callable[[], Awaitable[bool]]) -> None:
+        super().__init__("a table has to be asked first")
+        self.look_up = look_up
+
+
+class SessionList:
+    """One SMTP session's view of a list of networks, domains or addresses, which remembers the last answer."""
+
+    def __init__(self, items: MatchList) -> None:
+        self._items = items
+        self._answers: dict[str, bool] = {}
+
+    def matches(self, key: str) -> bool:
+        """Return True if an IP address, a domain or a mail address is in the list. Raises LookupNeeded."""
+        if self._items and key not in self._answers:
+            raise LookupNeeded(lambda: self._look_up(key))
+        return self._answers.get(key, False)
+
+    hold = matches
+
+    async def _look_up(self, key: str) -> bool:
+        try:
+            self._answers = {key: await self._items.matches(key)}
+        except LookupFailed:  # the failure has been logged
+            return False
+        return True

@@ -1,0 +1,148 @@
+"""Handles the AUTH command (RFC 4954) of inbound sessions, with the mechanisms PLAIN and LOGIN.
+
+Passwords are accepted under TLS only and are never logged. Every attempt gets an answer: 235 for a right password, 535
+for a wrong one, 454 if it cannot be checked now.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import structlog
+from aiosmtpd.smtp import AuthResult, LoginPassword
+
+from smtp_edge.auth.api import Authenticator, AuthUnavailable
+from smtp_edge.auth.guard import Guard
+from smtp_edge.auth.users import USER_CHARACTERS_MAX
+from smtp_edge.config.values.networks import ClientKeys
+from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, ProtocolState
+from smtp_edge.envelope import Client
+from smtp_edge.reply import Goodbye, Reply
+
+log = structlog.get_logger()
+
+RESPONSE_BYTES_MAX = 12288
+"""The longest line that a client may send in response to an AUTH challenge (RFC 4954 section 4)."""
+RIGHT = Reply(235, "authentication successful", "2.7.0")
+WRONG = Reply(535, "authentication credentials invalid", "5.7.8")
+TOO_OFTEN = Reply(454, "too many failures, come later", "4.7.0")
+UNAVAILABLE = Reply(454, "authentication is not possible now", "4.7.0")
+UNKNOWN_MECHANISM = Reply(504, "mechanism not recognised", "5.5.4")
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """User and password as the client sent them."""
+
+    user: str
+    password: str
+
+
+class PasswordCheck:
+    """Checks passwords for one listener, and throttles clients that guess them. Implements `options.Login`."""
+
+    def __init__(self, authenticator: Authenticator, guard: Guard, keys: ClientKeys, *, timeout_s: float) -> None:
+        self._authenticator, self._guard, self._keys, self._timeout_s = authenticator, guard, keys, timeout_s
+
+    async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
+        """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
+        key = self._keys.key(client.address)
+        if not 0 < len(user) <= USER_CHARACTERS_MAX or not user.isprintable():
+            self._guard.record_failure("", key, time.monotonic())
+            return self._refuse(WRONG, "no user's name", "", client)
+        if not self._guard.may_try(user, key, time.monotonic()):
+            return self._refuse(TOO_OFTEN, "too many failures", user, client)
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                known_as = await self._authenticator.verify(user, password, client)
+        except (AuthUnavailable, TimeoutError) as error:
+            return self._refuse(UNAVAILABLE, str(error) or "timeout", user, client)
+        except Exception:
+            log.exception("auth.bug", client=client.address, user=user)
+            return UNAVAILABLE, ""
+        if known_as is None:
+            self._guard.record_failure(user, key, time.monotonic())
+            return self._refuse(WRONG, "wrong user or password", user, client)
+        self._guard.record_success(user, key, time.monotonic())
+        return RIGHT, known_as
+
+    def _refuse(self, reply: Reply, reason: str, user: str, client: Client) -> tuple[Reply, str]:
+        # The fail2ban filter in deploy/ expects the reply before any text that the client chooses.
+        log.warning(
+            "auth.failed", client=client.address, reply=str(reply), user=user, listener=client.listener, reason=reason
+        )
+        return reply, ""
+
+
+class AuthCommand:
+    """Handles the AUTH commands of one SMTP session, and counts the failed ones.
+
+    `run_mechanism` gets the argument of AUTH and obtains the client's credentials. `approve` is called after a
+    successful login and may still refuse it.
+    """
+
+    def __init__(
+        self,
+        state: ProtocolState,
+        run_mechanism: Callable[[str], Awaitable[Credentials | Reply]],
+        approve: Callable[[], Awaitable[Reply | None]],
+    ) -> None:
+        self._state, self._run_mechanism, self._approve = state, run_mechanism, approve
+        self._failures_count = 0
+
+    async def run(self, argument: str) -> Reply:
+        """Answer AUTH. Raises Goodbye after too many failures."""
+        state, login = self._state, self._state.options.login
+        if login is None or not state.extended:
+            return Reply(503, "AUTH is not offered", "5.5.1")
+        if not state.may_log_in:
+            return Reply(538, "encryption required", "5.7.11")
+        if state.client.user or state.transaction is not None:
+            return BAD_SEQUENCE
+        state.count_idle_command()
+        credentials = await self._run_mechanism(argument)
+        if isinstance(credentials, Reply):
+            return self._count_failure(credentials)
+        reply, user = await login.check(credentials.user, credentials.password, state.client)
+        if not reply.positive:
+            return self._count_failure(reply)
+        state.set_user(user)
+        refusal = await self._approve()
+        if refusal is not None:
+            state.set_user("")
+        return refusal or reply
+
+    def _count_failure(self, reply: Reply) -> Reply:
+        if reply.code in (WRONG.code, UNAVAILABLE.code):
+            self._failures_count += 1
+        if self._failures_count >= self._state.options.limits.auth_failures_per_session_max:
+            raise Goodbye(reply)
+        return reply
+
+
+def keep_credentials(
+    _server: object, _session: object, _envelope: object, _mechanism: str, given: object
+) -> AuthResult:
+    """Act as aiosmtpd's authenticator, and only pass the credentials on.
+
+    aiosmtpd cannot await an authenticator, so `AuthCommand` checks the password after the mechanism has returned.
+    """
+    return AuthResult(success=True, auth_data=given)
+
+
+def decode_credentials(given: LoginPassword) -> Credentials:
+    """Decode credentials as UTF-8. Invalid bytes become U+FFFD, which matches no user and no password."""
+    return Credentials(given.login.decode("utf-8", "replace"), given.password.decode("utf-8", "replace"))
+
+
+def acts_for_another(response: bytes) -> bool:
+    """Return True if a well-formed PLAIN response asks to act for another user (RFC 4616 section 2).
+
+    That is not supported. aiosmtpd ignores the request, and would report success for an identity that it did not grant.
+    """
+    authorization, user, _password = base64.b64decode(response).split(b"\0")
+    return authorization not in (b"", user)

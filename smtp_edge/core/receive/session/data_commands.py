@@ -1,0 +1,242 @@
+"""Handles the DATA and BDAT commands of an inbound session, from the first byte of a message to the final reply.
+
+    DATA     354, lines up to CRLF.CRLF, reply
+    BDAT     octets by count, a reply for each chunk; BDAT LAST ends the message (RFC 3030)
+
+A chunk that is refused (no MAIL, no recipient, too large) is still read and then discarded: a pipelining client has
+sent it already, and its octets must never be taken for commands. A refusal of the data also ends the transaction.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Coroutine
+from dataclasses import replace
+from typing import TypeAlias
+
+import msgspec
+import structlog
+
+from smtp_edge.base.monitoring.log_formats import Record
+from smtp_edge.base.monitoring.logs import record_writer, round_s
+from smtp_edge.base.storage.errors import StoreError, StoreFull
+from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DataReader, TextChunks
+from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.data.writer import TOO_LARGE, MailDataWriter
+from smtp_edge.core.receive.session.completion import Completion
+from smtp_edge.core.receive.session.options import Acceptor
+from smtp_edge.core.receive.session.protocol import OK, InboundTransaction, ProtocolState
+from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage
+from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
+from smtp_edge.sinks.engine.session_hooks import SessionHooks
+
+log = structlog.get_logger()
+
+DRAIN_FACTOR = 2
+"""A message that is too large is still read, up to this multiple of the size limit, so that the client gets its 552.
+
+Beyond that, the connection is closed.
+"""
+GO_AHEAD = Reply(354, "end data with <CR><LF>.<CR><LF>")
+_CHUNK = re.compile(r"(\d{1,19})( +LAST)?", re.IGNORECASE | re.ASCII)
+
+Answer: TypeAlias = "Reply | ReceivedMessage | Coroutine[None, None, Answer] | None"
+"""What the handler of an SMTP command returns to the session's command loop.
+
+A `Reply` is sent to the client. A `ReceivedMessage` is passed on to be queued. A coroutine is run, and returns another
+such value. None means that more input is needed first.
+"""
+
+
+class IncomingMessage(msgspec.Struct, eq=False):
+    """A message whose mail data is arriving."""
+
+    transaction: InboundTransaction
+    writer: MailDataWriter
+    began: float
+    """When the mail data began, in monotonic seconds."""
+    size_bytes: int = 0
+    """Size of the complete mail data, for the log. It stays 0 if the data is refused."""
+
+
+class Chunk(msgspec.Struct):
+    """The progress of reading the octets that follow one BDAT command."""
+
+    missing_bytes: int
+    last: bool
+    refusal: Reply | None
+    """The reply to give after reading and discarding the chunk, if BDAT was not allowed; otherwise None."""
+
+
+class DataReceiver:
+    """Receives the mail data of one session."""
+
+    def __init__(self, state: ProtocolState, acceptor: Acceptor, memory: ReceiveMemory) -> None:
+        self._state, self._acceptor, self._memory = state, acceptor, memory
+        self._options, self._write_record = state.options.mail_data, record_writer(log)
+        self._completion = state.options.completion
+        self.hooks: SessionHooks | None = None
+        """Passes each complete message to the sinks (plug-ins) for a verdict.
+
+        None if no sink takes part in sessions.
+        """
+        self.message: IncomingMessage | None = None
+        self._source: DataReader | Chunk | None = None
+        self.in_data = False
+        """Whether a message is being received or awaits its final reply, so that input must not be read as commands."""
+        self.complete = False
+        """Whether all mail data has arrived.
+
+        The next reply is then the final one, and must be passed to `end_message`.
+        """
+
+    def data(self, argument: str) -> Reply:
+        """Answer DATA. Raises SyntaxFault if the command is not allowed now."""
+        transaction = self._state.begin_data(argument)
+        writer = MailDataWriter(self._options, self._acceptor.spool, self._memory)
+        self.message = IncomingMessage(transaction, writer, time.monotonic())
+        self._source, self.in_data = DataReader(), True
+        return GO_AHEAD
+
+    def bdat(self, argument: str) -> Answer:
+        """Handle a BDAT command, and prepare to read its chunk.
+
+        Raises Goodbye, which ends the session, if the chunk's size is malformed or far too large.
+        """
+        match = _CHUNK.fullmatch(argument)
+        if match is None:
+            raise Goodbye(Reply(501, "syntax: BDAT size [LAST]", "5.5.4"))
+        size_bytes = int(match[1])
+        if size_bytes > self._options.size_bytes_max * DRAIN_FACTOR:
+            raise Goodbye(TOO_LARGE)
+        transaction = self._state.begin_chunk()
+        chunk = Chunk(size_bytes, match[2] is not None, transaction if isinstance(transaction, Reply) else None)
+        self._source, self.in_data = chunk, True
+        if not isinstance(transaction, Reply):
+            if self.message is None:
+                conversion = self._choose_conversion(transaction)
+                writer = MailDataWriter(self._options, self._acceptor.spool, self._memory, conversion)
+                self.message = IncomingMessage(transaction, writer, time.monotonic())
+            if size_bytes > self._options.size_bytes_max:
+                self.message.writer.refuse(TOO_LARGE)
+        return None if size_bytes else self._read_chunk(chunk, bytearray())
+
+    def read(self, buffer: bytearray) -> Answer:
+        """Remove mail data from the front of `buffer`. Return None if more is needed.
+
+        Raises Goodbye if the message is far too large.
+        """
+        source, message = self._source, self.message
+        if isinstance(source, Chunk):
+            return self._read_chunk(source, buffer)
+        assert source is not None
+        assert message is not None
+        message.writer.feed(source.feed(buffer))
+        buffer[:] = source.rest or b""
+        if message.writer.size_bytes > self._options.size_bytes_max * DRAIN_FACTOR:
+            raise Goodbye(TOO_LARGE)
+        return None if source.rest is None else self._end_of_data(message, None)
+
+    def end_message(self, reply: Reply) -> None:
+        """Log the final reply to a `complete` message, release its memory and end its transaction."""
+        message, state = self.message, self._state
+        assert message is not None
+        self.message, self._source, self.in_data, self.complete = None, None, False, False
+        message.writer.close()
+        sender, count = message.transaction.sender, len(message.transaction.recipients)
+        took_s = time.monotonic() - message.began
+        self._write_record(describe_transaction(state.client, sender, count, message.size_bytes, reply, took_s))
+        state.count_message()
+        state.end_transaction()
+
+    async def discard(self) -> None:
+        """Delete a message that will get no final reply, if there is one."""
+        message, self.message = self.message, None
+        if message is not None:
+            await message.writer.abort()
+
+    def _choose_conversion(self, transaction: InboundTransaction) -> BdatConversion:
+        if transaction.mail.body_type is BodyType.BINARY_MIME:
+            return BinaryChunks()
+        return TextChunks(repair=self._options.bare_newlines == "normalise")
+
+    def _read_chunk(self, chunk: Chunk, buffer: bytearray) -> Answer:
+        octets, message = bytes(buffer[: chunk.missing_bytes]), self.message
+        del buffer[: len(octets)]
+        chunk.missing_bytes -= len(octets)
+        if message is not None:
+            message.writer.feed(octets)
+        if chunk.missing_bytes:
+            return None
+        if message is not None and (chunk.last or message.writer.refusal is not None):
+            return self._end_of_data(message, None)
+        self._source, self.in_data = None, False
+        return chunk.refusal or OK
+
+    def _end_of_data(self, message: IncomingMessage, data: MailData | Reply | None) -> Answer:
+        """Return the next step for a message whose last byte has arrived: refuse it, ask the sinks, or queue it.
+
+        `data` is None at first. If the message is in a spool file, this is called again once the file is durable.
+        """
+        self.complete = True
+        data = data or message.writer.finish()
+        if data is None:
+            return self._finish_file(message)
+        if isinstance(data, Reply):
+            return data
+        message.size_bytes = data.size_bytes
+        received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
+        if self._completion is not None and not received.stranger and self._completion.concerns(data):
+            return self._complete_header(self._completion, received)
+        if self.hooks is not None and self.hooks.concerns(received):
+            return self.hooks.data(received, self._acceptor.spool)
+        return received
+
+    async def _complete_header(self, completion: Completion, received: ReceivedMessage) -> Answer:
+        """Apply the listener's changes to the header of a message, and then ask the sinks about it."""
+        try:
+            received = replace(received, data=await completion.apply(received.data, self._acceptor.spool))
+        except (OSError, StoreError, MailDataLost) as error:
+            log.error("session.header_not_completed", reason=str(error))
+            return NO_SPACE if isinstance(error, StoreFull) else LOCAL_ERROR
+        if self.hooks is not None and self.hooks.concerns(received):
+            return await self.hooks.data(received, self._acceptor.spool)
+        return received
+
+    async def _finish_file(self, message: IncomingMessage) -> Answer:
+        return self._end_of_data(message, await message.writer.finish_file())
+
+
+class TransactionRecord(Record, frozen=True):
+    """The log record of a message that has its final reply."""
+
+    event = "transaction"
+    listener: str
+    client: str
+    peer: str
+    user: str
+    sender: str
+    recipients: int
+    size_bytes: int
+    reply: str
+    duration_s: float
+    """Time from the beginning of the mail data to the reply."""
+
+
+def describe_transaction(
+    client: Client, sender: str, recipients_count: int, size_bytes: int, reply: Reply, duration_s: float
+) -> TransactionRecord:
+    """Build the log record of a message that has its final reply."""
+    return TransactionRecord(
+        client.listener,
+        client.address,
+        client.peer_id,
+        client.user,
+        sender,
+        recipients_count,
+        size_bytes,
+        reply.line,
+        round_s(duration_s),
+    )

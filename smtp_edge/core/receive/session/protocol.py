@@ -1,0 +1,588 @@
+"""Tracks the state of an inbound SMTP session, and answers the commands that need no I/O.
+
+    state          next state after
+    connected      HELO or EHLO: greeted
+    greeted        MAIL: transaction
+    transaction    the end of the mail data, RSET, HELO or EHLO: greeted
+    chunked        BDAT has begun: as in a transaction, but RCPT and DATA are refused
+
+A command out of order gets 503 and changes nothing. A refusal neither repeats what the client sent nor explains the
+policy behind it; both are in the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import lru_cache
+
+import msgspec
+import structlog
+
+from router.policy import Submission
+from smtp_edge.base.smtp.address import SyntaxFault, can_exist
+from smtp_edge.base.smtp.missing_fields import has_empty_id, remove_empty_id
+from smtp_edge.base.smtp.peer_extension import (
+    KEYWORD,
+    PRIORITY,
+    REFUSAL,
+    STATE,
+    STRANGER,
+    SUBMITTER,
+    TransferFault,
+    parse_transfer,
+)
+from smtp_edge.base.smtp.peer_stream import build_offer
+from smtp_edge.base.smtp.received import protocol_word
+from smtp_edge.core.receive.data.writer import TOO_LARGE
+from smtp_edge.core.receive.policy.access_rules import AccessStage, ClientFacts, at_greeting
+from smtp_edge.core.receive.policy.client_limits import ClientEvent
+from smtp_edge.core.receive.session.command_parser import (
+    PLAIN_MAIL,
+    MailParameters,
+    PathArgument,
+    UnknownParameter,
+    parse_path_argument,
+    take_mail_parameters,
+    take_rcpt_parameters,
+)
+from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
+from smtp_edge.envelope import (
+    BINARY_MIME,
+    NOT_FORWARDED,
+    Client,
+    Envelope,
+    MailData,
+    ReceivedMessage,
+    Recipient,
+    Transfer,
+)
+from smtp_edge.reply import Goodbye, Reply
+from smtp_edge.sinks.api import Verb
+
+log = structlog.get_logger()
+
+HELO_MAX = 255
+_MESSAGE, _RECIPIENT = ClientEvent.MESSAGE, ClientEvent.RECIPIENT
+OK = Reply(250, "Ok", "2.0.0")
+SENDER_OK = Reply(250, "Ok", "2.1.0")
+RECIPIENT_OK = Reply(250, "Ok", "2.1.5")
+ARGUMENT_TOO_LONG = Reply(501, "the argument is too long", "5.5.4")
+BAD_SEQUENCE = Reply(503, "bad sequence of commands", "5.5.1")
+NOT_IMPLEMENTED = Reply(502, "command not implemented", "5.5.1")
+SENDER_NEEDS_UTF8 = Reply(550, "SMTPUTF8 is required for this address", "5.6.7")
+RECIPIENT_NEEDS_UTF8 = Reply(553, "SMTPUTF8 is required for this address", "5.6.7")
+"""The reply to a non-ASCII recipient without SMTPUTF8. A sender gets another code (RFC 6531 section 3.5)."""
+UNKNOWN_VERB = Reply(500, "command not recognised", "5.5.1")
+HELLO_NEEDED = Reply(503, "EHLO or HELO first", "5.5.1")
+MAIL_NEEDED = Reply(503, "MAIL first", "5.5.1")
+TLS_NEEDED = Reply(530, "STARTTLS first", "5.7.0")
+AUTH_NEEDED = Reply(530, "authentication required", "5.7.0")
+NOT_YOUR_SENDER = Reply(553, "you may not send as this address", "5.7.1")
+NO_SUCH_DOMAIN = Reply(550, "there can be no such domain", "5.1.2")
+TOO_MANY_RECIPIENTS = Reply(452, "too many recipients", "4.5.3")
+TOO_MANY_BAD = Reply(421, "too many bad commands", "4.7.0")
+TOO_MANY_REFUSED = Reply(421, "too many refused recipients", "4.7.0")
+TOO_MANY_IDLE = Reply(421, "too many commands without mail", "4.7.0")
+BYE = Reply(221, "Bye", "2.0.0")
+MAIL_MAX_REACHED = Reply(421, "enough mail for one session, connect again", "4.7.0")
+
+
+class InboundTransaction(msgspec.Struct):
+    """The sender, parameters and recipients that a client has sent so far for one message."""
+
+    sender: str
+    mail: MailParameters
+    transfer: Transfer | None
+    recipients: list[Recipient] = msgspec.field(default_factory=list)
+    chunked: bool = False
+    """True once the client has sent a BDAT command for this message."""
+
+
+class ProtocolState:
+    """The state of one inbound SMTP session, with a method for each command. `transaction` is None between messages."""
+
+    def __init__(self, options: SessionOptions, acceptor: Acceptor, client: Client) -> None:
+        if options.policy_with_tables is not None:
+            policy = options.policy_with_tables.begin_session()
+            options = replace(options, policy=policy, trusted=policy.networks)
+        if options.access.lists:
+            options = replace(options, access=options.access.begin_session())
+        self.options, self.client = options, client
+        self._acceptor = acceptor
+        self.origin = client.address
+        """The client's address before any XCLIENT command.
+
+        Permission to use XCLIENT depends on this address, so that a proxy can send the command more than once.
+        """
+        self.sink_keywords: Callable[[], Iterable[str]] = tuple
+        """Returns the extra lines of the EHLO reply, which announce the commands that sinks (plug-ins) add."""
+        self._extended = False
+        self._bad_count = self._idle_count = self._refused_recipients_count = self.messages_count = 0
+        self.transaction: InboundTransaction | None = None
+        self.verbs = VERBS
+        """The handlers of the commands that can be answered without I/O, by verb. DATA is not among them."""
+
+    @property
+    def extended(self) -> bool:
+        """True if the client greeted with EHLO."""
+        return self._extended
+
+    @property
+    def takes_odd_names(self) -> bool:
+        """True if the client may send HELO without a name, or with one that is not ASCII, as old devices do."""
+        return self.options.lenient or self.options.trusted.hold(self.client.address)
+
+    @property
+    def is_stranger(self) -> bool:
+        """True if the client may not relay: it has not logged in, and is neither in a trusted network nor a peer."""
+        client = self.client
+        return not (client.user or client.peer_id or self.options.trusted.hold(client.address))
+
+    @property
+    def may_log_in(self) -> bool:
+        """True if the client may send a password: under TLS, or from a network of old devices."""
+        return bool(self.client.tls) or self.options.legacy_networks.hold(self.client.address)
+
+    # -- counting ------------------------------------------------------------------------------------------------------
+
+    def count_bad_command(self) -> None:
+        """Count a malformed or misplaced command. Raises Goodbye after too many."""
+        self._bad_count += 1
+        if self._bad_count > self.options.limits.bad_commands_max:
+            raise Goodbye(TOO_MANY_BAD)
+
+    def count_idle_command(self) -> None:
+        """Count a command that is not part of a message. Raises Goodbye after too many, except for peers."""
+        self._idle_count += 1
+        if self._idle_count > self.options.limits.idle_commands_max and not self.client.peer_id:
+            raise Goodbye(TOO_MANY_IDLE)
+
+    def count_message(self) -> None:
+        """Count a transaction that has ended, with or without success."""
+        self.messages_count += 1
+        self._idle_count = 0
+
+    # -- greeting and identity -----------------------------------------------------------------------------------------
+
+    def greeting(self) -> Reply:
+        """Return the 220 greeting. Raises Goodbye for a client that the access rules refuse."""
+        if self.options.access.rules:
+            refusal = self._decide(ClientFacts(self.client.address), AccessStage.CONNECT)
+            if refusal is not None:
+                raise Goodbye(at_greeting(refusal))
+        return _reply(220, f"{self.options.hostname} ESMTP smtpmesh")
+
+    def helo(self, argument: str) -> Reply:
+        """Answer HELO."""
+        return self._hello(argument, extended=False) or _reply(250, self.options.hostname)
+
+    def ehlo(self, argument: str) -> Reply:
+        """Answer EHLO with a line for each extension."""
+        return self._hello(argument, extended=True) or _reply(250, "\n".join(self.keywords()))
+
+    def _hello(self, argument: str, *, extended: bool) -> Reply | None:
+        name = argument.partition(" ")[0]
+        if not name or not name.isascii() or len(name) > HELO_MAX:
+            if not self.takes_odd_names:
+                return Reply(501, "a host name is required", "5.5.4")
+            name = name.encode("ascii", "replace").decode()[:HELO_MAX] or f"[{self.client.address}]"
+        self.count_idle_command()
+        self.transaction, self._extended = None, extended
+        self.client = _amend(self.client, name, self.client.protocol)
+        if not self.options.access.rules:
+            return None
+        return self._decide(ClientFacts(self.client.address, name), AccessStage.HELO)
+
+    def keywords(self) -> list[str]:
+        """Return the lines of the reply to EHLO."""
+        options = self.options
+        words = [options.hostname, "PIPELINING", f"SIZE {options.mail_data.size_bytes_max}", "8BITMIME", "SMTPUTF8"]
+        words += ["CHUNKING", "BINARYMIME", "DSN", "ENHANCEDSTATUSCODES", self._limits_keyword()]
+        if not options.smtputf8:
+            words.remove("SMTPUTF8")
+        if self.client.tls:
+            words.append("REQUIRETLS")
+        elif options.starttls is not None:
+            words.append("STARTTLS")
+        if options.login is not None and self.may_log_in and not self.client.user:
+            words.append("AUTH PLAIN LOGIN")
+        words += self.sink_keywords()
+        if options.mesh:
+            stream = build_offer(options.mail_data.inline_bytes_max)
+            words.append(f"{KEYWORD} {STATE} {STRANGER} {PRIORITY} {REFUSAL} {SUBMITTER} {stream}")
+        return words
+
+    def _limits_keyword(self) -> str:
+        """Return the LIMITS line of the reply to EHLO (RFC 9422)."""
+        words = ["LIMITS", f"RCPTMAX={self.options.recipients_max}"]
+        mail_max = self.options.limits.messages_per_session_max
+        return " ".join([*words, f"MAILMAX={mail_max}"] if mail_max else words)
+
+    def begin_tls(self, tls: str) -> None:
+        """Record a successful STARTTLS, and forget what the client said before it (RFC 3207 section 4.2)."""
+        self.transaction, self._extended = None, False
+        self.client = replace(self.client, helo="", user="", tls=tls, forwarded=NOT_FORWARDED)
+
+    def set_user(self, user: str) -> None:
+        """Record the user that has logged in. An empty name withdraws the login."""
+        self.client = replace(self.client, user=user)
+
+    def set_peer(self, peer_id: str) -> None:
+        """Record that the client is a node of this cluster."""
+        self.client = replace(self.client, peer_id=peer_id)
+
+    # -- commands that a sink refuses ----------------------------------------------------------------------------------
+
+    def withdraw_hello(self) -> None:
+        """Undo the client's HELO or EHLO, because a sink (plug-in) has refused it."""
+        self.client, self._extended = replace(self.client, helo=""), False
+
+    def withdraw_mail(self) -> None:
+        """Undo the client's MAIL command, because a sink (plug-in) has refused it."""
+        self.transaction = None
+
+    @property
+    def last_recipient(self) -> Recipient:
+        """The recipient that was accepted last."""
+        assert self.transaction is not None
+        return self.transaction.recipients[-1]
+
+    def withdraw_recipient(self) -> None:
+        """Undo the last RCPT, because a sink (plug-in) has refused it.
+
+        Raises Goodbye after too many refused recipients.
+        """
+        if self.transaction is not None:
+            self.transaction.recipients.pop()
+        self._count_refused_recipient()
+
+    # -- MAIL and RCPT -------------------------------------------------------------------------------------------------
+
+    def mail(self, argument: str) -> Reply:
+        """Answer MAIL FROM."""
+        client = self.client
+        if not client.helo:
+            return HELLO_NEEDED
+        if self.transaction is not None:
+            return BAD_SEQUENCE
+        path = parse_path_argument(
+            argument, "FROM", null_allowed=True, lenient=self.options.lenient, complete=self._complete
+        )
+        transaction = self._parse_mail(path)
+        if not (path.address.isascii() or transaction.mail.smtputf8):
+            return SENDER_NEEDS_UTF8
+        refusal = self._refuse_mail(transaction)
+        if refusal is not None:
+            return refusal
+        self.count_idle_command()
+        self.transaction = transaction
+        return SENDER_OK
+
+    def _complete(self, address: str) -> str:
+        """Add the listener's domain to an address such as `root` or `root@web1`, if the client may relay."""
+        completion = self.options.completion
+        if completion is None or self.is_stranger:
+            return address
+        if address.lower() == "postmaster" and self.transaction and completion.origin_domain == self.options.hostname:
+            return address  # as a recipient it means this node's postmaster already, and rules may name it so
+        return address + completion.find_suffix(address)
+
+    def _parse_mail(self, path: PathArgument) -> InboundTransaction:
+        if not path.parameters:
+            return InboundTransaction(path.address, PLAIN_MAIL, None)
+        parameters = self._parameters(path)
+        mail = take_mail_parameters(parameters, tls=bool(self.client.tls))
+        transfer = self._parse_transfer(parameters)
+        if parameters or (mail.smtputf8 and not self.options.smtputf8):
+            raise UnknownParameter
+        return InboundTransaction(path.address, mail, transfer)
+
+    def _parse_transfer(self, parameters: dict[str, str | None]) -> Transfer | None:
+        if not self.client.peer_id:
+            return None
+        try:
+            return parse_transfer(parameters)
+        except TransferFault as fault:
+            raise SyntaxFault(str(fault)) from fault
+
+    def _refuse_mail(self, transaction: InboundTransaction) -> Reply | None:
+        options, client = self.options, self.client
+        if options.tls_required and not client.tls:
+            return TLS_NEEDED
+        if options.auth_required and not client.user:
+            return AUTH_NEEDED
+        if options.limits.messages_per_session_max and self.messages_count >= options.limits.messages_per_session_max:
+            raise Goodbye(MAIL_MAX_REACHED)
+        if options.access.rules:
+            refusal = self._decide(self._facts(transaction.sender), AccessStage.MAIL)
+            if refusal is not None:
+                return refusal
+        if options.senders is not None and client.user and not options.senders.permits(client.user, transaction.sender):
+            return NOT_YOUR_SENDER
+        if transaction.mail.size_bytes > options.mail_data.size_bytes_max:
+            return TOO_LARGE
+        return options.check_rate(_MESSAGE, client.address) or self._acceptor.admit(transaction.mail.size_bytes)
+
+    def rcpt(self, argument: str) -> Reply:
+        """Answer RCPT TO."""
+        transaction = self.transaction
+        if transaction is None:
+            return MAIL_NEEDED
+        if transaction.chunked:
+            return BAD_SEQUENCE
+        path = parse_path_argument(
+            argument, "TO", null_allowed=False, lenient=self.options.lenient, complete=self._complete
+        )
+        recipient = self._parse_recipient(path)
+        if not (path.address.isascii() or transaction.mail.smtputf8):
+            return RECIPIENT_NEEDS_UTF8
+        if len(transaction.recipients) >= self.options.recipients_max:
+            return TOO_MANY_RECIPIENTS
+        refusal = self._refuse_recipient(transaction, recipient)
+        if refusal is not None:
+            self._count_refused_recipient()
+            return refusal
+        transaction.recipients.append(recipient)
+        return RECIPIENT_OK
+
+    def _parse_recipient(self, path: PathArgument) -> Recipient:
+        if not path.parameters:
+            return Recipient(path.address)
+        parameters = self._parameters(path)
+        notify, orcpt = take_rcpt_parameters(parameters)
+        if parameters:
+            raise UnknownParameter
+        return Recipient(path.address, orcpt, notify)
+
+    def _refuse_recipient(self, transaction: InboundTransaction, recipient: Recipient) -> Reply | None:
+        options, client = self.options, self.client
+        if not client.peer_id and not can_exist(recipient.domain):
+            return NO_SUCH_DOMAIN
+        if options.access.rules:
+            refusal = self._decide(self._facts(transaction.sender, recipient.address), AccessStage.RCPT)
+            if refusal is not None:
+                return refusal
+        transfer = transaction.transfer
+        stranger = transfer.stranger if transfer is not None else self.is_stranger
+        submission = Submission(transaction.sender, client.user, stranger, transfer.selected if transfer else ())
+        return (
+            options.policy.permits(client, recipient)
+            or self._acceptor.check_recipient(client, recipient, transaction.mail.size_bytes, submission)
+            or options.check_rate(_RECIPIENT, client.address)
+        )
+
+    def _count_refused_recipient(self) -> None:
+        self._refused_recipients_count += 1
+        if self._refused_recipients_count > self.options.limits.refused_recipients_max:
+            raise Goodbye(TOO_MANY_REFUSED)
+
+    def _parameters(self, path: PathArgument) -> dict[str, str | None]:
+        """Return a copy of a path's parameters. Raises SyntaxFault if there are any without EHLO."""
+        if path.parameters and not self._extended:
+            raise SyntaxFault("parameters need EHLO")
+        return dict(path.parameters)
+
+    def _facts(self, sender: str, recipient: str = "") -> ClientFacts:
+        return ClientFacts(self.client.address, self.client.helo, self.client.user, sender, recipient)
+
+    def _decide(self, facts: ClientFacts, stage: AccessStage) -> Reply | None:
+        rule = self.options.access.decide(facts, stage)
+        if rule is None:
+            return None
+        log.info("access.refused", client=facts.client, rule=f"access[{rule.number}]", stage=stage.name.lower())
+        return rule.refusal
+
+    # -- other commands ------------------------------------------------------------------------------------------------
+
+    def rset(self, argument: str) -> Reply:
+        """Answer RSET."""
+        self.count_idle_command()
+        self.end_transaction()
+        return OK
+
+    def end_transaction(self) -> None:
+        """Forget the transaction, and what XFORWARD said about its client."""
+        self.transaction = None
+        if self.client.forwarded is not NOT_FORWARDED:
+            self.client = replace(self.client, forwarded=NOT_FORWARDED)
+
+    def noop(self, argument: str) -> Reply:
+        """Answer NOOP."""
+        self.count_idle_command()
+        return OK
+
+    def vrfy(self, argument: str) -> Reply:
+        """Answer VRFY without revealing which mailboxes exist."""
+        self.count_idle_command()
+        if not argument:
+            return Reply(501, "an address is required", "5.5.4")
+        return Reply(252, "send some mail, I will try my best", "2.5.2")
+
+    def help(self, argument: str) -> Reply:
+        """Answer HELP."""
+        self.count_idle_command()
+        return Reply(214, "see RFC 5321", "2.0.0")
+
+    def refuse_verb(self, argument: str) -> Reply:
+        """Refuse a standard command that this server does not support."""
+        return NOT_IMPLEMENTED
+
+    def quit(self, argument: str) -> Reply:
+        """Answer QUIT. The session ends after this reply."""
+        return BYE
+
+    # -- commands of sinks ---------------------------------------------------------------------------------------------
+
+    def refuse_trust(self, argument: str) -> Reply:
+        """Refuse XCLIENT or XFORWARD, because no sink (plug-in) lets this client use these commands."""
+        return Reply(550, "not for this client", "5.7.0")
+
+    def refuse_command(self, verb: Verb, argument: str) -> Reply | None:
+        """Return the refusal if a command that a sink (plug-in) has added may not be used now, otherwise None.
+
+        Raises Goodbye, which ends the session, after too many commands.
+        """
+        if len(argument.encode()) > verb.argument_max:
+            return ARGUMENT_TOO_LONG
+        if verb.hello_first and not self.client.helo:
+            return HELLO_NEEDED
+        if self.transaction is not None and not verb.in_transaction:
+            return BAD_SEQUENCE
+        self.count_idle_command()
+        return None
+
+    @property
+    def described_client(self) -> Client:
+        """The client, with `protocol` set to the name for the Received field, such as ESMTPSA (RFC 3848)."""
+        client = self.client
+        word = protocol_word(extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=False)
+        return replace(client, protocol=word)
+
+    def replace_client(self, client: Client, *, anew: bool) -> Reply | None:
+        """Treat the session as coming from another client, as XCLIENT and XFORWARD request.
+
+        With `anew`, the session starts again as if that client had just connected. In that case, return the refusal if
+        it connects too often, and raise Goodbye if the access rules refuse it. Otherwise return None.
+        """
+        before = self.client
+        self.client = replace(client, listener=before.listener, tls=before.tls, peer_id=before.peer_id)
+        if not anew:
+            return None
+        self.transaction, self._extended = None, client.protocol != "SMTP"
+        log.info("session.became", client=before.address, override=client.address, user=client.user)
+        refusal = self.options.check_rate(ClientEvent.CONNECTION, client.address)
+        if refusal is None:
+            self.greeting()
+        return refusal
+
+    # -- mail data -----------------------------------------------------------------------------------------------------
+
+    def begin_data(self, argument: str) -> InboundTransaction:
+        """Return the transaction that DATA belongs to. Raises SyntaxFault with the reply if DATA is not allowed now."""
+        transaction = self.transaction
+        if argument:
+            raise SyntaxFault("no parameters allowed")
+        if transaction is None:
+            raise SyntaxFault(MAIL_NEEDED.text, "5.5.1", code=503)
+        if transaction.chunked or transaction.mail.body_type is BINARY_MIME:
+            raise SyntaxFault("BDAT carries this message", "5.5.1", code=503)
+        if not transaction.recipients:
+            raise SyntaxFault("no valid recipients", "5.5.1", code=554)
+        return transaction
+
+    def begin_chunk(self) -> InboundTransaction | Reply:
+        """Return the transaction that BDAT belongs to, or the refusal."""
+        if self.transaction is None:
+            return MAIL_NEEDED
+        if not self.transaction.recipients:
+            return Reply(554, "no valid recipients", "5.5.1")
+        self.transaction.chunked = True
+        return self.transaction
+
+    @property
+    def envelope(self) -> Envelope:
+        """The envelope of the transaction so far."""
+        assert self.transaction is not None
+        return self._build_envelope(self.transaction)
+
+    def _build_envelope(self, transaction: InboundTransaction) -> Envelope:
+        mail = transaction.mail
+        return Envelope(
+            transaction.sender,
+            tuple(transaction.recipients),
+            mail.body_type,
+            mail.smtputf8,
+            mail.envid,
+            mail.ret,
+            mail.requiretls,
+        )
+
+    def build_message(self, transaction: InboundTransaction, data: MailData, took_s: float = 0.0) -> ReceivedMessage:
+        """Combine a transaction and its mail data into a message to queue.
+
+        `took_s` is how long the data took to arrive.
+        """
+        mail, client = transaction.mail, self.client
+        word = protocol_word(
+            extended=self._extended, tls=bool(client.tls), authenticated=bool(client.user), utf8=mail.smtputf8
+        )
+        if client.protocol != word:
+            client = self.client = _amend(client, client.helo, word)
+        submitted = bool(client.user) or self.options.trusted.hold(client.address)
+        completed = submitted and self.options.add_missing_headers
+        if completed and data.inline is not None and has_empty_id(data.header):
+            inline, header = remove_empty_id(data.inline, data.header)
+            data = MailData(len(inline), inline=inline, header=header)
+        transfer = transaction.transfer
+        if transfer is not None and took_s >= 1:
+            transfer = replace(transfer, age_s=transfer.age_s + int(took_s))
+        return ReceivedMessage(
+            client,
+            self._build_envelope(transaction),
+            data,
+            transfer,
+            stranger=not (submitted or client.peer_id),
+            completed=completed,
+            anonymous=submitted and self.options.hide_clients,
+            traced=word not in self.options.omit_received,
+        )
+
+
+VERBS: Mapping[bytes, Callable[[ProtocolState, str], Reply]] = {
+    b"HELO": ProtocolState.helo,
+    b"EHLO": ProtocolState.ehlo,
+    b"MAIL": ProtocolState.mail,
+    b"RCPT": ProtocolState.rcpt,
+    b"RSET": ProtocolState.rset,
+    b"NOOP": ProtocolState.noop,
+    b"VRFY": ProtocolState.vrfy,
+    b"HELP": ProtocolState.help,
+    b"QUIT": ProtocolState.quit,
+    **dict.fromkeys((b"EXPN", b"TURN", b"ETRN", b"SEND", b"SOML", b"SAML"), ProtocolState.refuse_verb),
+    **dict.fromkeys((b"XCLIENT", b"XFORWARD"), ProtocolState.refuse_trust),
+}
+
+
+def _amend(client: Client, helo: str, protocol: str) -> Client:
+    """Copy a client with another HELO name and protocol. This is faster than `dataclasses.replace`."""
+    return Client(
+        client.address,
+        client.port,
+        client.name,
+        helo,
+        protocol,
+        client.user,
+        client.peer_id,
+        client.listener,
+        client.tls,
+        client.forwarded,
+        client.local_address,
+        client.local_port,
+    )
+
+
+@lru_cache(maxsize=64)
+def _reply(code: int, text: str) -> Reply:
+    """Build a reply that is the same in every session, such as the greeting."""
+    return Reply(code, text)

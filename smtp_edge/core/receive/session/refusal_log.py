@@ -1,0 +1,79 @@
+"""Logs each negative reply of an inbound session with the client, sender and recipient that it concerns.
+
+The event is named after the refused command: `connect.refused`, `helo.refused`, `auth.refused`, `mail.refused`,
+`rcpt.refused`, `data.refused`, or `command.refused` for any other. The arguments of other commands are never logged,
+because they may be passwords.
+
+The fail2ban filter in `deploy/` relies on the order of the fields: no text that a client chooses precedes the reply.
+"""
+
+from __future__ import annotations
+
+import re
+
+import structlog
+
+from smtp_edge.core.receive.session.protocol import ProtocolState
+from smtp_edge.envelope import RefusedMail
+from smtp_edge.reply import Reply
+
+log = structlog.get_logger()
+
+STAGES = {
+    b"HELO": "helo",
+    b"EHLO": "helo",
+    b"AUTH": "auth",
+    b"MAIL": "mail",
+    b"RCPT": "rcpt",
+    b"DATA": "data",
+    b"BDAT": "data",
+}
+ADDRESS_BYTES_MAX = 256
+"""How much of a refused address is logged. No valid path is longer (RFC 5321 section 4.5.3.1.3)."""
+RECIPIENTS_LOGGED_MAX = 10
+OUT_OF_SEQUENCE = "5.5.1"
+_PATH = re.compile(rb"\s*+\S++\s*+(?:(?:FROM|TO)\s*+:\s*+)?(?:<([^>]*+)>|(.*))", re.IGNORECASE)
+
+
+def describe_refusal(state: ProtocolState, line: bytes | None, reply: Reply) -> RefusedMail:
+    """Describe the negative reply to a command line, or to the connection itself if `line` is None."""
+    stage = "connect" if line is None else STAGES.get(line[:5].strip().upper(), "command")
+    transaction, client = state.transaction, state.client
+    sender = transaction.sender if transaction is not None else None
+    recipients: tuple[str, ...] = ()
+    if stage == "mail":
+        sender = _read_address(line or b"")
+    elif stage == "rcpt":
+        recipients = (_read_address(line or b""),)
+    elif transaction is not None:
+        recipients = tuple(recipient.address for recipient in transaction.recipients)
+    return RefusedMail(client, stage, sender, recipients, reply)
+
+
+def log_refusal(state: ProtocolState, line: bytes | None, reply: Reply) -> None:
+    """Log the negative reply to a command line, or to the connection itself if `line` is None.
+
+    It is also passed on for searches and reports, unless the command was unknown or only out of sequence, as a
+    pipelined DATA is after its recipients were refused.
+    """
+    refused = describe_refusal(state, line, reply)
+    client = refused.client
+    log.info(
+        f"{refused.stage}.refused",
+        client=client.address,
+        user=client.user,
+        reply=reply.line,
+        sender=refused.sender or "",
+        recipient=" ".join(refused.recipients[:RECIPIENTS_LOGGED_MAX]),
+        helo=client.helo,
+        listener=client.listener,
+    )
+    if refused.stage != "command" and reply.status != OUT_OF_SEQUENCE:
+        state.options.on_refusal(refused)
+
+
+def _read_address(line: bytes) -> str:
+    """Return what stands in the place of the address in a MAIL or RCPT command, however malformed that is."""
+    found = _PATH.match(line)
+    written = (found[1] or found[2] or b"") if found else b""
+    return written.strip()[:ADDRESS_BYTES_MAX].decode(errors="replace")

@@ -1,0 +1,205 @@
+"""The types of one attempt to deliver a message: the server to reach, the message to send, and the result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from pathlib import Path
+from typing import Literal, Protocol
+
+from router.decision import Hop, OutcomeKind
+from router.reading import Reading, Stage
+from router.value import value
+from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyReader
+from smtp_edge.base.smtp.peer_extension import NOTHING
+from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
+from smtp_edge.envelope import Envelope, MailData, Recipient, Transfer
+from smtp_edge.reply import Reply
+
+
+@value
+class DeliveryTarget:
+    """The address, TLS and login settings of a next hop.
+
+    For direct delivery, `host` is the recipient domain, whose MX hosts the client looks up.
+    """
+
+    hop: Hop
+    host: str
+    port: int
+    tls: Literal["none", "opportunistic", "encrypted", "starttls", "dane", "implicit", "mesh"] = "opportunistic"
+    """How the session is secured.
+
+    `mesh` is implicit TLS with the cluster's certificates, and the certificate must have `hop.name` as its node id. For
+    an MX hop the `[[tls]]` table applies instead of this field.
+    """
+    protocol: Literal["smtp", "lmtp"] = "smtp"
+    api: SmartHostSettings | None = None
+    """The settings of an exit that is reached by a provider's HTTP API instead of `protocol`; None for any other."""
+    mx_lookup: bool = False
+    """Whether the servers of a smart host are the MX hosts of `host`."""
+    socket: Path | None = None
+    """The path of a Unix socket to connect to instead of `host` and `port`."""
+    sink: str = ""
+    """The name of a sink (plug-in) that delivers the mail in place of an SMTP server; empty for SMTP."""
+    tls_ca: Path | None = None
+    tls_version_min: str = ""
+    certificate: Path | None = None
+    """The client certificate to present. Its key is in the file `key`, or else in the same file."""
+    key: Path | None = None
+    user: str = ""
+    password_file: Path | None = None
+    password_without_tls: bool = False
+    oauth: OAuthSettings | None = None
+    auth_mechanisms: tuple[str, ...] = ()
+    """The AUTH mechanisms to try, in order. If empty, all that suit the password or token are tried."""
+    source: tuple[str, ...] = ()
+    """Local addresses to connect from. If empty, the system chooses."""
+    helo: str = ""
+    """The name to give in EHLO. If empty, the node's host name is used."""
+    connections_max: int = 20
+    recipients_max: int = 0
+    """Most recipients in one transaction. With 0, only the limit that the host announces applies."""
+    messages_per_connection_max: int = 1000
+    site: str = ""
+    """The name of the group of MX hosts that the domain shares with other domains; empty if it is not known."""
+    site_connections_max: int = 20
+    """Most connections, including idle ones, to the MX hosts of `site` for all its domains together."""
+
+
+@value
+class DeliveryJob:
+    """A message and the recipients to which one delivery attempt sends it."""
+
+    queue_id: str
+    envelope: Envelope
+    """The message's envelope, with only the recipients of this delivery."""
+    data: MailData
+    prefix: bytes = b""
+    """Header fields, such as Received, to send before the stored message. They are dot-stuffed and end in CRLF."""
+    transfer: Transfer | None = None
+    """Routing details for a next hop that is another relay of the cluster; None for any other server.
+
+    They are a token for recognising repeated transfers, the relays visited, and the message's age.
+    """
+    last_resort: bool = False
+    """Whether the message may be converted (to 7-bit, for example), because no other hop takes it unchanged."""
+    converted: str = ""
+    """For a converted message, a note that names the signatures that the conversion breaks. Otherwise empty."""
+    is_own: Callable[[], bool] = lambda: True
+    """Returns whether this node is still responsible for the message.
+
+    It is called right before the final dot, which is withheld if another relay may have taken the message over.
+    """
+    reader: ReplyReader = SHIPPED_READER
+    """Tells what the next hop's negative replies are about."""
+    surplus: int = 0
+    """By how many the attempts at this hop, including this one, exceed the connections that the hop may get.
+
+    So many of them must share a connection with another attempt (`transaction.pipelines`).
+    """
+    no_able_exit: bool = False
+    """Whether every exit of the route, including those that are down, is known to be unable to take the message."""
+
+
+@value
+class AttemptResult:
+    """The result of an attempt to deliver a message. Refusals and lost connections are results, not exceptions."""
+
+    kind: OutcomeKind
+    """The outcome of the whole attempt. It is ACCEPTED if at least one recipient was accepted."""
+    replies: tuple[Reply | None, ...] = ()
+    """The reply for each recipient, in order, or None where there was none.
+
+    This is the RCPT reply if that was negative, and otherwise the final reply. LMTP has a final reply for each
+    recipient.
+    """
+    reply: Reply | None = None
+    """The reply that ended the attempt, if one came."""
+    reason: str = ""
+    """The error or reply as text for people, with the stage (`connect`, `EHLO`, `MAIL`, ...)."""
+    latency_s: float = 0.0
+    """The time from MAIL to the final reply."""
+    remote: str = ""
+    """The server that was used, as `host[address]:port`."""
+    tls: str = ""
+    """TLS version, cipher and the kind of certificate check, such as `TLSv1.3 TLS_AES_256_GCM_SHA384 verified`."""
+    new_connection: bool = False
+    peer_backlogs: Mapping[str, int] = NOTHING
+    """If the next hop is another relay, the number of messages in its queue for each class of destinations."""
+    left_out: tuple[int, ...] = ()
+    """The indexes of the recipients that need another transaction because of the remote's limits."""
+    recipients_max: int = 0
+    """How many recipients the remote accepted before it refused the rest as too many. 0 if it did not do that."""
+    takes_reports: bool = False
+    """Whether the next hop offers DSN, and so sends the delivery notifications for a message that it accepts."""
+    delivered: bool = False
+    """Whether the next hop is a mail store (LMTP), so that acceptance means final delivery."""
+    own_reply: bool = False
+    """Whether this node generated the SMTP replies in this result itself, instead of receiving them from a server."""
+    held: tuple[tuple[Recipient, str], ...] = ()
+    """Recipients whose mail is now held for the operator, and why."""
+    converted: str = ""
+    """How the message was converted for this hop. Empty if it was sent unchanged."""
+    unable: bool = False
+    """Whether nothing was sent because the hop lacks an extension or capacity that the message needs.
+
+    Another hop may be able to take the message.
+    """
+    stage: Stage | None = None
+    """The point of the transaction at which `reply` came. None if no transaction began."""
+    reading: Reading | None = None
+    """What the exit's negative reply is about (`send.readings`); None if there was none.
+
+    If the recipients got different replies, it is a reading that concerns more than the message, if there is one.
+    """
+    readings: tuple[Reading | None, ...] = ()
+    """The reading of each of `replies`, with None for those that are not negative. Empty if `reading` is None."""
+    after_dot: bool = False
+    """Whether the reply came after the end of the mail data, so that the server has read the message."""
+    own_trouble: bool = False
+    """Whether the server reported a problem of its own, so that another MX host of the domain may work."""
+    retry_after_s: float = 0.0
+    """The pause that a provider's API or token endpoint has asked for, in seconds."""
+
+
+OnResult = Callable[[AttemptResult | Exception], None]
+"""Receives the result of an attempt, or the exception if our own code raised one (MailDataLost, or a bug)."""
+
+
+class AttemptHandle(Protocol):
+    """A handle with which a running delivery attempt can be cancelled."""
+
+    def cancel(self) -> object:
+        """Abandon the attempt without calling its result callback. Do nothing if the attempt has ended."""
+        ...
+
+
+class AttemptTask:
+    """An `AttemptHandle` that runs a delivery attempt in an asyncio task, and passes the outcome to `on_result`.
+
+    The caller must keep the handle until then, because the event loop holds only a weak reference to a task.
+    """
+
+    def __init__(self, attempt: Coroutine[None, None, AttemptResult], on_result: OnResult) -> None:
+        self._on_result: OnResult | None = on_result
+        self._task = asyncio.get_running_loop().create_task(attempt)
+        self._task.add_done_callback(self._report)
+
+    def cancel(self) -> None:
+        """Cancel the task. `on_result` is not called any more."""
+        self._on_result = None
+        self._task.cancel()
+
+    def _report(self, task: asyncio.Task[AttemptResult]) -> None:
+        outcome: AttemptResult | Exception
+        try:
+            outcome = task.result()
+        except asyncio.CancelledError:
+            if task.cancelling():  # by `cancel`, or because the event loop is closing
+                return
+            outcome = RuntimeError("an operation that the attempt was waiting for was cancelled")
+        except Exception as error:
+            outcome = error
+        if self._on_result is not None:
+            self._on_result(outcome)

@@ -1,0 +1,231 @@
+"""Fetches and caches the OAuth 2.0 access tokens (RFC 6749) with which a node logs in at smart hosts.
+
+    client credentials    client_id and client_secret_file (RFC 6749 section 4.4)
+    refresh token         client_id and refresh_token_file, with or without a secret (section 6)
+    command               a program that prints a token
+
+A token is renewed before it expires. If that fails, the old token is used until it expires. Its age is measured by the
+monotonic clock, so a wrong system time does not matter. A token that the smart host refuses is replaced once, because
+it may have been revoked. After a failure, the endpoint's `Retry-After` is obeyed. Tokens and secrets are never logged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.http_client import parse_retry_after, read_body
+from smtp_edge.base.runtime.late_import import import_late
+from smtp_edge.config.settings import OAuthSettings
+from smtp_edge.config.text_files import TextFileError
+from smtp_edge.core.send.connection.refresh_tokens import RefreshTokens
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.reply import clean_text
+
+log = structlog.get_logger()
+
+TIMEOUT_S = 20.0
+RESPONSE_BYTES_MAX = 64 * 1024
+TOKEN_CHARACTERS_MAX = 8000
+"""Longest token. Encoded as an AUTH response, it fits into the 12288 octets of RFC 4954 section 4."""
+LIFETIME_S = 300.0
+"""The lifetime that is assumed for an access token if its source does not state one."""
+RENEW_AHEAD = 0.2
+"""The fraction of a token's lifetime that is left when a new one is fetched."""
+RETRY_S = 10.0
+"""The shortest pause after a failed request for a token. Some providers lock accounts that ask more often."""
+PATIENCE_S = 1.0
+"""How long a new connection waits for the renewal of a token that is still valid."""
+
+
+class TokenFault(Exception):
+    """No token could be obtained. The message gives the reason and contains no secrets.
+
+    `retry_after_s` is the time before which asking again is pointless.
+    """
+
+    def __init__(self, reason: str, retry_after_s: float = 0.0) -> None:
+        super().__init__(reason)
+        self.retry_after_s = retry_after_s
+
+
+@dataclass(slots=True)
+class _Source:
+    """The cached access token of one [[oauth]] section, and the last failure to renew it."""
+
+    token: str = ""
+    renew_at: float = 0.0
+    expires_at: float = 0.0
+    fault: str = ""
+    retry_at: float = 0.0
+    renewal: asyncio.Task[None] | None = None
+    """The running request. It outlives a cancelled attempt, because its answer may hold the next refresh token."""
+
+
+class AccessTokens:
+    """Fetches and caches the access tokens of a node.
+
+    `now` is a monotonic clock. New refresh tokens are stored in `folder`.
+    """
+
+    def __init__(
+        self,
+        now: Callable[[], float] = time.monotonic,
+        *,
+        folder: Path | None = None,
+        files: CredentialFiles | None = None,
+    ) -> None:
+        self._now, self._files = now, files or CredentialFiles()
+        self._sources: dict[OAuthSettings, _Source] = {}
+        self._refresh_tokens = RefreshTokens(folder)
+
+    def configure(self, sections: Collection[OAuthSettings]) -> None:
+        """End all pauses after a reload, and renew each token at its next use, because a secret may have changed."""
+        self._sources = {settings: source for settings, source in self._sources.items() if settings in sections}
+        for source in self._sources.values():
+            source.renew_at = source.retry_at = 0.0
+
+    async def get(self, settings: OAuthSettings, *, refused: str = "") -> str:
+        """Return a valid token. If the cached one equals `refused`, fetch a new one. Raises TokenFault."""
+        source, now = self._sources.setdefault(settings, _Source()), self._now()
+        if source.token == refused or now >= source.expires_at:
+            source.token = ""
+        if source.token and now < source.renew_at:
+            return source.token
+        if source.renewal is None and now >= source.retry_at:
+            source.renewal = asyncio.create_task(self._renew(settings, source))
+        if (renewal := source.renewal) is not None:
+            await asyncio.wait([renewal], timeout=PATIENCE_S)
+            if renewal.done() or not self._is_valid(source):
+                await asyncio.shield(renewal)
+        if self._is_valid(source):
+            return source.token
+        raise TokenFault(source.fault or "the token has expired", max(0.0, source.retry_at - self._now()))
+
+    async def close(self) -> None:
+        """Give running requests a moment to finish, so that a new refresh token is not lost, and then cancel them."""
+        if renewals := [source.renewal for source in self._sources.values() if source.renewal is not None]:
+            _, late = await asyncio.wait(renewals, timeout=PATIENCE_S)
+            for renewal in late:
+                renewal.cancel()
+
+    def _is_valid(self, source: _Source) -> bool:
+        return bool(source.token) and self._now() < source.expires_at
+
+    async def _renew(self, settings: OAuthSettings, source: _Source) -> None:
+        began = self._now()
+        try:
+            token, lifetime_s = await (
+                _run_command(settings)
+                if settings.command
+                else _ask_endpoint(settings, self._refresh_tokens, self._files)
+            )
+            if not _is_token(token):
+                raise TokenFault("the answer has no usable access token")
+        except (TokenFault, OSError) as error:  # a TimeoutError is an OSError
+            now, asked_s = self._now(), error.retry_after_s if isinstance(error, TokenFault) else 0.0
+            source.fault = clean_text(describe_error(error))
+            source.retry_at = now + max(RETRY_S, asked_s)
+            source.renew_at = (now + source.expires_at) / 2  # a few tries suffice while the old token works
+            log.warning("oauth.failed", oauth=settings.name, reason=source.fault)
+        else:
+            source.token, source.fault, source.retry_at = token, "", 0.0
+            source.renew_at, source.expires_at = began + lifetime_s * (1 - RENEW_AHEAD), began + lifetime_s
+            log.info("oauth.renewed", oauth=settings.name, lifetime_s=lifetime_s)
+        finally:
+            source.renewal = None
+
+
+def _is_token(token: str) -> bool:
+    return 0 < len(token) <= TOKEN_CHARACTERS_MAX and token.isascii() and token.isprintable() and " " not in token
+
+
+async def _run_command(settings: OAuthSettings) -> tuple[str, float]:
+    """Run the token command. Return the first line of its output, and the assumed lifetime in seconds."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        *settings.command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+    )
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            output, errors = await process.communicate()
+    except BaseException:
+        with suppress(ProcessLookupError):
+            process.kill()
+        raise
+    if process.returncode:
+        words = errors.decode("utf-8", "replace").strip().split("\n")[-1]
+        raise TokenFault(f"{settings.command[0]} ended with {process.returncode}: {words[:200]}")
+    return output.decode("ascii", "replace").strip().partition("\n")[0].strip(), LIFETIME_S
+
+
+async def _ask_endpoint(
+    settings: OAuthSettings, refresh_tokens: RefreshTokens, files: CredentialFiles
+) -> tuple[str, float]:
+    """Request a token from the token endpoint. Return the token and its lifetime in seconds."""
+    form, original = {"client_id": settings.client_id, "grant_type": "client_credentials"}, ""
+    if settings.scope:
+        form["scope"] = settings.scope
+    if settings.client_secret_file is not None:
+        form["client_secret"] = _find_secret(settings.client_secret_file, files)
+    if settings.refresh_token_file is not None:
+        original = _find_secret(settings.refresh_token_file, files)
+        form |= {"grant_type": "refresh_token", "refresh_token": refresh_tokens.find(settings.name, original)}
+    status, retry_after, body = await _post_form(settings.token_url, form)
+    answer = _parse(body)
+    if status != 200:
+        words = f"{answer.get('error', '')} {answer.get('error_description', '')}".split()  # without any line breaks
+        reason = f"the token endpoint answers {status} {' '.join(words)[:300]}"
+        raise TokenFault(reason, parse_retry_after(retry_after, datetime.now(UTC)))
+    fresh = answer.get("refresh_token")
+    if original and isinstance(fresh, str) and _is_token(fresh) and fresh != form["refresh_token"]:
+        await asyncio.to_thread(refresh_tokens.keep, settings.name, original, fresh)
+    lifetime = answer.get("expires_in", LIFETIME_S)
+    try:
+        lifetime_s = float(lifetime)
+    except (TypeError, ValueError):
+        lifetime_s = LIFETIME_S
+    return str(answer.get("access_token", "")), max(1.0, lifetime_s)
+
+
+def _find_secret(path: Path, files: CredentialFiles) -> str:
+    """Return a client secret or refresh token. Unlike a password, it cannot begin or end with a blank."""
+    try:
+        return files.find_password(path).strip()
+    except TextFileError as error:
+        raise TokenFault(f"{path} {error}") from error
+
+
+async def _post_form(url: str, form: dict[str, str]) -> tuple[int, str, bytes]:
+    """Post a form. Return the HTTP status, the `Retry-After` field and the beginning of the body. Raises OSError."""
+    await import_late("aiohttp")  # it is large, so it is imported for the first token
+    import aiohttp
+
+    limit = aiohttp.ClientTimeout(total=TIMEOUT_S)
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=limit, trust_env=True) as session,
+            session.post(url, data=form, allow_redirects=False) as response,
+        ):
+            body = await read_body(response, RESPONSE_BYTES_MAX)
+            return response.status, response.headers.get("Retry-After", ""), body
+    except aiohttp.ClientError as error:
+        raise OSError(describe_error(error)) from error
+
+
+def _parse(body: bytes) -> dict[str, Any]:
+    try:
+        answer = json.loads(body)
+    except ValueError:
+        return {}
+    return answer if isinstance(answer, dict) else {}

@@ -1,0 +1,410 @@
+"""Finds the IP addresses of a next hop in the order in which to try them, each with its TLS requirements.
+
+    hop                  hosts                      addresses                         TLS
+    peer                 its mesh address           system_resolver.py                the cluster's own
+    smart host           the configured one         system_resolver.py (1)            its `tls` setting
+    ... with mx_lookup   mx.py                      resolver.py                       its `tls` setting
+    domain (MX)          mx.py                      resolver.py, without hosts file   [[tls]], route, DANE, MTA-STS
+
+(1) resolver.py for `tls = "dane"`, because only that resolver supports DNSSEC.
+
+All addresses of a host are tried before the next host. IPv6 and IPv4 alternate, and addresses that failed recently come
+last. A host that a policy excludes is reported with the reason, so that operators can see why mail waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from itertools import groupby
+from typing import Protocol
+
+from router.addresses import canonical_domain
+from router.decision import HopKind
+from router.patterns import DOMAINS, PatternMap
+from smtp_edge.config.settings import MxSettings, TlsSettings
+from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.connection.connector import ServerAddress
+from smtp_edge.core.send.dns.answer import LookupFailed, Tlsa
+from smtp_edge.core.send.dns.mx import LOOP, NO_ADDRESS, NO_HOST, Exchangers, NoExchanger, find_exchangers
+from smtp_edge.core.send.dns.own_hosts import NO_OWN_HOSTS, OwnHosts
+from smtp_edge.core.send.dns.resolver import ResolvedAddresses, Resolver, interleave
+from smtp_edge.core.send.dns.system_resolver import SystemResolver
+from smtp_edge.core.send.tls.dane import NOT_APPLICABLE, DanePlan, TlsaLookup, judge
+from smtp_edge.core.send.tls.mta_sts import MtaStsPolicy
+from smtp_edge.core.send.tls.policy import CLEAR, LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls
+
+LEVELS = {
+    "none": Level.NONE,
+    "mesh": Level.NONE,
+    "opportunistic": Level.OPPORTUNISTIC,
+    "encrypted": Level.ENCRYPTED,
+    "starttls": Level.VERIFIED,
+    "implicit": Level.VERIFIED,
+    "verified": Level.VERIFIED,
+    "dane": Level.DANE,
+}
+"""The TLS level for each value of `tls` and `level` in the configuration."""
+REFUSED = "mail may not go to its addresses"
+SHUN_S = 60.0
+SITE_HOSTS_MAX = 100
+"""Most MX hosts of one domain that are compared with those of other domains."""
+ADDRESSES_MAX = 10_000
+"""Most failed addresses that are remembered. The table is cleared when full."""
+
+
+class FailedAddresses:
+    """The IP addresses that were slow to connect, unreachable or in trouble within the last `SHUN_S` seconds.
+
+    They are tried last, so that a dead address does not cost every session a timeout. No address is ever skipped.
+    """
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+
+    def note_failure(self, address: str, now: float) -> None:
+        """Record that an address should be tried last for a while."""
+        if len(self._until) >= ADDRESSES_MAX:
+            self._until.clear()
+        self._until[address] = now + SHUN_S
+
+    def note_session(self, address: str) -> None:
+        """Record that a session with an address was opened."""
+        self._until.pop(address, None)
+
+    def order(self, addresses: Sequence[str], now: float) -> list[str]:
+        """Return the addresses with the recently failed ones last."""
+        return sorted(addresses, key=lambda address: self._until.get(address, 0.0) > now)
+
+
+class Policies(Protocol):
+    """A source of MTA-STS policies, such as `MtaStsCache`."""
+
+    async def find(self, domain: str) -> MtaStsPolicy | None:
+        """Return the current policy of a domain, or None if it has none."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Unresolved:
+    """A mail server that cannot be tried, because it has no known address or a TLS policy excludes it."""
+
+    host: str
+    reason: str
+    by_policy: bool = False
+    """Whether a TLS policy excludes the host."""
+    for_good: bool = False
+    """Whether the failure is permanent, because DNS is certain that the host has no permitted address."""
+
+
+class AddressFinder:
+    """Looks up the IP addresses of a next hop, and determines the TLS requirements for each of them."""
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        *,
+        settings: MxSettings | None = None,
+        tls: Sequence[TlsSettings] = (),
+        policies: Policies | None = None,
+        own_names: Sequence[str] = (),
+        own_hosts: Callable[[], OwnHosts] = lambda: NO_OWN_HOSTS,
+        route_floor: Callable[[str], Level] = lambda _domain: Level.NONE,
+        now: Callable[[], float],
+        rng: random.Random,
+    ) -> None:
+        """Create a finder. `route_floor` returns the lowest TLS level that a domain's route allows for MX hosts."""
+        self._resolver, self.settings = resolver, settings or MxSettings()
+        self._floor_table, self._route_floor = FloorTable(tls), route_floor
+        self._policies = policies
+        self._own_names = frozenset(canonical_domain(name) for name in own_names if name)
+        self._own_hosts, self._now, self._rng = own_hosts, now, rng
+        self._system_resolver = SystemResolver(now)
+        self.failed_addresses = FailedAddresses()
+        self.with_several: set[str] = set()
+        """The hop ids of the smart hosts that were found to have more than one address or MX host."""
+
+    async def find(
+        self,
+        target: DeliveryTarget,
+        wish: RequestedTls,
+        preferred: Collection[str] = (),
+        tried: Collection[tuple[str, str]] = (),
+    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+        """Yield the target's hosts with their addresses, and its unusable hosts, as they are found, best first.
+
+        `wish` is what the message requests about TLS (RFC 8689). Raises NoExchanger if a domain has no MX host, or at
+        the end if none of its hosts can ever have an address. Among MX hosts of equal preference, those in `preferred`
+        come first. The caller adds each pair of host and address that it has tried to `tried`; a host is yielded again
+        while it has other addresses.
+        """
+        if target.hop.kind is HopKind.MX:
+            hosts = self._find_exchangers(target, wish, preferred)
+        else:
+            hosts = self._find_configured(target, wish)
+        async with aclosing(hosts):
+            async for host in hosts:
+                for found in (host,) if isinstance(host, Unresolved) else _each_untried(host, tried):
+                    yield found
+
+    def _order(self, host: str, addresses: Sequence[str], demands: tuple[TlsDemand, ...]) -> ServerAddress:
+        first, *others = self.failed_addresses.order(addresses, self._now())
+        return ServerAddress(host, first, demands, tuple(others))
+
+    # -- configured hosts ----------------------------------------------------------------------------------------------
+
+    async def _find_configured(
+        self, target: DeliveryTarget, wish: RequestedTls
+    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+        if target.socket is not None:
+            yield ServerAddress(str(target.socket), "", (CLEAR,))
+            return
+        try:
+            exchangers = await self._find_smart_hosts(target)
+        except NoExchanger as error:  # a fault of the configuration or of DNS, for which no mail may bounce
+            yield Unresolved(target.host, f"MX of {target.host}: {error}")
+            return
+        for host in exchangers.hosts:
+            by_dns = target.tls == "dane" or host != target.host
+            found = await (self._resolve(host, anywhere=target.mx_lookup) if by_dns else self._by_machine(host))
+            if isinstance(found, Unresolved):
+                yield found
+                continue
+            if target.hop.kind is HopKind.SMART_HOST and len(exchangers.hosts) * len(found.addresses) > 1:
+                self.with_several.add(target.hop.id)
+            demands = (CLEAR,) if target.tls == "mesh" else await self._plan_configured(target, exchangers, found, wish)
+            if isinstance(demands, LeftOut):
+                yield Unresolved(host, demands.reason, by_policy=True)
+            else:
+                yield self._order(host, found.addresses, demands)
+
+    async def _find_smart_hosts(self, target: DeliveryTarget) -> Exchangers:
+        """Return the configured host, or with `mx_lookup` the MX hosts of its name. Raises NoExchanger."""
+        if not target.mx_lookup:
+            return Exchangers(target.host, (target.host,), secure=True)
+        own_names = self._own_names | self._own_hosts().alike.names
+        return await find_exchangers(
+            target.host, self._resolver, self._rng, own_names=own_names, hosts_max=self.settings.hosts_max
+        )
+
+    async def _plan_configured(
+        self, target: DeliveryTarget, exchangers: Exchangers, found: ResolvedAddresses, wish: RequestedTls
+    ) -> tuple[TlsDemand, ...] | LeftOut:
+        """Return the TLS requirements for one server of a smart host, or why the server must not be used.
+
+        Without DNSSEC anyone could forge an MX record, and so collect the password. The name of an MX host therefore
+        counts in a certificate only if DNSSEC confirms it or if it is below the configured name.
+        """
+        host, configured, dane = found.host, target.host.lower().rstrip("."), NOT_APPLICABLE
+        names: tuple[str, ...] = ()
+        if host != target.host:
+            names = (configured, host) if exchangers.secure or host.endswith(f".{configured}") else (configured,)
+        floor = RequiredTls(LEVELS[target.tls], names, target.tls_ca)
+        if target.certificate is not None:  # without TLS the host would not know this node, and refuse its mail
+            floor = floor.raised_to(Level.ENCRYPTED)
+        if floor.level is Level.DANE:
+            dane = await self._judge(host, found, target.port, list_secure=exchangers.secure)
+        plan = plan_tls(floor, host, dane=dane, reference_names=(dane.base, *names), name_trusted=True, wish=wish)
+        if isinstance(plan, LeftOut):
+            return plan
+        return tuple(
+            replace(demand, certificate=target.certificate, key=target.key, version_min=target.tls_version_min)
+            for demand in plan
+        )
+
+    async def _by_machine(self, host: str) -> ResolvedAddresses | Unresolved:
+        try:
+            addresses = [host] if _is_address(host) else await self._system_resolver.addresses(host)
+        except OSError as error:
+            return Unresolved(host, f"it has no address: {error.strerror}")
+        families: dict[bool, list[str]] = {}
+        for address in addresses:
+            families.setdefault(":" in address, []).append(address)
+        return ResolvedAddresses(host, host, tuple(interleave(list(families.values()))))
+
+    # -- MX hosts ------------------------------------------------------------------------------------------------------
+
+    async def find_hosts(self, domain: str) -> tuple[str, ...]:
+        """Return the names of all MX hosts of a domain, or an empty tuple if DNS names none or does not answer."""
+        try:
+            return (await find_exchangers(domain, self._resolver, self._rng, hosts_max=SITE_HOSTS_MAX)).hosts
+        except NoExchanger:
+            return ()
+
+    async def _find_exchangers(
+        self, target: DeliveryTarget, wish: RequestedTls, preferred: Collection[str]
+    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+        domain, settings, own = target.host, self.settings, self._own_hosts()
+        exchangers = await find_exchangers(
+            domain,
+            self._resolver,
+            self._rng,
+            own_names=self._own_names | own.alike.names,
+            hosts_max=settings.hosts_max,
+            preferred=preferred,
+        )
+        floor = self._floor_table.find(domain).raised_to(self._route_floor(domain))
+        wants_policy = self._policies is not None and floor.level is not Level.NONE and not exchangers.literal
+        policy = await self._policies.find(domain) if wants_policy and self._policies is not None else None
+        left = settings.addresses_max
+        hopeless = True
+        async for found in self._resolve_better(exchangers, own, target.port, preferred):
+            host = found.host
+            hopeless = hopeless and isinstance(found, Unresolved) and found.for_good
+            if isinstance(found, Unresolved):
+                yield found
+                continue
+            demands = await self._plan(target, exchangers, found, floor, policy, wish)
+            if isinstance(demands, LeftOut):
+                yield Unresolved(host, demands.reason, by_policy=True)
+                continue
+            if addresses := self.failed_addresses.order(found.addresses, self._now())[:left]:
+                left -= len(addresses)
+                yield replace(self._order(host, addresses, demands), own_names=own.alike.names)
+        if hopeless:
+            raise NoExchanger("no host has an address", NO_ADDRESS if exchangers.implicit else NO_HOST)
+
+    async def _resolve_better(
+        self, exchangers: Exchangers, own: OwnHosts, port: int, preferred: Collection[str]
+    ) -> AsyncGenerator[ResolvedAddresses | Unresolved, None]:
+        """Look up the MX hosts that are preferred to every member of the cluster, and yield them in order.
+
+        Raises NoExchanger if a member is among the best hosts. But if that member has other routes than this node, it
+        may know where the mail belongs, and is treated like any other host.
+        """
+        for rank, (_, group) in enumerate(groupby(exchangers.hosts, exchangers.preferences.get)):
+            hosts, members = list(group), own.every if rank else own.alike
+            looked_up = hosts if members.listens_on(port) else []
+            answers = await asyncio.gather(*(self._resolve_exchanger(host, exchangers) for host in looked_up))
+            known = {found.host: found.addresses for found in answers if isinstance(found, ResolvedAddresses)}
+            if any(members.includes(host, known.get(host, ()), port) for host in hosts):
+                if not rank:
+                    raise NoExchanger("the best MX host is a member of this cluster", LOOP)
+                return
+            resolved = dict(zip(looked_up, answers, strict=True))
+            while hosts:
+                # Chosen again after each look-up, since other attempts take and return idle connections meanwhile.
+                host = next((host for host in hosts if host in preferred), hosts[0])
+                if host in resolved:
+                    hosts.remove(host)
+                    yield resolved[host]
+                else:
+                    resolved[host] = await self._resolve_exchanger(host, exchangers)
+
+    async def _resolve_exchanger(self, host: str, exchangers: Exchangers) -> ResolvedAddresses | Unresolved:
+        if not exchangers.literal and _is_address(host) and not self._resolver.permits(host):
+            return Unresolved(host, REFUSED, for_good=True)
+        if exchangers.literal:
+            return ResolvedAddresses(host, host, (host,))
+        return await self._resolve(host)
+
+    async def _resolve(self, host: str, *, anywhere: bool = False) -> ResolvedAddresses | Unresolved:
+        if _is_address(host):
+            return ResolvedAddresses(host, host, (host,))
+        try:
+            found = await self._resolver.addresses(host, anywhere=anywhere)
+        except LookupFailed as error:
+            return Unresolved(host, str(error))
+        if found.addresses:
+            return found
+        why = REFUSED if found.refused else "it has no address"
+        return Unresolved(host, why, for_good=found.certain)
+
+    async def _plan(
+        self,
+        target: DeliveryTarget,
+        exchangers: Exchangers,
+        found: ResolvedAddresses,
+        floor: RequiredTls,
+        policy: MtaStsPolicy | None,
+        wish: RequestedTls,
+    ) -> tuple[TlsDemand, ...] | LeftOut:
+        dane = NOT_APPLICABLE
+        if (self.settings.dane or floor.level is Level.DANE) and floor.level is not Level.NONE:
+            dane = await self._judge(found.host, found, target.port, list_secure=exchangers.secure)
+        names = (dane.base, *((target.host, exchangers.domain) if exchangers.secure else ()))
+        return plan_tls(
+            floor,
+            found.host,
+            dane=dane,
+            policy=policy,
+            reference_names=tuple(dict.fromkeys(names)),
+            name_trusted=exchangers.secure,
+            wish=wish,
+        )
+
+    # -- DANE ----------------------------------------------------------------------------------------------------------
+
+    async def _judge(self, host: str, found: ResolvedAddresses, port: int, *, list_secure: bool) -> DanePlan:
+        """Look up a host's TLSA records if DANE can apply, and return what they require of a TLS session.
+
+        `list_secure` says whether DNSSEC authenticated the MX records that named the host.
+        """
+        if not list_secure:
+            return NOT_APPLICABLE
+        bases = [found.canonical, host] if found.secure else []
+        if not found.secure and found.canonical != host and await self._is_alias_secure(host):
+            bases = [host]
+        lookup, base = TlsaLookup.NOT_ASKED, host
+        records: tuple[Tlsa, ...] = ()
+        for base in dict.fromkeys(bases):
+            lookup, records = await self._look_up_tlsa(base, port)
+            if lookup is TlsaLookup.FAILED or records:
+                break
+        return judge(list_secure=True, addresses_secure=bool(bases), lookup=lookup, records=records, base=base)
+
+    async def _is_alias_secure(self, host: str) -> bool:
+        try:
+            return (await self._resolver.lookup(host, "CNAME")).secure
+        except LookupFailed:
+            return False
+
+    async def _look_up_tlsa(self, base: str, port: int) -> tuple[TlsaLookup, tuple[Tlsa, ...]]:
+        try:
+            answer = await self._resolver.lookup(f"_{port}._tcp.{base}", "TLSA")
+        except LookupFailed:
+            return TlsaLookup.FAILED, ()
+        if not answer.secure:
+            return TlsaLookup.INSECURE, ()
+        return TlsaLookup.SECURE, tuple(record for record in answer.records if isinstance(record, Tlsa))
+
+
+class FloorTable:
+    """Finds the minimum TLS level of a domain in the `[[tls]]` sections. The first that names the domain applies."""
+
+    def __init__(self, tables: Sequence[TlsSettings]) -> None:
+        numbers: dict[str, int] = {}
+        for number, table in enumerate(tables):
+            for domain in table.domains:
+                numbers.setdefault(DOMAINS.parse(domain), number)
+        self._numbers = PatternMap(DOMAINS, numbers)
+        self._floors = [
+            RequiredTls(
+                LEVELS[table.level], tuple(map(canonical_domain, table.names)), table.ca, table.version_min or ""
+            )
+            for table in tables
+        ]
+
+    def find(self, domain: str) -> RequiredTls:
+        """Return the lowest TLS level that is allowed for a domain."""
+        numbers = self._numbers.find(domain)
+        return self._floors[min(numbers)] if numbers else RequiredTls()
+
+
+def _each_untried(server: ServerAddress, tried: Collection[tuple[str, str]]) -> Iterator[ServerAddress]:
+    """Yield a server with those of its addresses that are not in `tried`, at most once for each address."""
+    for _ in server.addresses:
+        if untried := [address for address in server.addresses if (server.host, address) not in tried]:
+            yield replace(server, address=untried[0], others=tuple(untried[1:]))
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True

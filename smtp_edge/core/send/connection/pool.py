@@ -1,0 +1,248 @@
+"""Keeps idle SMTP connections open for further messages, and closes those that stay unused.
+
+A connection to an MX host may be borrowed by any domain that has this host, if it meets that domain's TLS policy.
+Receivers count idle connections too. So before a new connection would exceed the limit of its site (the MX hosts that
+several domains share) or of the node, the oldest idle one is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+
+from router.decision import MX, Hop
+from smtp_edge.config.settings import MxSettings
+from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.connection.connector import ServerAddress, SmtpConnection
+from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, read_limits
+from smtp_edge.core.send.connection.reply_stream import ConnectionLost
+from smtp_edge.core.send.tls.contexts import describe_session
+from smtp_edge.core.send.tls.reuse import check_reuse
+
+IDLE_S = 30.0
+SWEEP_S = 5.0
+LEARNED_S = 600.0
+QUIT_S = 1.0
+"""How long a new connection waits for the reply to QUIT on the idle connection that it replaces."""
+
+
+class ConnectionPool:
+    """The idle SMTP connections to each next hop. A connection is kept only if no reply is outstanding on it."""
+
+    def __init__(self, idle_s: float = IDLE_S) -> None:
+        self._idle_s = idle_s
+        self._idle: dict[str, list[SmtpConnection]] = {}
+        """The idle connections by hop id, the most recently used one last."""
+        self._idle_mx: dict[SmtpConnection, None] = {}
+        """The idle connections to MX hosts, the most recently used one last."""
+        self._busy_mx: set[SmtpConnection] = set()
+        self._opening: Counter[str] = Counter()
+        """The number of connections to MX hosts that are being opened, by site."""
+        self._learned: dict[str, tuple[int, float]] = {}
+        """For each site that has refused a connection while others were idle: how many it had, and when to forget."""
+        self.idle_hosts: Counter[str] = Counter()
+        """The number of idle connections to each MX host that has any, by its name."""
+        self.mx_connections_max = MxSettings().total_connections_max
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    def take(self, target: DeliveryTarget, job: DeliveryJob) -> SmtpConnection | None:
+        """Remove and return the most recently used connection that can carry the message, or None."""
+        idle = self._idle.get(target.hop.id)
+        while idle:
+            connection = idle.pop()
+            if target.hop.kind is MX:
+                self._unlist(connection)
+                if _same_ends(connection.target, target):  # only what is known about the site may have changed
+                    connection.target = target
+            if not connection.stream.usable or (connection.target is not target and connection.target != target):
+                connection.stream.abort()
+            elif suits(connection, job, verified=connection.verified):
+                return connection
+            else:
+                connection.close()
+        return None
+
+    def borrow(self, target: DeliveryTarget, server: ServerAddress, job: DeliveryJob) -> SmtpConnection | None:
+        """Remove and return an idle connection to the MX host `server` that meets its TLS requirements, or None.
+
+        The connection may have been opened for another domain. From now on it belongs to the domain of `target`.
+        """
+        if target.hop.kind is not MX or server.host not in self.idle_hosts:
+            return None
+        for connection in reversed(self._idle_mx):
+            if connection.server.host != server.host or not _same_ends(connection.target, target):
+                continue
+            tls = connection.stream.info("ssl_object")
+            checked = check_reuse(tls, connection.demand, server.demands[0]) if connection.stream.usable else None
+            if checked is None or not suits(connection, job, verified=bool(checked)):
+                continue
+            self._remove(connection)
+            connection.target, connection.verified = target, bool(checked)
+            connection.tls = f"{describe_session(tls)} {checked}".strip()
+            connection.limits = read_limits(connection.extensions, target.recipients_max)
+            return connection
+        return None
+
+    @contextlib.asynccontextmanager
+    async def making_room(self, target: DeliveryTarget) -> AsyncIterator[None]:
+        """Close idle connections to MX hosts until the limits allow a new one, and count it until the context ends."""
+        if target.hop.kind is not MX:
+            yield
+            return
+        site = _site_of(target)
+        self._opening[site] += 1
+        try:
+            if surplus := self._take_surplus(site, self._find_limit(target)):
+                await _quit(surplus)
+            yield
+        finally:
+            _count_down(self._opening, site)
+
+    def learn_limit(self, target: DeliveryTarget) -> bool:
+        """Record that a site has refused one more connection. Return True if an idle one can make room for it."""
+        site = _site_of(target)
+        idle = sum(_site_of(connection.target) == site for connection in self._idle_mx)
+        if idle:
+            now = time.monotonic()
+            self._learned = {name: item for name, item in self._learned.items() if now < item[1]}
+            self._learned[site] = idle + self._count_busy(site), now + LEARNED_S
+        return idle > 0
+
+    def _find_limit(self, target: DeliveryTarget) -> int:
+        learned, until = self._learned.get(_site_of(target), (0, 0.0))
+        return min(learned, target.site_connections_max) if time.monotonic() < until else target.site_connections_max
+
+    def _count_busy(self, site: str) -> int:
+        return self._opening[site] + sum(_site_of(connection.target) == site for connection in self._busy_mx)
+
+    def note_busy(self, connection: SmtpConnection) -> None:
+        """Count a connection against the limits while it carries a transaction, until `give_back` is called."""
+        if connection.target.hop.kind is MX:
+            self._busy_mx.add(connection)
+
+    def give_back(self, connection: SmtpConnection) -> None:
+        """Keep a connection for later use. Close it if it is unusable or used up, or if the pool is full."""
+        target = connection.target
+        self._busy_mx.discard(connection)
+        kept = self._idle.setdefault(target.hop.id, [])
+        count = connection.used_count
+        used_up = count >= target.messages_per_connection_max or 0 < connection.limits.mail_max <= count
+        full = len(kept) >= target.connections_max
+        if self._closed or used_up or full or not connection.pooled or not connection.stream.usable:
+            connection.close()
+            return
+        connection.idle_since = time.monotonic()
+        kept.append(connection)
+        if target.hop.kind is MX:
+            self._idle_mx[connection] = None
+            self.idle_hosts[connection.server.host] += 1
+        if self._sweeper is None:
+            self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+
+    def hops(self) -> list[Hop]:
+        """Return the hops that the pool has entries for."""
+        return [Hop.parse(hop_id) for hop_id in self._idle]
+
+    def drop(self, hop: Hop) -> None:
+        """Close the idle connections to a hop."""
+        for connection in self._idle.pop(hop.id, ()):
+            self._unlist(connection)
+            connection.close()
+
+    def close(self) -> None:
+        """Close all idle connections, and keep none from now on."""
+        self._closed = True
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        for hop in self.hops():
+            self.drop(hop)
+
+    def _take_surplus(self, site: str, site_max: int) -> list[SmtpConnection]:
+        """Remove and return the oldest idle connections by which a site, and then the node, exceed their limits."""
+        idle = [connection for connection in self._idle_mx if _site_of(connection.target) == site]
+        surplus = idle[: max(0, self._count_busy(site) + len(idle) - site_max)]
+        for connection in surplus:
+            self._remove(connection)
+        while (
+            self._idle_mx and len(self._idle_mx) + len(self._busy_mx) + self._opening.total() > self.mx_connections_max
+        ):
+            surplus.append(next(iter(self._idle_mx)))
+            self._remove(surplus[-1])
+        return surplus
+
+    def _remove(self, connection: SmtpConnection) -> None:
+        self._idle[connection.target.hop.id].remove(connection)
+        self._unlist(connection)
+
+    def _unlist(self, connection: SmtpConnection) -> None:
+        """Stop offering a connection to other domains."""
+        if connection in self._idle_mx:
+            del self._idle_mx[connection]
+            _count_down(self.idle_hosts, connection.server.host)
+
+    def _sweep(self) -> None:
+        """Close the connections that have been idle for too long or are no longer usable."""
+        self._sweeper = None
+        oldest = time.monotonic() - self._idle_s
+        for hop, connections in list(self._idle.items()):
+            fresh = [
+                connection for connection in connections if connection.idle_since >= oldest and connection.stream.usable
+            ]
+            for connection in connections:
+                if connection not in fresh:
+                    self._unlist(connection)
+                    connection.close()
+            if fresh:
+                self._idle[hop] = fresh
+            else:
+                del self._idle[hop]
+        if self._idle and not self._closed:
+            self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+
+
+def suits(connection: SmtpConnection, job: DeliveryJob, *, verified: bool) -> bool:
+    """Return True if a message may use a connection that was opened for another message.
+
+    `verified` says whether the server's certificate was verified as the message's destination requires.
+    """
+    envelope = job.envelope
+    if envelope.requiretls and envelope.sender and not (verified and "requiretls" in connection.extensions):
+        return False
+    limits = connection.limits
+    if limits is NO_LIMITS or not limits.rcpt_domain_max or len(connection.domains) < limits.rcpt_domain_max:
+        return True
+    return any(recipient.domain in connection.domains for recipient in envelope.recipients)
+
+
+def _site_of(target: DeliveryTarget) -> str:
+    return target.site or target.hop.id
+
+
+def _same_ends(one: DeliveryTarget, other: DeliveryTarget) -> bool:
+    return (one.port, one.source, one.helo) == (other.port, other.source, other.helo)
+
+
+def _count_down(counts: Counter[str], key: str) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]
+
+
+async def _quit(connections: list[SmtpConnection]) -> None:
+    """End idle sessions, and wait for the replies, so that the host no longer counts them when the next one begins."""
+    try:
+        for connection in connections:
+            with contextlib.suppress(ConnectionLost):
+                connection.stream.write(b"QUIT\r\n")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(QUIT_S):
+                for connection in connections:
+                    with contextlib.suppress(ConnectionLost):
+                        await connection.stream.read_reply()
+    finally:
+        for connection in connections:
+            connection.stream.close()

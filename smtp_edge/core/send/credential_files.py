@@ -1,0 +1,106 @@
+"""Holds the passwords, certificates and certificate authorities with which a node connects to other servers.
+
+The content of the configured files is kept in memory, and replaced only by content that can be used. A connection
+therefore never fails because a file is being rewritten.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
+from gossip.pki.identity import as_file
+from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.text_files import TextFileError, read_password
+
+T = TypeVar("T")
+
+
+class CredentialFiles:
+    """The content of the files that smart hosts, `[[oauth]]`, `[[tls]]` and `[mta_sts]` name.
+
+    A file that `configure` has not seen is read each time that it is asked for.
+    """
+
+    def __init__(self) -> None:
+        self.on_change: Callable[[], None] = lambda: None
+        """Called after the content of a file has been replaced."""
+        self._watched: dict[tuple[object, ...], Watched[Any]] = {}
+        self._certificates: dict[str, tuple[Path, Path | None]] = {}
+        """The files of the client certificate and its key, by the name of the smart host."""
+
+    def configure(self, settings: Settings) -> None:
+        """Read the files that the settings name, and forget all others."""
+        hosts, self._watched = settings.smart_host, {}
+        self._certificates = {host.name: (host.certificate, host.key) for host in hosts if host.certificate}
+        secrets = [path for item in settings.oauth for path in (item.client_secret_file, item.refresh_token_file)]
+        for path in filter(None, [*secrets, *(host.password_file for host in hosts)]):
+            self.watch(read_password, path)
+        authorities = [settings.mta_sts.ca, *(item.ca for item in settings.tls), *(host.tls_ca for host in hosts)]
+        for path in filter(None, authorities):
+            self.watch(_read_authorities, path)
+        for certificate, key in self._certificates.values():
+            self.watch(_read_certificate, certificate, key)
+
+    @property
+    def watched_files(self) -> list[Watched[Any]]:
+        """The values that the node keeps up to date."""
+        return list(self._watched.values())
+
+    def find_password(self, path: Path) -> str:
+        """Return the password, key or token in a file. Raises OSError or TextFileError."""
+        return self.find(read_password, path)
+
+    def create_context(self, ca: Path | None) -> ssl.SSLContext:
+        """Create a TLS context that trusts the authorities in `ca`, or else those of the system. Raises OSError."""
+        return _trust(self.find(_read_authorities, ca)) if ca else ssl.create_default_context()
+
+    def add_certificate(self, context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
+        """Make a context present a client certificate. Raises OSError, also if the key is encrypted."""
+        _present(context, self.find(_read_certificate, certificate, key))
+
+    def list_ends(self) -> Iterator[CertificateEnd]:
+        """Yield the expiry of each client certificate that is in use."""
+        for name, paths in self._certificates.items():
+            if watched := self._watched.get((_read_certificate, *paths)):
+                yield read_end(CertificateKind.SMART_HOST, name, watched.value)
+
+    def watch(self, read: Callable[..., object], *paths: Path | None) -> None:
+        """Keep the result of `read(*paths)` up to date until the next call of `configure`."""
+        try:
+            watched = self._watched[read, *paths] = Watched(partial(read, *paths), *paths)
+        except (OSError, TextFileError):  # it has broken since it was checked; each connection reports that
+            return
+        watched.on_change = lambda: self.on_change()
+
+    def find(self, read: Callable[..., T], *paths: Path | None) -> T:
+        """Return the result of `read(*paths)`, from memory if it is watched."""
+        watched: Watched[T] | None = self._watched.get((read, *paths))
+        return read(*paths) if watched is None else watched.value
+
+
+def _read_authorities(path: Path) -> bytes:
+    pem = path.read_bytes()
+    _trust(pem)
+    return pem
+
+
+def _read_certificate(certificate: Path, key: Path | None) -> bytes:
+    pem = certificate.read_bytes() + (b"\n" + key.read_bytes() if key else b"")
+    _present(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), pem)
+    return pem
+
+
+def _trust(pem: bytes) -> ssl.SSLContext:
+    with as_file(pem) as path:
+        return ssl.create_default_context(cafile=path)
+
+
+def _present(context: ssl.SSLContext, pem: bytes) -> None:
+    with as_file(pem) as path:
+        context.load_cert_chain(path, password="")  # without a password, OpenSSL would ask on the terminal

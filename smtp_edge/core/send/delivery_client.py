@@ -1,0 +1,647 @@
+"""The SMTP client that delivers messages to next hops, and checks whether they can be reached.
+
+`DeliveryClient.send` starts a transaction on a pooled connection, or writes the message to an open stream to another
+relay. If the message is accepted there, the attempt needs no asyncio task. Everything else continues in a task.
+Attempts and probes at a provider's HTTP API are passed on to `smtp_edge.features.provider_apis`.
+
+A connection returns to the pool only if no reply is outstanding. A pooled connection is silently replaced by a new one
+if it fails before the server has answered anything, or gets 421 before the final dot. Every other failure is an
+`AttemptResult`.
+
+    if                                                       then the same attempt continues with
+    no session can be opened with an address                 the next address or MX host (addresses.py)
+    a smart host's address fails or reports its own fault    its next address, unless the first may have the message
+    an MX host fails or reports its own fault (421, 4yz)     the next MX host, unless the first may have the message
+    an MX host throttles this relay or refuses its address   nothing: the other MX hosts would say the same
+    an MX host lacks an extension that the message needs     the next MX host
+    a login is refused                                       nothing: more tries could lock the account
+    there are more recipients than the server takes          another transaction for the rest
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import msgspec
+import structlog
+
+from gossip.pki.identity import Identity
+from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
+from router.reading import ABOUT_A_LIMIT, About, Reading, blames_address
+from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.base.smtp.conversion import CannotConvert
+from smtp_edge.config.settings import OutboundSettings
+from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.connection.access_tokens import AccessTokens
+from smtp_edge.core.send.connection.addresses import AddressFinder, Unresolved
+from smtp_edge.core.send.connection.connector import ConnectFailed, Connector, ServerAddress, SmtpConnection
+from smtp_edge.core.send.connection.local_address import find_local_address
+from smtp_edge.core.send.connection.pool import IDLE_S, ConnectionPool
+from smtp_edge.core.send.connection.reply_stream import ConnectionLost
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.dns.mx import NoExchanger
+from smtp_edge.core.send.dns.resolver import Resolver
+from smtp_edge.core.send.readings import add_readings
+from smtp_edge.core.send.tls.policy import RequestedTls, TlsDemand, wish_of
+from smtp_edge.core.send.transaction.downgrade import FORMS_MAX, convert_job, needs_other_form
+from smtp_edge.core.send.transaction.driver import OutboundTransaction, StaleConnection
+from smtp_edge.core.send.transaction.parameters import NO_REQUIRETLS, NO_TLS
+from smtp_edge.core.send.transaction.pipelines import Pipelines
+from smtp_edge.core.send.transaction.result import TransactionProgress, merge
+from smtp_edge.core.send.transaction.stream_sender import JUST_ANSWERED_S, PeerStreams
+from smtp_edge.reply import Reply
+
+if TYPE_CHECKING:
+    from smtp_edge.features.provider_apis.client import ApiClient
+
+log = structlog.get_logger()
+
+ROUNDS_MAX = 1000
+"""Most transactions for one message in one attempt. Each of them takes at least one recipient."""
+REASON_MAX = 1000
+REFUSALS_MAX = 10_000
+"""Most domains for which a refusal of this relay's address is remembered. The table is cleared when full."""
+PEER_NOOPS = 3
+"""How often a probe measures the round-trip time to a peer. A busy machine can make any one measurement too long."""
+TICK_S = 0.1
+"""The interval of the single timer that checks the timeouts of all transactions.
+
+A timer for each message would take more processor time than sending the message.
+"""
+Fault = tuple[ServerAddress | Unresolved, AttemptResult]
+Tried = set[tuple[str, str]]
+"""The pairs of host name and IP address that an attempt has tried."""
+NEXT_EXCHANGER = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.DISCONNECTED, OutcomeKind.TIMEOUT})
+"""The results of a transaction after which the next MX host is tried."""
+
+
+class _Attempt(msgspec.Struct, eq=False):
+    """A running delivery attempt, which `DeliveryClient.send` returns so that the caller can cancel it."""
+
+    client: DeliveryClient
+    target: DeliveryTarget
+    job: DeliveryJob
+    on_result: OnResult | None
+    """The callback that receives the result of the attempt; None once the attempt is cancelled."""
+    running: AttemptHandle | None = None
+    """What must be cancelled to stop the attempt: its transaction on a pooled connection, or its task."""
+
+    def proceed(self, first: AttemptResult | Exception | None) -> None:
+        """Handle the outcome of the first try, which used a connection that was already open.
+
+        If `first` is an acceptance that leaves no recipient for another transaction, report it. Otherwise continue the
+        attempt in a task. `first` is None if there was no open connection, or if a peer asked for an ordinary SMTP
+        transaction instead.
+        """
+        self.running = None
+        if self.on_result is None:
+            return
+        if isinstance(first, AttemptResult) and first.kind is ACCEPTED and not first.left_out:
+            self.on_result(first)
+        else:
+            self.running = AttemptTask(self.client._complete(self.target, self.job, first), self.on_result)
+
+    def cancel(self) -> None:
+        """Abandon the attempt without a result."""
+        self.on_result = None
+        if self.running is not None:
+            self.running.cancel()
+
+
+class DeliveryClient:
+    """Sends messages to next hops over pooled SMTP connections, and checks whether next hops can be reached.
+
+    An instance belongs to one event loop. The caller limits the number of simultaneous attempts for each next hop.
+    """
+
+    def __init__(
+        self,
+        *,
+        hostname: str,
+        identity: Identity | None,
+        connect_timeout_s: float,
+        attempt_timeout_s: float,
+        greeting_timeout_s: float = 0.0,
+        final_timeout_s: float = 0.0,
+        idle_s: float = IDLE_S,
+        settings: OutboundSettings | None = None,
+        address_finder: AddressFinder | None = None,
+        rng: random.Random | None = None,
+        tokens: AccessTokens | None = None,
+        files: CredentialFiles | None = None,
+    ) -> None:
+        """Create a client with the timeouts of `[queue]`.
+
+        `greeting_timeout_s` counts as at least `connect_timeout_s`, and `final_timeout_s` as at least
+        `attempt_timeout_s`.
+        """
+        self.apis: ApiClient | None = None
+        """The client for exits by HTTP API. It must be set before such a target is used."""
+        self._identity = identity
+        self._pool = ConnectionPool(idle_s)
+        self._streams = PeerStreams()
+        self._refused_at: dict[Hop, tuple[str, tuple[str, ...]]] = {}
+        """For each domain that has refused this relay's address, the MX host that did, and the setting `source`."""
+        self._tokens, self._files = tokens or AccessTokens(), files or CredentialFiles()
+        self._transactions: dict[OutboundTransaction, None] = {}
+        """The transactions under way, oldest first."""
+        self._pipelines = Pipelines(self._pool, self._transactions, self._register)
+        self._timer: asyncio.TimerHandle | None = None
+        self.configure(
+            hostname=hostname,
+            connect_timeout_s=connect_timeout_s,
+            attempt_timeout_s=attempt_timeout_s,
+            greeting_timeout_s=greeting_timeout_s,
+            final_timeout_s=final_timeout_s,
+            settings=settings,
+            address_finder=address_finder
+            or AddressFinder(Resolver(), own_names=(hostname,), now=time.monotonic, rng=rng or random.Random()),
+        )
+
+    def configure(
+        self,
+        *,
+        hostname: str,
+        connect_timeout_s: float,
+        attempt_timeout_s: float,
+        greeting_timeout_s: float = 0.0,
+        final_timeout_s: float = 0.0,
+        settings: OutboundSettings | None,
+        address_finder: AddressFinder,
+    ) -> None:
+        """Use these settings for new connections.
+
+        Open connections get no further messages, unless they lead to another relay of the cluster.
+        """
+        self._connector = Connector(
+            hostname=hostname,
+            identity=self._identity,
+            connect_timeout_s=connect_timeout_s,
+            greeting_timeout_s=greeting_timeout_s,
+            settings=settings,
+            on_fallback=_log_fallback,
+            tokens=self._tokens,
+            files=self._files,
+        )
+        self._address_finder, self._attempt_timeout_s = address_finder, attempt_timeout_s
+        self._pool.mx_connections_max = address_finder.settings.total_connections_max
+        self._final_timeout_s = max(attempt_timeout_s, final_timeout_s)
+        for hop in self._pool.hops():
+            if hop.kind is not HopKind.PEER:
+                self._pool.drop(hop)
+        for transaction in self._transactions:
+            transaction.connection.pooled &= transaction.connection.target.hop.kind is HopKind.PEER
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
+        """Start one attempt to deliver a message to the target. Never blocks and never raises.
+
+        `on_result` is called exactly once and never from inside this call, unless the attempt is cancelled first: then
+        it is not called. Refusals and network errors are results; an exception means that our own code failed.
+        """
+        attempt = _Attempt(self, target, job, on_result)
+        try:
+            if job.transfer is not None and self._streams.send(target, job, attempt.proceed):
+                return attempt
+            connection = self._pool.take(target, job)
+            if connection is None and job.surplus and (waiting := self._pipelines.admit(target, job, attempt.proceed)):
+                attempt.running = waiting
+                self._watch_timeouts()
+                return attempt
+        except Exception as error:
+            attempt.proceed(error)
+            return attempt
+        if connection is None:
+            attempt.proceed(None)
+            return attempt
+        # A silent peer may be dead. It has to answer the envelope first, so that the message is not left in doubt.
+        eager = target.hop.kind is PEER and time.monotonic() - connection.idle_since < JUST_ANSWERED_S
+        attempt.running = transaction = self._register(connection, job, attempt.proceed)
+        transaction.start(eager)
+        return attempt
+
+    async def _complete(
+        self, target: DeliveryTarget, job: DeliveryJob, first: AttemptResult | Exception | None
+    ) -> AttemptResult:
+        """Finish an attempt: connect if necessary, serve recipients that were left out, and convert the message."""
+        result = await self._attempt_rest(target, job, await self._attempt(target, job, first))
+        for _ in range(FORMS_MAX):
+            if not needs_other_form(target, job, result):
+                break
+            assert result.reply is not None
+            try:
+                converted = await working_on(job.queue_id, run_in_content_thread(convert_job, job, result.reply))
+            except CannotConvert as error:
+                return replace(result, reason=f"{result.reason}; {error}")
+            if converted is None:
+                break
+            job = converted
+            result = await self._attempt_rest(target, job, await self._attempt(target, job))
+            result = replace(result, converted=job.converted)
+        return result
+
+    async def _attempt_rest(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> AttemptResult:
+        """Run further transactions for the recipients that `result` left out, and merge the results."""
+        indexes, rounds = result.left_out, 1
+        while indexes and _goes_on(result) and rounds < ROUNDS_MAX:
+            recipients = tuple(job.envelope.recipients[index] for index in indexes)
+            rest = replace(job, envelope=replace(job.envelope, recipients=recipients))
+            last = await self._attempt(target, rest)
+            result, rounds = merge(result, last, indexes), rounds + 1
+            if not _goes_on(last):
+                break
+            indexes = result.left_out
+        return result
+
+    async def probe(self, target: DeliveryTarget) -> AttemptResult:
+        """Check that the target accepts a session: connect, EHLO, TLS, AUTH and NOOP.
+
+        The `latency_s` of a successful result is the round-trip time.
+        """
+        if target.api is not None and self.apis is not None:
+            return await self.apis.probe(target, target.api)
+        faults: list[Fault] = []
+        tried: Tried = set()
+        try:
+            async with aclosing(self._address_finder.find(target, RequestedTls.NOTHING, tried=tried)) as servers:
+                async for offered in servers:
+                    server, found = await self._reach(target, offered, tried)
+                    if isinstance(found, SmtpConnection):
+                        return await self._ask_noop(found)
+                    if found.kind is OutcomeKind.LOGIN_REFUSED:
+                        return found
+                    faults.append((server, found))
+        except NoExchanger as error:
+            return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=str(error))
+        return _sum_up(faults)
+
+    async def find_mx_hosts(self, domain: str) -> tuple[str, ...]:
+        """Return the names of all MX hosts of a domain, or an empty tuple if DNS names none or does not answer."""
+        return await self._address_finder.find_hosts(domain)
+
+    def find_round_trips(self) -> dict[Hop, float]:
+        """Return the round-trip time, in seconds, of each busy smart host whose connections attempts can share."""
+        return self._pipelines.find_round_trips()
+
+    def find_source(self, hop: Hop) -> str:
+        """Return the local address that a domain's MX hosts have refused, or an empty string if it is not known."""
+        return find_local_address(*self._refused_at[hop]) if hop in self._refused_at else ""
+
+    def forget(self, hop: Hop) -> None:
+        """Close the idle connections to a hop that is down, and abort its transactions that can safely be retried.
+
+        A transaction that has sent the final dot keeps waiting for its reply, because sending the message elsewhere
+        could duplicate it. Transactions with a peer are always aborted, because a peer recognises a repeated transfer.
+        """
+        self._pool.drop(hop)
+        self._pipelines.forget(hop)
+        if self.apis is not None:
+            self.apis.transport.forget(hop)
+        self._streams.break_off("the next hop is down", hop)
+        for transaction in [item for item in self._transactions if item.connection.target.hop == hop]:
+            if hop.kind is HopKind.PEER or not transaction.progress.dot_sent:
+                transaction.break_off("the next hop is down")
+
+    @property
+    def awaits_verdicts(self) -> bool:
+        """Whether any server has been sent a complete message and has not yet replied to it."""
+        if self.apis is not None and self.apis.transport.awaits_verdicts:
+            return True
+        return self._streams.awaits_replies or any(transaction.progress.dot_sent for transaction in self._transactions)
+
+    def give_up_verdicts(self, reason: str) -> None:
+        """Abort the transactions that are waiting for the reply to the final dot.
+
+        It is then unknown whether their messages were delivered.
+        """
+        self._streams.break_off(reason)
+        if self.apis is not None:
+            self.apis.transport.give_up_verdicts(reason)
+        for transaction in [item for item in self._transactions if item.progress.dot_sent]:
+            transaction.break_off(reason)
+
+    async def close(self) -> None:
+        """Close all idle connections. Attempts by SMTP that are under way continue until they end."""
+        self._pool.close()
+        self._streams.close()
+        if self.apis is not None:
+            await self.apis.transport.close()
+
+    # -- one transaction -----------------------------------------------------------------------------------------------
+
+    async def _attempt(
+        self, target: DeliveryTarget, job: DeliveryJob, pooled: AttemptResult | Exception | None = None
+    ) -> AttemptResult:
+        """Try to deliver a message on a pooled connection, and on new connections if that one turns out to be unusable.
+
+        If a pooled connection has been tried already, `pooled` is the outcome.
+        """
+        if pooled is None and (connection := self._pool.take(target, job)) is not None:
+            pooled = await self._transact(connection, job)
+        if isinstance(pooled, AttemptResult):
+            if self._is_turned_away(target, job, pooled):
+                return pooled
+            unable = pooled.unable and target.hop.kind is HopKind.MX
+            if not (self._leave_address(target, job, pooled) or _ends_session(pooled) or unable):
+                return pooled
+        elif pooled is not None and not isinstance(pooled, StaleConnection):
+            raise pooled
+        return await self._attempt_anew(target, job)
+
+    async def _attempt_anew(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
+        """Try the target's addresses on new connections until one takes the message, or return the worst failure."""
+        if target.api is not None and self.apis is not None:
+            return await self.apis.attempt(target, target.api, job)
+        wish = wish_of(job.envelope, job.data.header)
+        faults: list[Fault] = []
+        tried: Tried = set()
+        host = ""
+        try:
+            async with aclosing(self._address_finder.find(target, wish, self._pool.idle_hosts, tried)) as servers:
+                async for server in servers:
+                    if server.host == host:  # this host has failed already, so skip its other addresses
+                        continue
+                    if (borrowed := await self._send_on_borrowed(target, server, job, wish)) is not None:
+                        if self._is_turned_away(target, job, borrowed) or not _may_go_elsewhere(target, borrowed):
+                            return borrowed
+                        faults.append((server, borrowed))
+                        host = server.host
+                        continue
+                    connector = self._connector
+                    reached, found = await self._reach(target, server, tried)
+                    if _is_crowded(target, job, found) and self._pool.learn_limit(target):
+                        reached, found = await self._reach(target, reached, tried)  # in the place of an idle connection
+                    if isinstance(found, SmtpConnection):
+                        found.pooled &= wish is not RequestedTls.RELAX and connector is self._connector
+                        outcome = await self._transact(found, job)
+                        if isinstance(outcome, Exception):
+                            raise outcome
+                        if self._leave_address(target, job, outcome):
+                            self._address_finder.failed_addresses.note_failure(found.server.address, time.monotonic())
+                        else:
+                            host = server.host
+                        found = outcome
+                    if self._is_turned_away(target, job, found) or found.kind is OutcomeKind.LOGIN_REFUSED:
+                        return found
+                    if server.host == host and not _may_go_elsewhere(target, found):
+                        return found
+                    faults.append((reached, found))
+        except NoExchanger as error:
+            return _no_exchanger(error, job)
+        fault = _sum_up(faults)
+        if wish is RequestedTls.REQUIRE and fault.kind is OutcomeKind.TLS_FAILED:
+            return replace(_refused(NO_TLS if fault.remote else NO_REQUIRETLS, job, fault.reason), unable=True)
+        return fault
+
+    def _is_turned_away(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+        """Return True if an MX host throttles this relay or refuses its address, as the domain's other hosts would.
+
+        For a refused address, also remember which one it was, for `find_source`.
+        """
+        reading = _read_mx_refusal(target, job, result)
+        if blames_address(reading):
+            if len(self._refused_at) >= REFUSALS_MAX:
+                self._refused_at.clear()
+            self._refused_at[target.hop] = result.remote, target.source
+            return True
+        return reading is not None and reading.about in ABOUT_A_LIMIT and not reading.per_session
+
+    async def _send_on_borrowed(
+        self, target: DeliveryTarget, server: ServerAddress | Unresolved, job: DeliveryJob, wish: RequestedTls
+    ) -> AttemptResult | None:
+        """Send a message on an idle connection to the MX host `server` that was opened for any domain.
+
+        Return None if no such connection meets this domain's TLS policy, or if the host has closed it.
+        """
+        if isinstance(server, Unresolved) or (connection := self._pool.borrow(target, server, job)) is None:
+            return None
+        connection.pooled = wish is not RequestedTls.RELAX  # it was not checked against the domain's own policy
+        outcome = await self._transact(connection, job)
+        if isinstance(outcome, AttemptResult):
+            return None if _ends_session(outcome) and not self._is_turned_away(target, job, outcome) else outcome
+        if isinstance(outcome, StaleConnection):
+            return None
+        raise outcome
+
+    def _leave_address(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+        """Return True if a smart host has other addresses, and the result shows trouble at the one that was used.
+
+        Its idle connections are then closed, because they may lead to the same address. A throttle is no such trouble:
+        it applies to the account at every address.
+        """
+        if target.hop.id not in self._address_finder.with_several or result.kind is ACCEPTED:
+            return False
+        reading = add_readings(result, target, job.envelope, job.reader).reading
+        if reading is None:
+            troubled = result.kind in NEXT_EXCHANGER
+        else:
+            troubled = reading.about is About.HOST or (reading.about is About.UNKNOWN and result.own_trouble)
+        if troubled:
+            self._pool.drop(target.hop)
+        return troubled
+
+    async def _reach(
+        self, target: DeliveryTarget, server: ServerAddress | Unresolved, tried: Tried
+    ) -> tuple[ServerAddress | Unresolved, SmtpConnection | AttemptResult]:
+        """Open a session with a server. Return the address that was used, and the session or the failure.
+
+        That address is added to `tried`, or all of the server's addresses if none accepted a connection.
+        """
+        if isinstance(server, Unresolved):
+            if server.by_policy:
+                reply, reason = Reply(454, server.reason, "4.7.5"), f"TLS: {server.reason}"
+                return server, AttemptResult(OutcomeKind.TLS_FAILED, reply=reply, reason=reason, own_reply=True)
+            return server, AttemptResult(OutcomeKind.CONNECT_FAILED, reason=server.reason)
+        failed_addresses = self._address_finder.failed_addresses
+        found: SmtpConnection | AttemptResult
+        try:
+            async with self._pool.making_room(target):
+                found = await self._connector.open(target, server)
+        except ConnectFailed as error:
+            used = error.server or server
+            found, failed = _describe_failure(error, used, target.port), used.addresses
+        else:
+            used, failed = found.server, ()
+            failed_addresses.note_session(used.address)
+        for address in (*server.addresses[: server.addresses.index(used.address)], *failed):  # the slower ones too
+            failed_addresses.note_failure(address, time.monotonic())
+        tried.update((used.host, address) for address in used.addresses)
+        return used, found
+
+    async def _transact(self, connection: SmtpConnection, job: DeliveryJob) -> AttemptResult | Exception:
+        """Run one transaction and wait for its outcome."""
+        ended: asyncio.Queue[AttemptResult | Exception] = asyncio.Queue()
+        transaction = self._register(connection, job, ended.put_nowait)
+        try:
+            transaction.start()
+            return await ended.get()
+        finally:
+            transaction.cancel()
+
+    def _register(self, connection: SmtpConnection, job: DeliveryJob, on_result: OnResult) -> OutboundTransaction:
+        """Create a transaction, and add it to the transactions that are checked for timeouts. The caller starts it."""
+        progress = TransactionProgress(job.envelope.recipients, time.monotonic())
+        transaction = OutboundTransaction(
+            connection,
+            job,
+            progress,
+            self._attempt_timeout_s,
+            self._final_timeout_s,
+            self._release,
+            on_result,
+            self._pipelines.serve_soon,
+        )
+        self._transactions[transaction] = None
+        self._pool.note_busy(connection)
+        if self._timer is None:
+            self._watch_timeouts()
+        return transaction
+
+    def _watch_timeouts(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._check_timeouts)
+
+    def _release(self, transaction: OutboundTransaction, accepted: bool) -> None:
+        """Return the connection of a finished transaction to the pool.
+
+        A busy connection to a peer may instead be switched to the streaming protocol between relays.
+        """
+        del self._transactions[transaction]
+        if transaction.mishandled:
+            self._pipelines.pause(transaction.connection.target.hop)
+        if transaction.ahead is not None or transaction.behind is not None:
+            return  # the other transaction still uses the connection
+        if self._pipelines.lines:
+            self._pipelines.serve_soon()
+        if not (
+            accepted
+            and transaction.job.transfer is not None
+            and self._streams.adopt(
+                transaction.connection, busy=transaction.progress.at_once, timeout_s=self._final_timeout_s
+            )
+        ):
+            self._pool.give_back(transaction.connection)
+
+    def _check_timeouts(self) -> None:
+        """End the transactions and streams that have timed out, and schedule the next check if any were open."""
+        self._timer, now = None, time.monotonic()
+        if self._transactions or self._streams.senders or self._pipelines.lines:
+            self._watch_timeouts()
+        for transaction in [item for item in self._transactions if item.deadline <= now]:
+            transaction.check_timeout(now)
+        self._streams.check_timeouts(now)
+        self._pipelines.check_timeouts(now)
+        for transaction in [item for item in self._transactions if item.has_vanished(now)]:
+            hop = transaction.connection.target.hop
+            if hop.kind is HopKind.SMART_HOST:  # its mail may have another exit, and the router probes it
+                self._pool.drop(hop)
+                transaction.time_out()
+
+    async def _ask_noop(self, connection: SmtpConnection) -> AttemptResult:
+        """Time a NOOP command, or the quickest of several for a peer, and close the connection."""
+        times_s = []
+        try:
+            async with asyncio.timeout(self._attempt_timeout_s):
+                for _ in range(PEER_NOOPS if connection.target.hop.kind is PEER else 1):
+                    began = time.monotonic()
+                    connection.stream.write(b"NOOP\r\n")
+                    reply = await connection.stream.read_reply()
+                    times_s.append(time.monotonic() - began)
+                    if not reply.positive:
+                        break
+        except (ConnectionLost, TimeoutError) as error:
+            return AttemptResult(OutcomeKind.DISCONNECTED, reason=f"NOOP: {error}", remote=connection.remote)
+        finally:
+            connection.close()
+        kind = OutcomeKind.ACCEPTED if reply.positive else OutcomeKind.HOP_TEMPFAIL
+        return AttemptResult(kind, (), reply, str(reply), min(times_s), connection.remote, connection.tls)
+
+
+def _goes_on(result: AttemptResult) -> bool:
+    """Return True if the server still works after this result, so that remaining recipients can be sent to it."""
+    return result.kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED)
+
+
+def _ends_session(result: AttemptResult) -> bool:
+    """Return True if the remote closed the session with 421 before it had the message."""
+    return result.reply is not None and result.reply.code == 421 and not result.after_dot
+
+
+def _read_mx_refusal(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> Reading | None:
+    """Return what an MX host's refusal of a whole message is about, or None for any other result."""
+    if target.hop.kind is not HopKind.MX or result.kind is ACCEPTED:
+        return None
+    return add_readings(result, target, job.envelope, job.reader).reading
+
+
+def _is_crowded(target: DeliveryTarget, job: DeliveryJob, found: SmtpConnection | AttemptResult) -> bool:
+    """Return True if an MX host has refused a new session because this relay has too many."""
+    reading = _read_mx_refusal(target, job, found) if isinstance(found, AttemptResult) else None
+    return reading is not None and reading.about is About.CONNECTIONS
+
+
+def _may_go_elsewhere(target: DeliveryTarget, result: AttemptResult) -> bool:
+    """Return True if the next MX host should be tried after this result."""
+    return target.hop.kind is HopKind.MX and (result.unable or result.own_trouble or result.kind in NEXT_EXCHANGER)
+
+
+def _sum_up(faults: Sequence[Fault]) -> AttemptResult:
+    """Choose the failure that represents the attempt, and give it the reasons of all failures.
+
+    Temporary failures take precedence over permanent ones, and failures with a reply over those without.
+    """
+    if not faults:
+        return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="there is no address to try")
+    passing = [fault for _, fault in faults if not fault.unable] or [fault for _, fault in faults]
+    chosen = next((fault for fault in reversed(passing) if fault.reply is not None), passing[-1])
+    if len(faults) == 1:
+        return chosen
+    reasons = dict.fromkeys(f"{_where(server)}: {fault.reason}" for server, fault in faults)
+    return replace(chosen, reason="; ".join(reasons)[:REASON_MAX])
+
+
+def _describe_failure(error: ConnectFailed, server: ServerAddress, port: int) -> AttemptResult:
+    return AttemptResult(
+        error.kind,
+        reply=error.reply,
+        reason=error.reason,
+        remote=f"{server.host}[{server.address}]:{port}" if server.address else server.host,
+        own_reply=error.own,
+        retry_after_s=error.retry_after_s,
+    )
+
+
+def _where(server: ServerAddress | Unresolved) -> str:
+    if isinstance(server, Unresolved) or not server.address:
+        return server.host
+    return f"{server.host}[{', '.join(server.addresses)}]"
+
+
+def _no_exchanger(error: NoExchanger, job: DeliveryJob) -> AttemptResult:
+    if error.reply is None:
+        return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=str(error))
+    return _refused(error.reply, job, str(error))
+
+
+def _refused(reply: Reply, job: DeliveryJob, reason: str) -> AttemptResult:
+    """Build a permanent refusal by this node, for a message that no hop can take."""
+    replies = (reply,) * len(job.envelope.recipients)
+    return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, reply, reason, own_reply=True)
+
+
+def _log_fallback(server: ServerAddress, demand: TlsDemand, reason: str) -> None:
+    """Log that a TLS handshake failed, and that the connection is tried again with weaker TLS requirements."""
+    log.info(
+        "tls.fallback",
+        host=server.host,
+        address=server.address,
+        wanted=demand.level.name.lower(),
+        source=demand.source,
+        reason=reason,
+    )

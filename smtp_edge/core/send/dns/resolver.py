@@ -1,0 +1,111 @@
+"""Looks up DNS records, and the addresses of a host in the order in which to try them.
+
+dnspython is large, and a node that only uses smart hosts never needs it, so `dns.client` is imported on first use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import TYPE_CHECKING, Literal
+
+from smtp_edge.base.runtime.late_import import import_late
+from smtp_edge.config.settings import DnsSettings
+from smtp_edge.core.send.dns.answer import DnsAnswer, LookupFailed
+
+if TYPE_CHECKING:
+    from smtp_edge.core.send.dns.client import DnsClient
+
+DNS_CLIENT = "smtp_edge.core.send.dns.client"
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedAddresses:
+    """The IP addresses of a host, in the order in which to try them."""
+
+    host: str
+    canonical: str
+    addresses: tuple[str, ...] = ()
+    secure: bool = False
+    """Whether DNSSEC authenticates the answers for all address families."""
+    refused: int = 0
+    """How many addresses were left out because of `refuse_networks`."""
+    certain: bool = True
+    """Whether an empty list of addresses can be trusted, because the resolver is known to work."""
+
+
+class Resolver:
+    """Looks up DNS records and the addresses of hosts, leaving out addresses in `refuse_networks`."""
+
+    def __init__(
+        self,
+        settings: DnsSettings | None = None,
+        *,
+        family: Literal["any", "ipv4", "ipv6"] = "any",
+        refuse_networks: Sequence[IPv4Network | IPv6Network] = (),
+        rng: random.Random | None = None,
+    ) -> None:
+        self._settings = settings or DnsSettings()
+        self._types = {"any": ("AAAA", "A"), "ipv4": ("A",), "ipv6": ("AAAA",)}[family]
+        self._refuse = tuple(refuse_networks)
+        self._rng = rng or random.Random()
+        self._client: DnsClient | None = None
+
+    async def lookup(self, name: str, kind: str) -> DnsAnswer:
+        """Look up the records of one type for a name. Raises LookupFailed if there is no answer."""
+        client = self._client or await self._open()
+        return await client.lookup(name, kind)
+
+    async def addresses(self, host: str, *, anywhere: bool = False) -> ResolvedAddresses:
+        """Look up the addresses of a host, shuffled within each family and with the families alternating.
+
+        With `anywhere`, `refuse_networks` does not apply. Raises LookupFailed if a lookup failed and no other lookup
+        found an address.
+        """
+        answers = await asyncio.gather(*(self.lookup(host, kind) for kind in self._types), return_exceptions=True)
+        found = [answer for answer in answers if isinstance(answer, DnsAnswer)]
+        fault = next((answer for answer in answers if isinstance(answer, BaseException)), None)
+        if not found or (fault is not None and not any(answer.records for answer in found)):
+            assert fault is not None
+            raise fault
+        every = [[str(record) for record in answer.records] for answer in found]
+        families = [[address for address in family if anywhere or self.permits(address)] for family in every]
+        for family in families:
+            self._rng.shuffle(family)
+        allowed = tuple(interleave(families))
+        return ResolvedAddresses(
+            host,
+            found[0].canonical,
+            allowed,
+            secure=all(answer.secure for answer in found),
+            refused=sum(map(len, every)) - len(allowed),
+            certain=all(answer.exists or answer.certain for answer in found),
+        )
+
+    def permits(self, address: str) -> bool:
+        """Return True if `refuse_networks` allows mail to this address."""
+        return not self._is_refused(address)
+
+    def _is_refused(self, address: str) -> bool:
+        parsed = ip_address(address)
+        mapped = getattr(parsed, "ipv4_mapped", None)
+        return any((mapped or parsed) in network for network in self._refuse)
+
+    async def _open(self) -> DnsClient:
+        try:
+            await import_late(DNS_CLIENT)
+        except OSError as error:  # no descriptor is free
+            raise LookupFailed(f"DNS: {error.strerror}") from error
+        from smtp_edge.core.send.dns.client import DnsClient
+
+        self._client = self._client or DnsClient(self._settings)  # another lookup may have created it meanwhile
+        return self._client
+
+
+def interleave(families: Sequence[Sequence[str]]) -> list[str]:
+    """Merge lists of IPv6 and IPv4 addresses by alternating, so that broken IPv6 cannot use up all tries."""
+    longest = max((len(family) for family in families), default=0)
+    return [family[turn] for turn in range(longest) for family in families if turn < len(family)]

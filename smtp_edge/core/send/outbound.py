@@ -1,0 +1,206 @@
+"""Builds a node's SMTP client, DNS resolver and MTA-STS cache from the settings, and updates them on a reload."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from gossip.pki.identity import Identity
+from router.decision import Hop
+from router.limits.limit import Limit
+from router.policy import MX_VIA, RouteTable
+from smtp_edge.base.runtime.late_import import import_late
+from smtp_edge.config.routes import build_table
+from smtp_edge.config.settings import Settings
+from smtp_edge.core.send.connection.access_tokens import AccessTokens
+from smtp_edge.core.send.connection.addresses import AddressFinder
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.delivery_client import DeliveryClient
+from smtp_edge.core.send.dns.own_hosts import NO_OWN_HOSTS, OwnHosts
+from smtp_edge.core.send.dns.resolver import DNS_CLIENT, Resolver
+from smtp_edge.core.send.tls.policy import Level
+
+if TYPE_CHECKING:
+    from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache, PolicyFetcher
+
+
+class Outbound:
+    """The sending side of a node: its `DeliveryClient` with the DNS resolver and the cache of MTA-STS policies.
+
+    Call `start` once and `close` once.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        hostname: str,
+        identity: Identity,
+        clock: Callable[[], datetime],
+        rng: random.Random,
+        token_folder: Path | None = None,
+        own_hosts: Callable[[], OwnHosts] = lambda: NO_OWN_HOSTS,
+        on_limits: Callable[[Hop, Sequence[Limit]], None] = lambda _hop, _limits: None,
+    ) -> None:
+        """Build the client. `on_limits` is called with the limits that a provider's API reports for an exit."""
+        self._own_hosts, self._on_limits = own_hosts, on_limits
+        self.files = CredentialFiles()
+        self.files.configure(settings)
+        self._tokens = AccessTokens(folder=token_folder, files=self.files)
+        self._identity, self._clock, self._rng = identity, clock, rng
+        self._mta_sts_cache: MtaStsCache | None = None
+        self._running = False
+        self._closing_tasks: set[asyncio.Task[None]] = set()
+        resolver = self._resolver(settings)
+        self._mta_sts_cache = self._build_cache(settings, resolver)
+        self.client = DeliveryClient(
+            hostname=hostname,
+            identity=identity,
+            connect_timeout_s=settings.queue.connect_timeout_s,
+            attempt_timeout_s=settings.queue.attempt_timeout_s,
+            greeting_timeout_s=settings.queue.greeting_timeout_s,
+            final_timeout_s=settings.queue.final_timeout_s,
+            settings=settings.outbound,
+            address_finder=self._build_address_finder(settings, resolver, hostname),
+            tokens=self._tokens,
+            files=self.files,
+        )
+        self._configure_apis(settings)
+
+    def _configure_apis(self, settings: Settings) -> None:
+        """Configure the client for HTTP APIs, or create it if the settings have the first such exit."""
+        if self.client.apis is not None:
+            self.client.apis.configure(settings)
+        elif _uses_apis(settings):
+            from smtp_edge.features.provider_apis.client import ApiClient  # it needs aiohttp, which is large
+
+            self.client.apis = ApiClient(settings, self._tokens, self.files, self._on_limits)
+
+    async def prepare(self, settings: Settings) -> MtaStsCache | None:
+        """Return the cache of MTA-STS policies to pass to `configure`, and create it if the new settings need one.
+
+        Return None if no cache exists or is needed.
+        """
+        if _uses_apis(settings):
+            await import_late("smtp_edge.features.provider_apis.client")
+        if self._mta_sts_cache is not None or not _heeds_policies(settings):
+            return self._mta_sts_cache
+        await import_late("aiohttp")
+        await import_late(DNS_CLIENT)
+        cache = self._build_cache(settings, self._resolver(settings))
+        if cache is not None and self._running:
+            await cache.start()
+        return cache
+
+    def configure(self, settings: Settings, *, hostname: str, cache: MtaStsCache | None) -> None:
+        """Use these settings for new connections, and read the files that they name again.
+
+        `cache` is the result of `prepare`. Connections that are already open get no further mail.
+        """
+        self.files.configure(settings)
+        resolver = self._resolver(settings)
+        if self._mta_sts_cache is not None and not _heeds_policies(settings):
+            self._close_in_background(self._mta_sts_cache)
+            cache = None
+        self._mta_sts_cache = cache
+        if cache is not None:
+            sts = settings.mta_sts
+            cache.configure(
+                resolver, _fetcher(settings, resolver, self.files), policies_max=sts.policies_max, wait_s=sts.timeout_s
+            )
+        self._configure_client(settings, resolver, hostname)
+        self._configure_apis(settings)
+
+    def reconnect(self, settings: Settings, *, hostname: str) -> None:
+        """Send further mail on new connections, because a password, certificate or authority has changed."""
+        self._configure_client(settings, self._resolver(settings), hostname)
+        if self.client.apis is not None:
+            self.client.apis.transport.configure(settings)
+
+    def _configure_client(self, settings: Settings, resolver: Resolver, hostname: str) -> None:
+        self._tokens.configure(settings.oauth)
+        self.client.configure(
+            hostname=hostname,
+            connect_timeout_s=settings.queue.connect_timeout_s,
+            attempt_timeout_s=settings.queue.attempt_timeout_s,
+            greeting_timeout_s=settings.queue.greeting_timeout_s,
+            final_timeout_s=settings.queue.final_timeout_s,
+            settings=settings.outbound,
+            address_finder=self._build_address_finder(settings, resolver, hostname),
+        )
+
+    def _close_in_background(self, cache: MtaStsCache) -> None:
+        task = asyncio.get_running_loop().create_task(cache.close())
+        self._closing_tasks.add(task)
+        task.add_done_callback(self._closing_tasks.discard)
+
+    def _resolver(self, settings: Settings) -> Resolver:
+        mx = settings.mx
+        return Resolver(settings.dns, family=mx.family, refuse_networks=mx.refuse_networks, rng=self._rng)
+
+    def _build_cache(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
+        if not _heeds_policies(settings):
+            return None
+        from smtp_edge.core.send.tls.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython
+
+        return MtaStsCache(
+            resolver,
+            _fetcher(settings, resolver, self.files),
+            path=settings.node.data_dir / FILE,
+            clock=self._clock,
+            policies_max=settings.mta_sts.policies_max,
+            wait_s=settings.mta_sts.timeout_s,
+        )
+
+    def _build_address_finder(self, settings: Settings, resolver: Resolver, hostname: str) -> AddressFinder:
+        table = build_table(settings)
+        return AddressFinder(
+            resolver,
+            settings=settings.mx,
+            tls=settings.tls,
+            policies=self._mta_sts_cache,
+            own_names=(hostname, *settings.mx.own_names),
+            own_hosts=self._own_hosts,
+            route_floor=lambda domain: find_floor(table, domain),
+            now=time.monotonic,
+            rng=self._rng,
+        )
+
+    async def start(self) -> None:
+        """Load the MTA-STS policies that the previous run stored."""
+        self._running = True
+        if self._mta_sts_cache is not None:
+            await self._mta_sts_cache.start()
+
+    async def close(self) -> None:
+        """Close idle connections and save the MTA-STS policies. Attempts that are under way continue."""
+        await self.client.close()
+        await self._tokens.close()
+        await asyncio.gather(*self._closing_tasks, return_exceptions=True)
+        if self._mta_sts_cache is not None:
+            await self._mta_sts_cache.close()
+
+
+def _uses_apis(settings: Settings) -> bool:
+    return any(host.is_api and not host.elsewhere for host in settings.smart_host)
+
+
+def _heeds_policies(settings: Settings) -> bool:
+    return settings.mta_sts.enabled and any(MX_VIA in route.via for route in settings.route)
+
+
+def _fetcher(settings: Settings, resolver: Resolver, files: CredentialFiles) -> PolicyFetcher:
+    from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher  # it needs aiohttp, which is large
+
+    sts = settings.mta_sts
+    return HttpsFetcher(resolver, timeout_s=sts.timeout_s, ca=sts.ca, port=sts.port, files=files)
+
+
+def find_floor(table: RouteTable, domain: str) -> Level:
+    """Return the highest `tls_min` of the routes that deliver directly to a domain's MX hosts, or NONE without one."""
+    return max((Level[rule.policy.tls_min.name] for rule in table.list_direct_rules(domain)), default=Level.NONE)

@@ -1,0 +1,164 @@
+"""Builds the SSL contexts for outbound connections, and checks server certificates after the handshake.
+
+The ssl library checks certificates against authorities and names. It cannot check TLSA records and lists of names: they
+are checked here after the handshake, before anything else is sent.
+"""
+
+from __future__ import annotations
+
+import ssl
+import warnings
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, cast
+
+from cryptography import x509
+
+from gossip.pki.identity import Identity, IdentityError
+from smtp_edge.config.settings import OutboundSettings
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.tls.dane import DaneMismatch, dns_names, name_matches, verify_chain
+from smtp_edge.core.send.tls.policy import Level, TlsDemand
+from smtp_edge.core.send.tls.sessions import ResumingTls
+
+VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+OLD_VERSIONS = {"1.0": ssl.TLSVersion.TLSv1, "1.1": ssl.TLSVersion.TLSv1_1}
+OP_LEGACY_SERVER_CONNECT = 0x4
+"""OpenSSL's option for servers without secure renegotiation (RFC 5746). The ssl module names it from Python 3.12."""
+
+
+class TlsRefused(Exception):
+    """A connection cannot be secured as its TLS policy requires. The message gives the reason."""
+
+
+class TlsContexts:
+    """Creates and caches the TLS contexts of outbound sessions."""
+
+    def __init__(
+        self, identity: Identity | None, settings: OutboundSettings | None = None, files: CredentialFiles | None = None
+    ) -> None:
+        self._files = files or CredentialFiles()
+        self._identity, self._settings = identity, settings or OutboundSettings()
+        self._made: dict[tuple[object, ...], ssl.SSLContext] = {}
+        self._mesh: ssl.SSLContext | None = None
+
+    def mesh(self) -> ssl.SSLContext:
+        """Return the context for peers, with the cluster's certificates. Raises TlsRefused without an identity."""
+        if self._identity is None:
+            raise TlsRefused("no cluster identity")
+        if self._mesh is None:  # the identity keeps it up to date
+            self._mesh = self._identity.client_context()
+        return self._mesh
+
+    def find(self, demand: TlsDemand) -> ssl.SSLContext:
+        """Return the context for a host that is not a peer. Raises TlsRefused if one of its files cannot be used."""
+        by_authority = demand.level is Level.VERIFIED
+        ca = demand.ca if by_authority else None
+        key = (by_authority, bool(demand.names), ca, demand.certificate, demand.key, demand.version_min)
+        context = self._made.get(key)
+        if context is None:
+            context = self._made[key] = self._build(demand, by_authority, ca)
+        return context
+
+    def _build(self, demand: TlsDemand, by_authority: bool, ca: Path | None) -> ssl.SSLContext:
+        try:
+            context = self._files.create_context(ca)
+        except (OSError, ssl.SSLError) as error:
+            raise TlsRefused(f"authority {ca}: {error}") from error
+        apply_bounds(context, self._settings, demand.version_min)
+        if demand.certificate is not None:
+            try:
+                self._files.add_certificate(context, demand.certificate, demand.key)
+            except OSError as error:
+                raise TlsRefused(f"client certificate {demand.certificate}: {error}") from error
+        context.sslobject_class = ResumingTls
+        context.hostname_checks_common_name = False
+        if not by_authority or demand.names:
+            context.check_hostname = False
+        if not by_authority:
+            context.verify_mode = ssl.CERT_NONE
+        return context
+
+    def check_peer(self, tls: ssl.SSLObject | None, node_id: str) -> None:
+        """Check that the other end is the cluster member `node_id`. Raises TlsRefused."""
+        certificate = tls.getpeercert(binary_form=True) if tls is not None else None
+        if self._identity is None or certificate is None:
+            raise TlsRefused("no cluster identity")
+        try:
+            found = self._identity.member(certificate, at=datetime.now(UTC)).node_id
+        except IdentityError as error:
+            raise TlsRefused(str(error)) from error
+        if found != node_id:
+            raise TlsRefused(f"the peer there is {found}")
+
+
+def apply_bounds(context: ssl.SSLContext, settings: OutboundSettings, version_min: str = "") -> None:
+    """Set the lowest TLS version and the ciphers. Raises ssl.SSLError if the list selects no cipher.
+
+    `version_min` overrides the version in `settings`. Below TLS 1.2 it also allows the ciphers, signatures and key
+    sizes of that time, without which OpenSSL 3 completes no such handshake.
+    """
+    if version_min in OLD_VERSIONS:
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            context.minimum_version = OLD_VERSIONS[version_min]
+        context.set_ciphers("DEFAULT:@SECLEVEL=0")
+        context.options |= OP_LEGACY_SERVER_CONNECT
+        return
+    context.minimum_version = VERSIONS[version_min or settings.tls_version_min]
+    if settings.tls_ciphers:
+        context.set_ciphers(settings.tls_ciphers)
+
+
+def judge_session(tls: ssl.SSLObject | None, demand: TlsDemand) -> str:
+    """Make the certificate checks that the ssl library cannot make. Raises TlsRefused.
+
+    Returns how the certificate was checked, such as `verified` or `dane-ee`, or an empty string if it was not.
+    """
+    if tls is None:
+        if demand.level > Level.OPPORTUNISTIC:
+            raise TlsRefused("no TLS")
+        return ""
+    match demand.level:
+        case Level.DANE:
+            try:
+                return verify_chain(shown_chain(tls), demand.tlsa, demand.names, at=datetime.now(UTC))
+            except DaneMismatch as error:
+                raise TlsRefused(f"DANE: {error}") from error
+        case Level.VERIFIED:
+            if demand.names:
+                _check_names(tls, demand)
+            return "verified" + (f" {demand.source}" if demand.source else "")
+        case _:
+            return ""
+
+
+def _check_names(tls: ssl.SSLObject, demand: TlsDemand) -> None:
+    certificate = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
+    shown = dns_names(certificate)
+    for wanted in demand.names:
+        for name in shown:
+            if name_matches(name, wanted) or name_matches(wanted, name):
+                return
+    raise TlsRefused(f"the certificate names none of {', '.join(demand.names)}")
+
+
+def shown_chain(tls: ssl.SSLObject) -> list[bytes]:
+    """Return the certificates that the server presented, in DER, with its own first.
+
+    `get_unverified_chain` is public since Python 3.13. Older versions have it only on the inner object.
+    """
+    holder = cast(Any, tls)
+    if hasattr(holder, "get_unverified_chain"):
+        return [bytes(certificate) for certificate in holder.get_unverified_chain() or ()]
+    chain = holder._sslobj.get_unverified_chain() or ()
+    return [certificate.public_bytes(_DER) for certificate in chain]
+
+
+_DER = 2
+"""The value of `_ssl.ENCODING_DER`."""
+
+
+def describe_session(tls: ssl.SSLObject | None) -> str:
+    """Return the TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`. Empty without TLS."""
+    cipher = tls.cipher() if tls is not None else None
+    return f"{tls.version()} {cipher[0]}" if tls is not None and cipher else ""

@@ -1,0 +1,82 @@
+"""Converts a message to 7-bit text, ASCII addresses or shorter lines for a server that cannot take it unchanged.
+
+    the next hop                                 the message is converted (`smtp.conversion`) and sent again
+    offers no 8BITMIME, SMTPUTF8 or BINARYMIME   if no other hop takes it unchanged
+    refuses its long lines or 8-bit text         at once, because the refusal would cause a bounce
+
+Signed mail may be converted too; the log and the message's history say which signature that breaks.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import structlog
+
+from router.decision import HopKind, OutcomeKind
+from smtp_edge.base.smtp.conversion import (
+    ANY_TEXT,
+    CONVERTED_BYTES_MAX,
+    SEVEN_BIT,
+    CannotConvert,
+    convert_address,
+    convert_stuffed,
+)
+from smtp_edge.base.storage.spool import read_whole
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_EIGHT_BIT, NO_UTF8
+from smtp_edge.envelope import BodyType, Envelope, MailData
+from smtp_edge.reply import Reply
+
+log = structlog.get_logger()
+
+FORMS_MAX = 2
+"""Most conversions in one attempt. A next hop that lacks SMTPUTF8 may turn out to lack 8BITMIME as well."""
+_FORM_REFUSED = re.compile(
+    r"\blines?\b.*\b(long|length|limit)|\b(long|length|limit).*\blines?\b|8.?bit|non-?ascii", re.I
+)
+
+
+def needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+    """Return True if the message should be converted and sent again after this result."""
+    reply = result.reply
+    if target.hop.kind is HopKind.PEER or result.kind is not OutcomeKind.MESSAGE_REFUSED or reply is None:
+        return False
+    if result.unable:
+        return job.last_resort and reply in (NO_EIGHT_BIT, NO_UTF8, NO_BINARY)
+    return (
+        reply.permanent and bool(_FORM_REFUSED.search(reply.text)) and not any(r and r.positive for r in result.replies)
+    )
+
+
+def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
+    """Return the job with its message converted so as to avoid `refusal`, or None if conversion changes nothing.
+
+    This blocks. Raises CannotConvert.
+    """
+    stuffed = read_whole(job.data, CONVERTED_BYTES_MAX)
+    if stuffed is None:
+        raise CannotConvert("the message is too large to be converted")
+    conversion = convert_stuffed(stuffed, ANY_TEXT if refusal == NO_UTF8 else SEVEN_BIT)
+    envelope = _convert_envelope(job.envelope, ascii_only=conversion.content.isascii())
+    if conversion.content == stuffed and envelope == job.envelope:
+        return None
+    log.warning("message.converted", queue_id=job.queue_id, reason=str(refusal), breaks=list(conversion.breaks))
+    data = conversion.content
+    header = data[: data.find(b"\r\n\r\n") + 4]
+    return replace(
+        job,
+        envelope=envelope,
+        data=MailData(len(data), inline=data, header=header),
+        prefix=job.prefix.decode("utf-8", "replace").encode("ascii", "replace"),
+        converted=" ".join(["converted", *(f"(breaks its {name} signature)" for name in conversion.breaks)]),
+    )
+
+
+def _convert_envelope(envelope: Envelope, *, ascii_only: bool) -> Envelope:
+    recipients = tuple(replace(item, address=convert_address(item.address)) for item in envelope.recipients)
+    body_type = BodyType.SEVEN_BIT if ascii_only else BodyType.EIGHT_BIT_MIME
+    return replace(
+        envelope, sender=convert_address(envelope.sender), recipients=recipients, body_type=body_type, smtputf8=False
+    )

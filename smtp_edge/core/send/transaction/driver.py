@@ -1,0 +1,347 @@
+"""Sends one message on an open connection, by connecting the SMTP state machine (`dialogue`) to the socket.
+
+Replies drive the dialogue from the connection's `data_received`. A task exists only while large or spooled mail data is
+being read.
+
+A transaction times out when the remote is silent, not when it is slow (RFC 5321 section 4.5.3.2): each reply and each
+piece of data that the remote takes restarts the timeout. The timeout after the final dot is longer, because the remote
+may deliver the message before it replies, and a retry would then send a second copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import aclosing
+
+import msgspec
+
+from router.decision import ACCEPTED
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, OnResult
+from smtp_edge.core.send.connection.connector import SmtpConnection
+from smtp_edge.core.send.connection.limits_extension import NO_LIMITS, choose_recipients
+from smtp_edge.core.send.connection.reply_stream import WITHHELD, ConnectionLost, Withheld
+from smtp_edge.core.send.connection.unread_refusal import UnreadRefusal
+from smtp_edge.core.send.transaction.dialogue import NOTHING, Dialogue, LargeBody, MessageEnd, Step, dialogue
+from smtp_edge.core.send.transaction.fallback import soften_refusals
+from smtp_edge.core.send.transaction.mail_data import CHUNK_BYTES, read_chunks, read_stuffed
+from smtp_edge.core.send.transaction.parameters import find_obstacle, needs_scan, scan
+from smtp_edge.core.send.transaction.result import (
+    TransactionProgress,
+    build_broken,
+    build_cancelled,
+    build_result,
+    build_unable,
+    find_refusal,
+    is_protocol_error,
+)
+from smtp_edge.reply import Reply
+
+VANISHED_S, VANISHED_RETRANSMISSIONS = 1.0, 2
+"""A server is considered gone if the envelope is this many seconds old, and TCP has retransmitted it this many times.
+
+A server that is merely slow still acknowledges packets, so this is far quicker than any timeout on replies could be.
+"""
+
+FIRST_REPLY_S = 5.0
+SLOWER_MAX = 4.0
+"""A connection from the pool is replaced if its first reply takes this many times as long as its last transaction.
+
+It gets at least `FIRST_REPLY_S`. Firewalls and load balancers forget idle connections without telling either end.
+"""
+
+
+class StaleConnection(Exception):
+    """A pooled connection was closed, or stayed silent at the first command. No mail was sent: try a new connection."""
+
+
+class OutboundTransaction(msgspec.Struct, eq=False):
+    """Sends one message on an open connection, and passes the outcome to `on_result`.
+
+    Refusals and network errors are passed as an `AttemptResult`. StaleConnection is passed if a pooled connection turns
+    out to be closed. Any other exception is a local fault, such as MailDataLost. A connection that is left in an
+    unknown state is aborted.
+    """
+
+    connection: SmtpConnection
+    job: DeliveryJob
+    progress: TransactionProgress
+    timeout_s: float
+    """How long the remote may be silent before the final dot."""
+    final_timeout_s: float
+    """How long the remote may be silent after the final dot."""
+    release: Callable[[OutboundTransaction, bool], None]
+    """Called before `on_result`, when the connection is free. The flag is true if the message was accepted."""
+    on_result: OnResult | None
+    """The callback that receives the outcome, unless the transaction is cancelled. It is set to None afterwards."""
+    on_dot: Callable[[], None]
+    """Called when the end of the message is being written."""
+    ahead: OutboundTransaction | None = None
+    """The earlier transaction on this connection whose final reply must arrive before this one gets any reply."""
+    behind: OutboundTransaction | None = None
+    """The next transaction on this connection, which does not wait for this one's final reply to send its envelope."""
+    early: bool = False
+    """Whether this transaction began before the previous one on its connection had its final reply."""
+    mishandled: bool = False
+    """Whether the server seems unable to handle an envelope that follows a final dot without waiting for the reply."""
+    deadline: float = math.inf
+    """The earliest monotonic time at which the transaction can time out. Call `check_timeout` from then on."""
+    _followed: bool = False
+    _stale_at: float = math.inf
+    """When a connection from the pool is given up if it has not replied to anything."""
+    _dialogue: Dialogue | None = None
+    _task: asyncio.Task[None] | None = None
+    _chunk_wanted: asyncio.Event | None = None
+    _unread: UnreadRefusal | None = None
+
+    def follow(self, ahead: OutboundTransaction) -> None:
+        """Share the connection of `ahead`, which has sent its final dot. Call this before `start`."""
+        self.ahead, self.early = ahead, True
+        ahead.behind, ahead._followed = self, True
+
+    def start(self, eager: bool = False, scanned: bool = False) -> None:
+        """Send the first commands, or end at once if the remote cannot take the message.
+
+        With `eager`, a small message may be sent in one write with its envelope. `scanned` says that the mail data has
+        already been checked against what the remote supports.
+        """
+        connection, job, progress = self.connection, self.job, self.progress
+        try:
+            obstacle = find_obstacle(connection, job)
+            if obstacle is None and not scanned and needs_scan(connection, job):
+                if job.data.path is not None or job.data.size_bytes > CHUNK_BYTES:
+                    self._spawn(self._scan_and_start())
+                    return
+                obstacle = scan(connection, job)
+            if obstacle is None:
+                if connection.limits is not NO_LIMITS:
+                    progress.chosen = choose_recipients(connection.limits, connection.domains, progress.recipients)
+                    progress.recipients = [progress.recipients[index] for index in progress.chosen]
+                self._dialogue = dialogue(connection, job, progress, eager=eager)
+                first = next(self._dialogue)
+                if self.ahead is not None:
+                    assert isinstance(first, bytes)
+                    connection.stream.write_soon(first)
+        except Exception as error:
+            self._end(error)
+            return
+        if obstacle is not None:
+            self._end(build_unable(connection, job, obstacle))
+            return
+        now = time.monotonic()
+        last_took_s = connection.idle_since - connection.busy_since
+        if connection.used_count and last_took_s >= 0 and not self.early:
+            self._stale_at = now + max(FIRST_REPLY_S, SLOWER_MAX * last_took_s)
+        connection.busy_since, self.deadline = now, min(now + self.timeout_s, self._stale_at)
+        if self.ahead is None:
+            connection.stream.follower = self._advance
+            self._advance(first)
+
+    def check_timeout(self, now: float) -> None:
+        """End the transaction if the server has been silent for too long.
+
+        Otherwise set `deadline` to the next check.
+        """
+        progress = self.progress
+        if self._stale_at <= now and not (progress.answered or progress.dot_sent):
+            self._end(StaleConnection())
+            return
+        silent_since = max(progress.began, progress.dot_at, self.connection.stream.moved_at())
+        self.deadline = silent_since + (self.final_timeout_s if progress.dot_sent else self.timeout_s)
+        if self.deadline <= now:
+            self._end(TimeoutError())
+
+    def has_vanished(self, now: float) -> bool:
+        """Return True if the server has not acknowledged the packets of the envelope, so that it is probably gone."""
+        progress = self.progress
+        if progress.answered or progress.dot_sent or now - progress.began < VANISHED_S:
+            return False
+        return self.connection.stream.count_retransmissions() >= VANISHED_RETRANSMISSIONS
+
+    def time_out(self) -> None:
+        """End the transaction as timed out."""
+        self._end(TimeoutError())
+
+    def take_back(self, reason: str) -> None:
+        """End a transaction that has sent no mail data as CANCELLED, so that its message is routed again."""
+        assert not self.progress.dot_sent
+        self.progress.out_of_step = True
+        self._end(build_cancelled(reason))
+
+    def break_off(self, reason: str) -> None:
+        """End the transaction as if the connection had been lost."""
+        self.progress.broken_off = True
+        self._end(ConnectionLost(reason))
+
+    def cancel(self) -> None:
+        """Abort the connection and end the transaction without a result. Does nothing if it has ended."""
+        if self.on_result is not None:
+            self.on_result = lambda _outcome: None
+            self.break_off("the attempt was cancelled")
+
+    def _advance(self, step: Step = NOTHING) -> None:
+        """Send `step`, then pass each reply that has arrived to the SMTP state machine, and send what that yields."""
+        stream, steps = self.connection.stream, self._dialogue
+        assert steps is not None
+        cause: Reply | Exception
+        try:
+            while True:
+                if isinstance(step, MessageEnd):
+                    stream.write_soon(step.wire, self._may_complete)
+                elif isinstance(step, LargeBody):
+                    self._send_large(step)
+                elif step:
+                    stream.write_soon(step)
+                if stream.lost is None and (not stream.replies or (stream.full and self.progress.dot_sent)):
+                    return  # a reply to the final dot counts only after the socket has taken the dot
+                if not stream.replies:
+                    raise ConnectionLost(stream.lost)
+                step = steps.send(stream.replies.popleft())
+        except StopIteration as stop:
+            cause = stop.value
+        except Exception as error:
+            cause = error
+        self._end(cause)
+
+    def _may_complete(self) -> bool:
+        """Return True if the end of the message may be written now, and record that the remote may then have it.
+
+        If another relay may have taken the message over, end the transaction and return False.
+        """
+        progress = self.progress
+        try:
+            if not self.job.is_own():
+                raise Withheld(WITHHELD)
+        except Exception as error:
+            progress.broken_off = True
+            self._end(error)
+        if self.on_result is None:
+            return False
+        progress.dot_sent, progress.dot_at = True, time.monotonic()
+        if not progress.at_once:
+            progress.stage = "final dot"
+        self.on_dot()
+        return True
+
+    def _end(self, cause: AttemptResult | Reply | Exception) -> None:
+        """Release the connection and report the outcome. Only the first call has an effect."""
+        on_result, self.on_result = self.on_result, None
+        if on_result is None:
+            return
+        connection, progress = self.connection, self.progress
+        if self._task is not None:
+            self._task.cancel()
+        if self._unread is not None:
+            lost = isinstance(cause, ConnectionLost) and not (progress.broken_off or progress.finals)
+            if lost and not (progress.dot_sent and connection.target.protocol == "lmtp"):
+                cause, progress.out_of_step = self._unread.read() or cause, True
+            self._unread.close()
+        if self.early or self._followed:
+            cause = self._judge_pipelining(cause)
+        if self.ahead is not None:  # the connection must stay open for the final reply to the earlier message
+            self.ahead.behind = None
+            self.ahead.progress.out_of_step |= self._dialogue is not None
+        else:
+            connection.stream.follower = None
+            if progress.out_of_step or isinstance(cause, Exception):
+                connection.stream.abort()
+        try:
+            if isinstance(cause, (ConnectionLost, OSError)):  # a TimeoutError is an OSError
+                cause = self._judge_loss(cause)
+            if isinstance(cause, Reply):
+                connection.used_count += 1
+                if progress.dot_sent and not self.early and progress.dot_at - progress.began < connection.round_trip_s:
+                    connection.round_trip_s = progress.dot_at - progress.began
+                if cause.code == 421:
+                    connection.stream.close()
+                if connection.fallback is not None:
+                    cause = soften_refusals(connection.fallback, progress, cause)
+                cause = build_result(connection, self.job, progress, cause, time.monotonic())
+        except Exception as error:
+            cause = error
+        self.release(self, isinstance(cause, AttemptResult) and cause.kind is ACCEPTED)
+        if self.behind is not None:
+            self.behind._take_turn()
+        on_result(cause)
+
+    def _take_turn(self) -> None:
+        """Begin to read the replies to an early envelope, because the transaction ahead of this one has ended."""
+        connection, self.ahead = self.connection, None
+        if not connection.stream.is_open:
+            self.take_back("the connection ended after the previous message")
+            return
+        # The round trip that was saved still counts as latency, or the router would take its absence for a queue.
+        saved_s = connection.round_trip_s if connection.round_trip_s < math.inf else 0.0
+        self.progress.began = time.monotonic() - saved_s
+        if self._dialogue is not None:
+            connection.stream.follower = self._advance
+            self._advance()
+
+    def _judge_pipelining(self, cause: AttemptResult | Reply | Exception) -> AttemptResult | Reply | Exception:
+        """Check whether an envelope behind a final dot may have caused a failure, and return the outcome to report.
+
+        A complaint about the protocol must not bounce either message. Both are sent again in the ordinary way.
+        """
+        progress = self.progress
+        refusal = cause if self._followed and isinstance(cause, Reply) else progress.refusal
+        if refusal is not None and is_protocol_error(refusal):
+            self.mishandled = progress.out_of_step = True
+            return build_cancelled(f"the host may object to pipelining: {refusal}")
+        self.mishandled |= self._followed and isinstance(cause, ConnectionLost) and not progress.broken_off
+        return cause
+
+    def _judge_loss(self, error: Exception) -> AttemptResult | Reply | StaleConnection:
+        """Return the outcome of a transaction that lost its connection or timed out.
+
+        That is StaleConnection if a pooled connection was already closed, the server's refusal if it had refused the
+        message, and otherwise a failed result.
+        """
+        connection, progress = self.connection, self.progress
+        untouched = not (progress.answered or progress.broken_off or progress.dot_sent)
+        if untouched and connection.used_count and isinstance(error, ConnectionLost):
+            return StaleConnection()
+        return find_refusal(progress) or build_broken(connection, self.job, progress, error)
+
+    # -- large and spooled mail data -----------------------------------------------------------------------------------
+
+    async def _scan_and_start(self) -> None:
+        obstacle = await asyncio.to_thread(scan, self.connection, self.job)
+        if obstacle is None:
+            self.start(scanned=True)
+        else:
+            self._end(build_unable(self.connection, self.job, obstacle))
+
+    def _send_large(self, step: LargeBody) -> None:
+        if self._chunk_wanted is not None:
+            self._chunk_wanted.set()
+            return
+        if step is LargeBody.NEXT_CHUNK:
+            self._chunk_wanted = asyncio.Event()
+        self._unread = UnreadRefusal(self.connection.stream)
+        self._spawn(self._pump())
+
+    async def _pump(self) -> None:
+        """Write the mail data piece by piece, as fast as the socket takes it or the dialogue asks for chunks."""
+        stream, wanted = self.connection.stream, self._chunk_wanted
+        async with aclosing(read_stuffed(self.job) if wanted is None else read_chunks(self.job)) as pieces:
+            async for piece, is_last in pieces:
+                if is_last:
+                    stream.write_soon(piece, self._may_complete)
+                    return
+                stream.write(piece)
+                if wanted is None:
+                    await stream.drain()
+                else:
+                    self.progress.chunk_sent = True
+                    await wanted.wait()
+                    wanted.clear()
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._task = asyncio.get_running_loop().create_task(work)
+        self._task.add_done_callback(self._check_task)
+
+    def _check_task(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._end(error)

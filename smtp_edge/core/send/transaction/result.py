@@ -1,0 +1,292 @@
+"""Builds the result of an SMTP transaction from its replies. This module does no I/O.
+
+`blames_itself` recognises the transient replies by which a host reports a problem of its own. After one of them, the
+next MX host of the domain is tried, and a peer is considered full.
+
+    stage        replies
+    RCPT         421, x.3.z (mail system)
+    MAIL         421, no status, x.3.z, x.4.z, x.7.z
+    DATA, dot    421, no status, x.3.z, x.4.z
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from router.decision import HopKind, OutcomeKind
+from router.reading import Stage
+from smtp_edge.base.smtp.peer_extension import NOTHING, parse_backlogs
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
+from smtp_edge.core.send.connection.connector import SmtpConnection
+from smtp_edge.core.send.connection.reply_stream import Withheld
+from smtp_edge.envelope import Recipient
+from smtp_edge.reply import Reply
+
+TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
+"""The replies to RCPT that mean "too many recipients", as pairs of code and enhanced status.
+
+Such recipients are sent in another transaction. 552 comes from RFC 821 and counts as temporary (RFC 5321 section
+4.5.3.1.10). Without a status it may also mean a full mailbox; that recipient is then simply refused again.
+"""
+SYSTEM, NETWORK, POLICY = "3", "4", "7"
+UNNAMED = ""
+STAGES = {"MAIL": Stage.MAIL, "RCPT": Stage.RCPT, "DATA": Stage.DATA}
+"""The stage of a reply by the command that it answers. Every other reply of a transaction follows mail data."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """The interpretation of a refused transaction.
+
+    `kind` says whether the hop or the message failed. `own_trouble` means that the host reported a problem of its own.
+    """
+
+    kind: OutcomeKind
+    own_trouble: bool
+
+
+class TransactionProgress(msgspec.Struct):
+    """How far an outbound SMTP transaction has come, and the replies that it has received so far."""
+
+    recipients: Sequence[Recipient]
+    """The recipients that get a RCPT command."""
+    began: float
+    stage: str = "MAIL"
+    chosen: list[int] | None = None
+    """The positions in the envelope of the recipients of this transaction; None if it includes all of them."""
+    refusal: Reply | None = None
+    """The negative reply to MAIL, if there was one."""
+    replies: list[Reply] = msgspec.field(default_factory=list)
+    """The replies to the RCPT commands, in order."""
+    finals: list[Reply] = msgspec.field(default_factory=list)
+    """LMTP only: the replies to the final dot, one for each accepted recipient."""
+    answered: bool = False
+    """Whether the server has replied to at least one command of the transaction."""
+    all_accepted: bool = True
+    """Whether MAIL and every RCPT so far got a positive reply."""
+    at_once: bool = False
+    """Whether the mail data is sent in one write with the MAIL and RCPT commands."""
+    chunk_sent: bool = False
+    """Whether a BDAT chunk other than the last one is waiting for its reply."""
+    dot_sent: bool = False
+    """Whether the end of the message has been written, so that the server may have the message."""
+    dot_at: float = 0.0
+    final: bool = False
+    """Whether the server has replied to the end of the message."""
+    broken_off: bool = False
+    """Whether this node aborted the transaction, as opposed to losing the connection."""
+    out_of_step: bool = False
+    """Whether the server would read the next command as mail data, so that the connection must be aborted."""
+
+
+def build_unable(connection: SmtpConnection, job: DeliveryJob, refusal: Reply) -> AttemptResult:
+    """Build the result for a message that was not sent because the remote lacks an extension that it needs."""
+    return AttemptResult(
+        OutcomeKind.MESSAGE_REFUSED,
+        (refusal,) * len(job.envelope.recipients),
+        refusal,
+        str(refusal),
+        remote=connection.remote,
+        tls=connection.tls,
+        own_reply=True,
+        unable=True,
+    )
+
+
+def build_cancelled(reason: str) -> AttemptResult:
+    """Build the result for a message that the server does not have, and that should be routed again at once."""
+    return AttemptResult(OutcomeKind.CANCELLED, reason=reason)
+
+
+def is_protocol_error(reply: Reply) -> bool:
+    """Return True if a reply says that a command was malformed or came at the wrong time (RFC 5321 4.2.3, RFC 3463)."""
+    if not reply.permanent:
+        return False
+    return reply.code <= 503 or reply.status in ("5.5.0", "5.5.1", "5.5.2") or "synchroniz" in reply.text.lower()
+
+
+def build_result(
+    connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, reply: Reply, now: float
+) -> AttemptResult:
+    """Build the result of a transaction that `reply` has ended."""
+    lmtp, accepted = connection.target.protocol == "lmtp", progress.final and reply.positive
+    replies: tuple[Reply | None, ...] = (reply,) * len(job.envelope.recipients)
+    left_out: tuple[int, ...] = ()
+    if not (accepted and progress.all_accepted) or progress.chosen is not None or lmtp:
+        replies, left_out = _spread(job, progress, _answers(progress, reply))
+    fault = None if accepted else find_fault(connection.target.hop.kind, reply, progress.stage)
+    return AttemptResult(
+        kind=OutcomeKind.ACCEPTED if fault is None else fault.kind,
+        replies=replies,
+        reply=reply,
+        reason="" if accepted else f"{progress.stage}: {reply}",
+        latency_s=now - progress.began if progress.final else 0.0,
+        remote=connection.remote,
+        tls=connection.tls,
+        new_connection=connection.used_count == 1,
+        peer_backlogs=parse_backlogs(reply.text) if progress.final and job.transfer is not None else NOTHING,
+        left_out=left_out,
+        recipients_max=find_recipients_max(progress.replies) if left_out else 0,
+        takes_reports="dsn" in connection.extensions and not lmtp,
+        delivered=lmtp,
+        stage=STAGES.get(progress.stage, Stage.DOT),
+        after_dot=progress.final,
+        own_trouble=fault is not None and fault.own_trouble,
+    )
+
+
+def build_broken(
+    connection: SmtpConnection, job: DeliveryJob, progress: TransactionProgress, error: BaseException
+) -> AttemptResult:
+    """Build the result of a transaction that timed out or lost its connection."""
+    timed_out = isinstance(error, TimeoutError)
+    kind = OutcomeKind.TIMEOUT if timed_out else OutcomeKind.DISCONNECTED
+    if progress.dot_sent:
+        kind = OutcomeKind.IN_DOUBT
+    elif isinstance(error, Withheld):
+        kind = OutcomeKind.CANCELLED
+    replies: tuple[Reply | None, ...] = ()
+    if progress.finals:
+        replies, _ = _spread(job, progress, _final_answers(progress))
+    return AttemptResult(
+        kind,
+        replies,
+        reason=f"{progress.stage}: {'timeout' if timed_out else error}",
+        remote=connection.remote,
+        tls=connection.tls,
+        new_connection=not connection.used_count,
+        delivered=connection.target.protocol == "lmtp",
+    )
+
+
+def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -> AttemptResult:
+    """Combine the results of two transactions. `indexes` are the recipients that the second one was for."""
+    replies = list(first.replies)
+    second_replies = second.replies or (None,) * len(indexes)
+    for index, reply in zip(indexes, second_replies, strict=True):
+        replies[index] = reply
+    accepted = OutcomeKind.ACCEPTED in (first.kind, second.kind) and second.kind is not OutcomeKind.IN_DOUBT
+    return replace(
+        second,
+        kind=OutcomeKind.ACCEPTED if accepted else second.kind,
+        replies=tuple(replies),
+        reply=second.reply if second.reply is not None or not accepted else first.reply,
+        latency_s=first.latency_s or second.latency_s,
+        new_connection=first.new_connection or second.new_connection,
+        peer_backlogs=second.peer_backlogs or first.peer_backlogs,
+        left_out=tuple(indexes[index] for index in second.left_out),
+        recipients_max=first.recipients_max,
+        takes_reports=first.takes_reports and second.takes_reports,
+        unable=False,
+        stage=second.stage or first.stage,
+    )
+
+
+def find_refusal(progress: TransactionProgress) -> Reply | None:
+    """Return the refusal that ended the transaction if MAIL or every RCPT was refused, else None."""
+    if progress.refusal is not None:
+        return progress.refusal
+    if len(progress.replies) < len(progress.recipients) or any(reply.positive for reply in progress.replies):
+        return None
+    return choose_worst(progress.replies)
+
+
+def find_closing(replies: Sequence[Reply]) -> Reply | None:
+    """Return the first 421 among the replies, or None. A 421 ends the session, even after positive replies."""
+    return next((reply for reply in replies if reply.code == 421), None)
+
+
+def choose_worst(replies: Sequence[Reply]) -> Reply:
+    """Choose the reply that represents several refusals: a 421, else a transient one, else the last one."""
+    return find_closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
+
+
+def choose_best(replies: Sequence[Reply]) -> Reply:
+    """Return the first positive reply, or the refusal that represents all of them if no reply is positive."""
+    return next((reply for reply in replies if reply.positive), None) or choose_worst(replies)
+
+
+def _answers(progress: TransactionProgress, reply: Reply) -> list[Reply | None]:
+    """Return the reply that counts for each recipient that got a RCPT command."""
+    if progress.final and progress.finals:
+        return _final_answers(progress)
+    named = len(progress.recipients)
+    rcpts: list[Reply | None] = [
+        *progress.replies,
+        *([reply if reply.code == 421 else None] * (named - len(progress.replies))),
+    ]
+    if progress.final or progress.stage in ("DATA", "mail data", "BDAT", "final dot"):
+        return [reply if rcpt is not None and rcpt.positive else rcpt for rcpt in rcpts]
+    if progress.stage == "RCPT" and progress.replies:  # no recipient was accepted: there was no mail data
+        return [None if rcpt is not None and rcpt.positive else rcpt for rcpt in rcpts]
+    return [reply] * named
+
+
+def _final_answers(progress: TransactionProgress) -> list[Reply | None]:
+    finals = iter(progress.finals)
+    return [next(finals, None) if rcpt.positive else rcpt for rcpt in progress.replies]
+
+
+def _spread(
+    job: DeliveryJob, progress: TransactionProgress, answers: Sequence[Reply | None]
+) -> tuple[tuple[Reply | None, ...], tuple[int, ...]]:
+    """Return each recipient's reply in envelope order, and the indexes of the recipients that need another transaction.
+
+    A recipient needs one if the remote's announced limits left no room for it. So does one that was refused as "too
+    many" (RFC 5321 section 4.5.3.1.10), provided that others were accepted; otherwise a second try would change
+    nothing.
+    """
+    count = len(job.envelope.recipients)
+    if progress.chosen is None and len(answers) == count:
+        if all(answer is not None and answer.positive for answer in answers):
+            return tuple(answers), ()
+        chosen: Sequence[int] = range(count)
+    else:
+        chosen = progress.chosen if progress.chosen is not None else range(count)
+    spread: list[Reply | None] = [None] * count
+    for index, answer in zip(chosen, answers, strict=False):
+        spread[index] = answer
+    left = set(range(count)).difference(chosen)
+    if any(answer is not None and answer.positive for answer in answers):
+        left |= {
+            index for index, answer in zip(chosen, answers, strict=False) if answer is not None and _is_too_many(answer)
+        }
+    return tuple(spread), tuple(sorted(left))
+
+
+def find_recipients_max(replies: Sequence[Reply]) -> int:
+    """Return how many recipients came before the first "too many", or 0 if the replies show no limit."""
+    refused = [index for index, reply in enumerate(replies) if _is_too_many(reply)]
+    if not refused or len(refused) < len(replies) - refused[0]:
+        return 0
+    alone = len(refused) == 1 and not replies[-1].status  # it may as well be a full mailbox
+    return 0 if alone else refused[0]
+
+
+def _is_too_many(reply: Reply) -> bool:
+    return (reply.code, reply.status) in TOO_MANY_RECIPIENTS
+
+
+def find_fault(hop: HopKind, reply: Reply, stage: str) -> Fault:
+    """Decide whether the session or the message was refused, given the reply that ended the command `stage`."""
+    own_trouble = blames_itself(reply, stage)
+    of_session = reply.code == 421 or (own_trouble and hop is HopKind.PEER)
+    return Fault(OutcomeKind.HOP_TEMPFAIL if of_session else OutcomeKind.MESSAGE_REFUSED, own_trouble)
+
+
+def blames_itself(reply: Reply, stage: str) -> bool:
+    """Return True if a reply at this stage reports a problem of the host itself."""
+    if reply.code == 421:
+        return True
+    if not reply.transient:
+        return False
+    _, _, detail = reply.status.partition(".")
+    subject = detail.partition(".")[0]
+    if stage == "RCPT":
+        return subject == SYSTEM
+    if stage == "MAIL":
+        return subject in (UNNAMED, SYSTEM, NETWORK, POLICY)
+    return subject in (UNNAMED, SYSTEM, NETWORK)

@@ -1,0 +1,227 @@
+"""Sends messages to another relay as binary frames on one connection, without an SMTP transaction for each.
+
+`smtp_edge.base.smtp.peer_stream` defines the format. A connection to a peer becomes such a stream when it has carried
+two messages in quick succession. The frames of one event loop iteration are sent in one write. From then until the
+reply, it is unknown whether the peer has their messages (they are "in doubt"). Frames therefore go only to a peer that
+has just accepted a message. A silent peer may be dead, and has to answer MAIL and RCPT first.
+
+    if a frame is followed by                   then the message
+    a positive reply                            is accepted
+    another reply, or the stream's closing 421  is sent again in an SMTP transaction
+    a lost connection, or a timeout             is in doubt
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from router.decision import ACCEPTED, Hop, OutcomeKind
+from smtp_edge.base.smtp.peer_extension import parse_backlogs
+from smtp_edge.base.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.connection.connector import SmtpConnection
+from smtp_edge.core.send.connection.reply_stream import OUT_OF_TURN
+from smtp_edge.reply import Reply
+
+LIFETIME_S = 30.0
+"""A stream of messages to another relay is replaced by a new connection after this time.
+
+Certificates are checked only when a connection opens.
+"""
+JUST_ANSWERED_S = 0.02
+"""A peer that accepted a message less than this long ago is assumed to be alive.
+
+It is then sent the next message whole, without first waiting for its reply to the envelope.
+"""
+
+OnEnd = Callable[[AttemptResult | None], None]
+"""A callback for the result of a message that was sent on a stream to another relay.
+
+It gets None if the relay declined the message, which must then be sent in an ordinary SMTP transaction.
+"""
+
+
+class StreamedJob(msgspec.Struct, eq=False):
+    """A message that was sent on a stream to another relay, and is waiting for its reply."""
+
+    job: DeliveryJob
+    on_end: OnEnd
+    began: float
+
+
+class StreamSender:
+    """Sends messages to another relay over one connection, each as a binary frame and without waiting for replies.
+
+    `on_closed` is called when the stream has ended.
+    """
+
+    def __init__(self, connection: SmtpConnection, timeout_s: float, on_closed: Callable[[StreamSender], None]) -> None:
+        connection.stream.write(COMMAND)
+        connection.stream.follower, connection.stream.writes_first = self._follow, True
+        self.connection, self._timeout_s, self._on_closed = connection, timeout_s, on_closed
+        self._began = self.accepted_at = time.monotonic()
+        """When the peer last accepted a message, in this stream or in a transaction."""
+        self._bytes_max = parse_offer(connection.extensions["xsmtpmesh"])
+        self._ready = self.retired = self._closed = False
+        self.open: dict[int, StreamedJob] = {}
+        """The messages that are waiting for a reply, by frame number."""
+        self._count = 0
+
+    def send(self, job: DeliveryJob, on_end: OnEnd) -> bool:
+        """Send a message as a frame. Return False if it has to be sent in a transaction instead."""
+        now, data = time.monotonic(), job.data
+        if not self._ready or now - self.accepted_at >= JUST_ANSWERED_S or self.connection.stream.full:
+            return False
+        if data.inline is None or len(job.prefix) + data.size_bytes > self._bytes_max or not fits(job.envelope):
+            return False
+        if job.transfer is None or not job.is_own() or not self.connection.stream.is_open:
+            return False
+        self.connection.stream.write_soon(build_frame(job.envelope, job.transfer, job.prefix + data.inline), job.is_own)
+        self.open[self._count] = StreamedJob(job, on_end, now)
+        self._count += 1
+        return True
+
+    def retire(self) -> None:
+        """Accept no more messages, and close the stream when every frame has its reply."""
+        self._ready, self.retired = False, True
+        if not self.open:
+            self._close(None)
+
+    def break_off(self, reason: str) -> None:
+        """Close the stream at once. For messages without a reply, it stays unknown whether the peer has them."""
+        remote, tls = self.connection.remote, self.connection.tls
+        self._close(AttemptResult(OutcomeKind.IN_DOUBT, reason=f"stream: {reason}", remote=remote, tls=tls))
+
+    def _follow(self) -> None:
+        """Process the replies that have arrived, and the loss of the connection."""
+        stream = self.connection.stream
+        while stream.replies and not self._closed:
+            reply = stream.replies.popleft()
+            number = parse_number(reply)
+            if number is None:
+                self._handle_unnumbered(reply)
+            elif (streamed := self.open.pop(number, None)) is None:
+                self.break_off(OUT_OF_TURN)
+            else:
+                streamed.on_end(self._accepted(streamed, reply) if reply.positive else None)
+        if stream.lost is not None:
+            self.break_off(stream.lost)
+        elif self.retired:
+            self.retire()
+
+    def _handle_unnumbered(self, reply: Reply) -> None:
+        if reply.code == GO_AHEAD.code and not (self._ready or self._count):
+            self._ready = not self.retired
+        elif reply.code == 421 or not self._count:
+            self._close(None)
+        else:
+            self.break_off(OUT_OF_TURN)
+
+    def _accepted(self, streamed: StreamedJob, reply: Reply) -> AttemptResult:
+        self.accepted_at = now = time.monotonic()
+        return AttemptResult(
+            ACCEPTED,
+            (reply,) * len(streamed.job.envelope.recipients),
+            reply,
+            latency_s=now - streamed.began,
+            remote=self.connection.remote,
+            tls=self.connection.tls,
+            peer_backlogs=parse_backlogs(reply.text),
+            takes_reports=True,
+            after_dot=True,
+        )
+
+    def check_timeout(self, now: float) -> None:
+        """Abort the stream if its oldest message has waited too long for a reply.
+
+        A stream that is older than `LIFETIME_S` takes no more messages, and closes when all have their replies.
+        """
+        oldest = next(iter(self.open.values()), None)
+        if oldest is not None and now - oldest.began >= self._timeout_s:
+            self.break_off("timeout")
+        elif now - self._began >= LIFETIME_S or self.retired:
+            self.retire()
+
+    def _close(self, result: AttemptResult | None) -> None:
+        """Close the connection, and pass `result` to every message that has no reply."""
+        if self._closed:
+            return
+        self._ready, self.retired, self._closed = False, True, True
+        stream = self.connection.stream
+        stream.follower = None
+        if self.open:
+            stream.abort()
+        else:
+            stream.close()
+        self._on_closed(self)
+        ended, self.open = self.open, {}
+        for streamed in ended.values():
+            streamed.on_end(result)
+
+
+class PeerStreams:
+    """The connections on which this node streams messages to other relays, without an SMTP transaction for each."""
+
+    def __init__(self) -> None:
+        self._current: dict[str, StreamSender] = {}
+        """The stream that takes new frames, by hop id."""
+        self.senders: set[StreamSender] = set()
+        """All open streams, including those that take no more messages and only wait for their last replies."""
+        self._closed = False
+
+    def send(self, target: DeliveryTarget, job: DeliveryJob, on_end: OnEnd) -> bool:
+        """Send a message on the peer's stream. Return False if it has to be sent in a transaction instead."""
+        sender = self._current.get(target.hop.id)
+        if sender is None:
+            return False
+        if sender.connection.target is not target and sender.connection.target != target:
+            sender.retire()
+        return sender.send(job, on_end)
+
+    def adopt(self, connection: SmtpConnection, *, busy: bool, timeout_s: float) -> bool:
+        """Record that a peer accepted a message on `connection`, and switch that to streaming if it is worthwhile.
+
+        Return True if it was switched; the caller must then not return it to the pool. That happens if the peer offers
+        streaming, has no stream yet, and is `busy`: it got two messages in quick succession.
+        """
+        hop_id = connection.target.hop.id
+        sender = self._current.get(hop_id)
+        if sender is not None and not sender.retired:
+            sender.accepted_at = time.monotonic()
+            return False
+        offered = parse_offer(connection.extensions.get("xsmtpmesh", ""))
+        if self._closed or not (busy and offered and connection.stream.usable):
+            return False
+        self._current[hop_id] = sender = StreamSender(connection, timeout_s, self._forget)
+        self.senders.add(sender)
+        return True
+
+    @property
+    def awaits_replies(self) -> bool:
+        """Whether any relay has been sent a message on a stream and has not yet replied to it."""
+        return any(sender.open for sender in self.senders)
+
+    def check_timeouts(self, now: float) -> None:
+        """Abort the streams whose peers do not reply, and begin to close those that have reached their maximum age."""
+        for sender in list(self.senders):
+            sender.check_timeout(now)
+
+    def break_off(self, reason: str, hop: Hop | None = None) -> None:
+        """End the streams to `hop`, or all streams if it is None."""
+        for sender in [item for item in self.senders if hop in (None, item.connection.target.hop)]:
+            sender.break_off(reason)
+
+    def close(self) -> None:
+        """Open no more streams, and close each open one when its frames have their replies."""
+        self._closed = True
+        for sender in list(self.senders):
+            sender.retire()
+
+    def _forget(self, sender: StreamSender) -> None:
+        self.senders.discard(sender)
+        hop_id = sender.connection.target.hop.id
+        if self._current.get(hop_id) is sender:
+            del self._current[hop_id]

@@ -1,0 +1,136 @@
+"""Runs a node as a process: sets up logging and the event loop, handles signals, and chooses the exit code."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import faulthandler
+import gc
+import signal
+import sys
+from collections.abc import Coroutine
+from datetime import UTC, datetime
+from pathlib import Path
+
+import structlog
+
+from gossip.transport.grpc_log import install_core_log
+from smtp_edge.admin.node_view import NodeView
+from smtp_edge.admin.responses.drain_progress import read_progress
+from smtp_edge.base.monitoring.logs import configure_logs, flush_logs
+from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.base.runtime.busy_loop import end_if_busy
+from smtp_edge.base.runtime.descriptors import raise_limit
+from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
+from smtp_edge.base.runtime.service_manager import notify, report_alive
+from smtp_edge.base.storage.errors import StoreAway
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.workers import Worker
+from smtp_edge.node.errors import NodeError
+from smtp_edge.node.running import Node
+
+log = structlog.get_logger()
+
+ONLY_WORKER = Worker()
+GC_THRESHOLDS = (20_000, 20, 50)
+"""Arguments for `gc.set_threshold`.
+
+With Python's default of 700, collecting costs a sixteenth of the processor time.
+"""
+STOP_MAX_S = 72.0
+"""Time limit for stopping. After it, the process prints the stack of each thread and ends as if killed."""
+EMPTY_CHECK_S = 1.0
+"""Time between two checks whether a worker that was removed from the configuration still has mail in its queue."""
+
+EXIT_DONE = 0
+EXIT_TRY_AGAIN = 75
+EXIT_BAD_CONFIGURATION = 78
+
+
+def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER) -> int:
+    """Run a node or one of its workers until SIGTERM or SIGINT, and return the exit code.
+
+    A worker that was removed from the configuration runs only until its queue is empty.
+    """
+    _tune_garbage_collector()
+    raise_limit()
+    install_core_log()  # first, or gRPC's early messages would miss the node's log
+    configure_logs(settings.log.format, settings.log.level, settings.node.name)
+    if worker.number == 1 and has_slow_python():
+        log.warning("python.slow_build", reason=NOT_OPTIMISED)
+    try:
+        return _run_loop(_serve(settings, config_path, worker))
+    except NodeError as error:
+        print(f"smtpmesh: {config_path}: {error}", file=sys.stderr)  # noqa: T201
+        return EXIT_TRY_AGAIN if isinstance(error.__cause__, StoreAway) else EXIT_BAD_CONFIGURATION
+    finally:
+        flush_logs()
+
+
+def _run_loop(main: Coroutine[None, None, int]) -> int:
+    """Run `main` on uvloop if that is installed, and on asyncio's own loop otherwise."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.run(main)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        return runner.run(main)
+
+
+async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
+    node = Node(settings, config_path, worker)
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, node.reloader.hang_up)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `supervisor.end_with` has blocked it in a worker
+    try:
+        if not await node.start(stop):
+            return EXIT_DONE
+    except NodeError:
+        # The loop now cancels the tasks that have started. Reporting each as failed would bury the real error.
+        asyncio.get_running_loop().set_exception_handler(lambda _loop, _context: None)
+        raise
+    _tune_garbage_collector()
+    notify("READY=1")
+    background = BackgroundTasks()
+    background.start("busy loop", end_if_busy)
+    background.start("watchdog", lambda: report_alive(lambda: describe(node.view)))
+    if worker.retiring:
+        await _wait_empty(node, stop)
+    else:
+        await stop.wait()
+    notify("STOPPING=1")
+    faulthandler.dump_traceback_later(STOP_MAX_S, exit=True)
+    await node.stop()
+    await background.stop()
+    return EXIT_DONE
+
+
+def describe(view: NodeView) -> str:
+    """Return the status line that `systemctl status` shows."""
+    counters, overload = view.counters, view.overload.pressure
+    state = "drains" if view.overrides.draining else f"takes no mail: {overload}" if overload.overloaded else "serves"
+    return f"{state}; {counters.accepted} messages accepted, {counters.relayed} deliveries made"
+
+
+def _tune_garbage_collector() -> None:
+    """Exclude all existing objects from garbage collection, and make collections rare.
+
+    Those objects live as long as the node, and handling messages creates few reference cycles.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+    gc.enable()
+
+
+async def _wait_empty(node: Node, stop: asyncio.Event) -> None:
+    """Wait until the node holds no mail, or until `stop` is set."""
+    while not stop.is_set():
+        progress = await read_progress(node.view, datetime.now(UTC))
+        if progress.done:
+            log.info("worker.empty", data_dir=str(node.view.settings.node.data_dir))
+            return
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), EMPTY_CHECK_S)

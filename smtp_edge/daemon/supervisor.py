@@ -1,0 +1,395 @@
+"""Starts, watches and stops the worker processes of a node that is configured with several workers.
+
+    start       one `smtpmesh run --worker K` for each worker, always a new interpreter; removed workers whose queues
+                still hold mail run too, until they are empty
+    restart     a worker that ended unexpectedly: at once the first time, later after 1, 2, 4 ... 30 s
+    watchdog    a worker whose event loop has hung for a minute is killed
+    report      to systemd: ready when all workers are, and how many run (`runtime.service_manager`)
+    signals     SIGHUP reloads all workers; SIGTERM and SIGINT stop them in good order
+    give up     if the first start of a worker fails with exit code 78: the configuration is wrong
+
+Later starts are repeated whatever the exit code is: a file that was broken meanwhile must not stop the workers that
+still run. If the supervisor is killed, the kernel sends SIGTERM to its workers (PR_SET_PDEATHSIG). The next one waits
+until they have released their queues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+
+import structlog
+
+from smtp_edge.base.monitoring.logs import configure_logs
+from smtp_edge.base.runtime.service_manager import SOCKET, WATCHDOG, ChildReports, notify
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.workers import Worker, list_workers
+from smtp_edge.core.queue.folder.layout import DirectoryLock
+from smtp_edge.core.receive.listeners.listen_address import ListenerError, demand_free, is_missing
+from smtp_edge.setup.retired_workers import QUEUE, find_stranded
+
+log = structlog.get_logger()
+
+EXIT_DONE, EXIT_BAD_CONFIGURATION = 0, 78
+PAUSE_FIRST_S, PAUSE_FACTOR, PAUSE_MAX_S = 1.0, 2.0, 30.0
+"""The backoff for restarting a worker that keeps failing: the first pause, its growth factor, and its maximum.
+
+After its first failure a worker is restarted at once.
+"""
+WELL_S = 60.0
+"""A worker that has run for this long is restarted without a pause."""
+SILENCE_MAX_S = 60.0
+"""A ready worker that sends no report for this long is killed."""
+STOP_MAX_S = 72.0
+"""Workers that have not stopped after this time are killed.
+
+It is long because a stopping worker waits for the replies to messages that it has sent completely.
+"""
+LOCKS_MAX_S = 75.0
+"""How long to wait for the workers of a killed supervisor to stop."""
+LOCKS_LOOK_S = 0.1
+PR_SET_PDEATHSIG = 1
+STOPS = (signal.SIGTERM, signal.SIGINT)
+HANDLED = (*STOPS, signal.SIGHUP, signal.SIGCHLD)
+
+
+class SupervisorError(Exception):
+    """The workers cannot be started; `str()` says why."""
+
+
+# -- when to start again: pure -----------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Restarts:
+    """The backoff for one worker: computes the pause before each restart."""
+
+    _pause_s: float = 0.0
+
+    def note_exit(self, ran_s: float) -> float:
+        """Return the seconds until the next start of a worker that ran for `ran_s` seconds."""
+        pause_s = 0.0 if ran_s >= WELL_S else self._pause_s
+        self._pause_s = min(max(PAUSE_FIRST_S, pause_s * PAUSE_FACTOR), PAUSE_MAX_S)
+        return pause_s
+
+
+@dataclass(slots=True)
+class WorkerProcess:
+    """The supervisor's record of one worker: its process, whether it is ready, and when it is to be restarted."""
+
+    worker: Worker
+    restarts: Restarts = field(default_factory=Restarts)
+    process: subprocess.Popen[bytes] | None = None
+    started_at: float = 0.0
+    """When the worker's process was last started, in monotonic seconds."""
+    due_at: float | None = 0.0
+    """When to start the worker. None if it is running or will not be started again."""
+    starts: int = 0
+    ready: bool = False
+    """True once the worker has reported that it accepts mail."""
+    heard_at: float | None = None
+    """Time of the worker's last report. None before the first report, when the watchdog does not apply yet."""
+
+    def is_refused(self, code: int) -> bool:
+        """Return True if this exit code means that the worker's first start failed because of the configuration."""
+        return code == EXIT_BAD_CONFIGURATION and self.starts == 1
+
+    def note_end(self, code: int, now: float) -> bool:
+        """Record that the process has ended by itself. Return True if it will be restarted, at `due_at`."""
+        self.process, self.ready, self.heard_at = None, False, None
+        if self.worker.retiring and (code == EXIT_DONE or self.is_refused(code)):
+            return False
+        self.due_at = now + self.restarts.note_exit(now - self.started_at)
+        return True
+
+
+# -- the process -------------------------------------------------------------------------------------------------------
+
+
+class Supervisor:
+    """Runs the workers of one node. `command` returns the command line of a worker."""
+
+    def __init__(
+        self,
+        workers: Sequence[Worker],
+        command: Callable[[Worker], Sequence[str]],
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        silence_max_s: float = SILENCE_MAX_S,
+    ) -> None:
+        self._workers = [WorkerProcess(worker) for worker in workers]
+        self._command, self._clock = command, clock
+        self._silence_max_s, self._pause_s = silence_max_s, silence_max_s / 6
+        self._looked_at = clock()
+        self._ready = False
+
+    def run(self, signals: Signals) -> int:
+        """Run until all workers have stopped, and return the exit code."""
+        with contextlib.closing(ChildReports()) as reports:
+            return self._run(signals, reports)
+
+    def _run(self, signals: Signals, reports: ChildReports) -> int:
+        while True:
+            self._start_due(reports)
+            for number in signals.wait(self._sleep_s(), reports):
+                if number in STOPS:
+                    log.info("supervisor.stopping", signal=signal.Signals(number).name)
+                    return self._stop(EXIT_DONE)
+                if number == signal.SIGHUP:
+                    self._signal_all(signal.SIGHUP)
+            if self._reap():
+                return self._stop(EXIT_BAD_CONFIGURATION)
+            self._note_reports(reports)
+            self._kill_silent()
+            self._report()
+
+    def _sleep_s(self) -> float:
+        due = [item.due_at for item in self._workers if item.due_at is not None]
+        return min(self._pause_s, max(0.0, min(due) - self._clock())) if due else self._pause_s
+
+    def _note_reports(self, reports: ChildReports) -> None:
+        processes = {item.process.pid: item for item in self._workers if item.process is not None}
+        for process, lines in reports.read():
+            item = processes.get(process)
+            # A worker that reports only its status is still starting.
+            if item is not None and not all(line.startswith("STATUS=") for line in lines):
+                item.heard_at = self._clock()
+                item.ready |= "READY=1" in lines
+
+    def _kill_silent(self) -> None:
+        now, looked_at = self._clock(), self._looked_at
+        self._looked_at = now
+        for item in self._workers:
+            if item.process is None or item.heard_at is None:
+                continue
+            if now - looked_at > 2 * self._pause_s:  # the whole machine stood still, not the worker alone
+                item.heard_at = now
+            elif now - item.heard_at > self._silence_max_s:
+                log.error("worker.silent", worker=item.worker.number, pid=item.process.pid)
+                item.heard_at = None
+                item.process.kill()
+
+    def _report(self) -> None:
+        """Report the state of all workers to the service manager."""
+        serving = [item.ready for item in self._workers if not item.worker.retiring]
+        if all(serving) and not self._ready:
+            self._ready = True
+            notify("READY=1")
+        notify("WATCHDOG=1", f"STATUS={sum(serving)} of {len(serving)} workers serve")
+
+    def _start_due(self, reports: ChildReports) -> None:
+        environment = os.environ | {SOCKET: reports.address, WATCHDOG: f"{self._silence_max_s * 1e6:.0f}"}
+        for item in self._workers:
+            now = self._clock()
+            if item.due_at is None or item.due_at > now:
+                continue
+            item.due_at, item.started_at = None, now
+            try:
+                item.process = subprocess.Popen(self._command(item.worker), stdin=subprocess.DEVNULL, env=environment)
+            except OSError as error:  # out of processes or memory, which may pass
+                item.due_at = now + item.restarts.note_exit(0.0)
+                log.error("worker.not_started", worker=item.worker.number, reason=str(error))
+                continue
+            item.starts += 1
+            log.info("worker.started", worker=item.worker.number, pid=item.process.pid)
+
+    def _reap(self) -> bool:
+        """Handle workers that have ended. Return True if the supervisor has to give up."""
+        refused = False
+        for item in self._workers:
+            process = item.process
+            if process is None or (code := process.poll()) is None:
+                continue
+            words = {"worker": item.worker.number, "pid": process.pid, **_describe(code)}
+            refused |= item.is_refused(code) and not item.worker.retiring
+            again = item.note_end(code, self._clock())
+            if item.worker.retiring and code == EXIT_DONE:
+                log.info("worker.retired", **words)
+            elif again and not refused:
+                log.error("worker.died", starts_in_s=round((item.due_at or 0.0) - self._clock(), 1), **words)
+            else:
+                log.error("worker.refused", **words)
+        return refused
+
+    def _signal_all(self, number: signal.Signals) -> None:
+        """Send a signal to all running workers."""
+        for item in self._workers:
+            if item.process is not None and item.process.poll() is None:
+                item.process.send_signal(number)
+
+    def _stop(self, code: int) -> int:
+        """Stop all workers, killing those that take too long, and return `code` as the supervisor's exit code."""
+        notify("STOPPING=1")
+        self._signal_all(signal.SIGTERM)
+        deadline = self._clock() + STOP_MAX_S
+        for process in [item.process for item in self._workers if item.process is not None]:
+            try:
+                process.wait(max(0.0, deadline - self._clock()))
+            except subprocess.TimeoutExpired:
+                log.error("worker.killed", pid=process.pid, reason=f"it did not stop within {STOP_MAX_S:.0f} s")
+                process.kill()
+                process.wait()
+        log.info("supervisor.stopped")
+        return code
+
+
+def _describe(code: int) -> dict[str, object]:
+    """Return the log fields for a process's return code, such as `exit_code=1` or `signal=SIGKILL`."""
+    if code >= 0:
+        return {"exit_code": code}
+    try:
+        return {"signal": signal.Signals(-code).name}
+    except ValueError:
+        return {"signal": -code}
+
+
+class Signals:
+    """Receives signals through a socket. Use it in the main thread; it restores the previous handlers on exit."""
+
+    def __enter__(self) -> Signals:
+        self._reading, self._writing = socket.socketpair()
+        for end in (self._reading, self._writing):
+            end.setblocking(False)
+        self._before = {number: signal.signal(number, _on_signal) for number in HANDLED}
+        self._wakeup_before = signal.set_wakeup_fd(self._writing.fileno(), warn_on_full_buffer=False)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        signal.set_wakeup_fd(self._wakeup_before)
+        for number, handler in self._before.items():
+            signal.signal(number, handler)
+        self._reading.close()
+        self._writing.close()
+
+    def wait(self, timeout_s: float, reports: ChildReports | None = None) -> list[int]:
+        """Return the numbers of the signals that arrived.
+
+        The list is empty after a timeout or when a report arrives.
+        """
+        sources: list[socket.socket | ChildReports] = [self._reading] if reports is None else [self._reading, reports]
+        ready, _, _ = select.select(sources, [], [], timeout_s)
+        return list(self._reading.recv(4096)) if self._reading in ready else []
+
+
+def _on_signal(_number: int, _frame: FrameType | None) -> None:
+    """Do nothing, because Python has already written the signal's number to the wakeup socket."""
+
+
+# -- beginning ---------------------------------------------------------------------------------------------------------
+
+
+def needs_supervisor(settings: Settings) -> bool:
+    """Return True if the node has several workers, or removed workers that still hold mail."""
+    return settings.node.workers > 1 or bool(find_stranded(settings))
+
+
+def supervise(settings: Settings, config_path: Path) -> int:
+    """Run all workers of a node until SIGTERM or SIGINT, and return the exit code."""
+    configure_logs(settings.log.format, settings.log.level, settings.node.name)
+    count = settings.node.workers
+    lock = DirectoryLock(settings.node.data_dir)
+    try:
+        with Signals() as signals:
+            if not _take_place(settings, lock, signals):
+                return EXIT_DONE
+            stranded = find_stranded(settings)
+            for item in stranded:
+                log.warning(
+                    "worker.retiring", worker=item.worker.number, messages=item.count, data_dir=str(item.folder)
+                )
+            log.info("supervisor.started", workers=count, pid=os.getpid())
+            workers = [*list_workers(count), *(item.worker for item in stranded)]
+            return Supervisor(workers, lambda worker: build_command(config_path, worker)).run(signals)
+    except SupervisorError as error:
+        print(f"smtpmesh: {config_path}: {error}", file=sys.stderr)  # noqa: T201
+        return EXIT_BAD_CONFIGURATION
+    finally:
+        lock.release()
+
+
+def _take_place(settings: Settings, lock: DirectoryLock, signals: Signals) -> bool:
+    """Check that no other supervisor or worker runs here, and that the listen addresses are free.
+
+    Return False if SIGTERM or SIGINT arrives meanwhile. Raises SupervisorError.
+    """
+    try:
+        settings.node.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+        lock.acquire(f"supervisor-{os.getpid()}")
+        if not _wait_for_queues(settings, signals):
+            return False
+    except (StoreError, OSError) as error:
+        raise SupervisorError(f"node.data_dir: {error}") from error
+    for listener in settings.listener:
+        try:
+            if not is_missing(listener.listen):  # the workers wait for it
+                demand_free(listener.listen)
+        except ListenerError as error:
+            raise SupervisorError(f"listener {listener.name}: {error}") from error
+    return True
+
+
+def _wait_for_queues(settings: Settings, signals: Signals) -> bool:
+    """Wait until the workers of a killed supervisor have stopped.
+
+    Return False if SIGTERM or SIGINT arrives meanwhile. Raises StoreError if a queue stays in use.
+    """
+    deadline = time.monotonic() + LOCKS_MAX_S
+    for worker in [*list_workers(settings.node.workers), *(item.worker for item in find_stranded(settings))]:
+        directory, told = worker.data_dir(settings) / QUEUE, False
+        while reason := _find_holder(directory):
+            if time.monotonic() >= deadline:
+                raise StoreError(reason)
+            if not told:
+                log.warning("supervisor.waits", worker=worker.number, reason=reason.partition(":")[0])
+            told = True
+            if set(STOPS).intersection(signals.wait(LOCKS_LOOK_S)):
+                return False
+    return True
+
+
+def _find_holder(directory: Path) -> str:
+    """Return a sentence about the process that uses a queue, or "" if none does."""
+    lock = DirectoryLock(directory)
+    if not directory.is_dir():
+        return ""
+    try:
+        lock.acquire(f"supervisor-{os.getpid()}")
+    except StoreError as error:
+        return str(error)
+    finally:
+        lock.release()
+    return ""
+
+
+def build_command(config_path: Path, worker: Worker) -> list[str]:
+    """Return a worker's command line, which uses this interpreter and finds the same modules as this process."""
+    here = os.getcwd() in sys.path or "" in sys.path
+    words = [sys.executable, *([] if here else ["-P"]), "-m", "smtp_edge.cli", "run", "--config", str(config_path)]
+    return [*words, "--worker", str(worker.number), "--of", str(worker.count), "--supervisor", str(os.getpid())]
+
+
+def end_with(supervisor: int) -> bool:
+    """Have the kernel send SIGTERM to this worker when its supervisor ends. Return False if that has happened already.
+
+    This works on Linux only; elsewhere a worker outlives a killed supervisor. SIGHUP is blocked until `node.process`
+    has a handler for it, so that an early reload does not end the worker.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+    import ctypes  # only workers need it
+
+    try:
+        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+    except (OSError, AttributeError):
+        return True
+    return os.getppid() == supervisor

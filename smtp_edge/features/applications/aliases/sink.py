@@ -1,0 +1,194 @@
+"""The `aliases` sink, which replaces recipients according to a file like Postfix's aliases(5).
+
+Instead of that file, the sink can use Postfix's virtual(5) tables, whose rules are in
+`smtp_edge.base.tables.addresses`.
+
+The most specific entry applies. The order is: the whole address, the address without its `plus` extension, the name
+without a domain, patterns such as `@domain`, and finally `*`. The entry `*` matches every address except its own
+targets.
+
+ORCPT and NOTIFY are kept, so that bounces name the address that the sender wrote (RFC 3461 sections 5.2.7.1, 5.2.7.2).
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+import structlog
+
+from router.addresses import canonical_address, split_address
+from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
+from smtp_edge.base.smtp.address import SyntaxFault, build_orcpt, parse_mailbox
+from smtp_edge.base.tables.addresses import AddressMap
+from smtp_edge.base.tables.file import list_watched, watch_table
+from smtp_edge.config.tables import Table
+from smtp_edge.features.applications.aliases.file import TARGETS_MAX, AliasEntry, AliasError, parse_entries
+from smtp_edge.sinks.api import Expansion, Message, Sink
+
+log = structlog.get_logger()
+
+
+class AliasTable:
+    """The entries of an alias file, for looking up addresses. Raises TableError if the text has a mistake."""
+
+    def __init__(self, text: str, domains: Iterable[str] = (), plus: str = "") -> None:
+        self._domains, self._plus = frozenset(map(DOMAINS.parse, domains)), plus
+        self._own = PatternSet(DOMAINS, self._domains)
+        self._entries: dict[str, AliasEntry] = {}
+        self.repeated: list[AliasEntry] = []
+        """The entries that are ignored because an earlier entry has the same name."""
+        for entry in parse_entries(text):
+            if entry.name == EVERYTHING and not all(split_address(target)[1] for target in entry.targets):
+                raise AliasError(f"line {entry.line}: the targets of * need a domain")
+            if "@" not in entry.name and entry.name != EVERYTHING and not self._domains:
+                raise AliasError(f"line {entry.line}: {entry.name} has no domain, and `domains` is empty")
+            if entry.name in self._entries:
+                self.repeated.append(entry)
+            self._entries.setdefault(entry.name, entry)
+        patterns = {name: entry for name, entry in self._entries.items() if "*" in name and "@" in name}
+        self._patterns: Table[AliasEntry] = PatternMap(ADDRESSES, patterns)
+        self._check_loops()
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def lookup(self, address: str) -> tuple[str, ...] | None:
+        """Return the direct targets of an address, or None if the address is not an alias."""
+        found = self._find(address)
+        if found is None:
+            return None
+        domain = address.rpartition("@")[2]
+        return tuple(target if split_address(target)[1] else f"{target}@{domain}" for target in found.targets)
+
+    def resolve(self, address: str) -> tuple[str, ...] | None:
+        """Expand an address recursively and return the final addresses, or None if it is not an alias.
+
+        Raises AliasError if there are more than `TARGETS_MAX`.
+        """
+        if self.lookup(address) is None:
+            return None
+        ends, seen, waiting = dict[str, str](), set[str](), [address]
+        while waiting:
+            asked = waiting.pop()
+            if canonical_address(asked) in seen:
+                continue
+            seen.add(canonical_address(asked))
+            targets = self.lookup(asked)
+            if targets is None or canonical_address(asked) in map(canonical_address, targets):
+                ends.setdefault(canonical_address(asked), asked)
+                if len(ends) > TARGETS_MAX:
+                    raise AliasError(f"{address} leads to more than {TARGETS_MAX} addresses")
+            if targets is not None:
+                waiting += reversed(targets)
+        return tuple(ends.values())
+
+    def _find(self, address: str) -> AliasEntry | None:
+        local, separator, domain = canonical_address(address).rpartition("@")
+        if not separator:
+            return None
+        names = [local]
+        if self._plus and self._plus in local[1:]:
+            names.append(local[: local.index(self._plus, 1)])
+        keys = [f"{name}@{domain}" for name in names]
+        keys += names if self._own.matches(domain) else []
+        found = next((self._entries[key] for key in keys if key in self._entries), None)
+        found = found or next(iter(self._patterns.find(address)), None)
+        if found is not None or EVERYTHING not in self._entries:
+            return found
+        everybody = self._entries[EVERYTHING]
+        return None if canonical_address(address) in map(canonical_address, everybody.targets) else everybody
+
+    def _check_loops(self) -> None:
+        """Raise AliasError if an alias expands back to itself through other aliases.
+
+        Every such loop contains the target of some alias, so the search starts from each target.
+        """
+        done = set[str]()
+        for start in self._all_targets():
+            way: dict[str, Iterator[str]] = {}
+            self._step_into(start, way, done)
+            while way:
+                last = next(reversed(way))
+                target = next(way[last], None)
+                if target is None:
+                    done.add(last)
+                    del way[last]
+                elif target in way and target != last:
+                    found = self._find(target)
+                    line = found.line if found else 0
+                    raise AliasError(f"line {line}: {target} leads back to itself through {', '.join(way)}")
+                elif target not in way:
+                    self._step_into(target, way, done)
+
+    def _step_into(self, address: str, way: dict[str, Iterator[str]], done: set[str]) -> None:
+        if address not in done:
+            way[address] = iter([canonical_address(target) for target in self.lookup(address) or ()])
+
+    def _all_targets(self) -> Iterator[str]:
+        for name, entry in self._entries.items():
+            domain = name.rpartition("@")[2]
+            for target in map(canonical_address, entry.targets):
+                if split_address(target)[1]:
+                    yield target
+                else:
+                    yield from (f"{target}@{one}" for one in ([domain] if "@" in name else self._domains))
+
+
+class Aliases(Sink):
+    """A sink that expands recipients from an alias file. Raises ValueError for bad settings or entries, or OSError."""
+
+    def __init__(
+        self,
+        path: str = "",
+        domains: Sequence[str] = (),
+        plus: str = "",
+        tables: Sequence[str] = (),
+        origin: str = "",
+        keep_extension: bool = True,
+    ) -> None:
+        """Read the alias file at `path`, or open Postfix's virtual(5) `tables`.
+
+        Aliases without a domain apply in each of `domains`. `plus` is the character that starts an address extension,
+        as in ann+news; if it is empty, extensions are not recognised. With `tables`, `origin` completes targets that
+        have no domain, and `keep_extension` adds an extension that was not part of the key to the targets.
+        """
+        if bool(path) == bool(tables) or (origin and path):
+            raise ValueError("either path or tables is required, and origin needs tables")
+        if isinstance(domains, str) or not all(isinstance(item, str) for item in domains):
+            raise ValueError('domains must be a list of domains, such as ["example.org"]')
+        if plus and path and (len(plus) != 1 or plus.isalnum() or not _is_mailbox(f"{plus}@domain")):
+            raise ValueError(f'plus must be one character, such as "+", not {plus!r}')
+        self._path, self._domains, self._plus = path, tuple(domains), plus
+        self._file = watch_table(self, path, self._parse, "aliases") if path else None
+        self._map = AddressMap(tables, domains if tables else (), plus, origin, keep_extension=keep_extension)
+        self.watched_files = list_watched(self, self._map)
+
+    def _parse(self, text: str) -> AliasTable:
+        table = AliasTable(text, self._domains, self._plus)
+        for entry in table.repeated:
+            log.warning("aliases.repeated_name", path=self._path, line=entry.line, name=entry.name)
+        return table
+
+    async def expand(self, message: Message) -> Expansion | None:
+        """Replace the recipient if it is an alias. Raises AliasError if there are too many targets, or LookupFailed."""
+        (recipient,) = message.envelope.recipients
+        ends: Sequence[str] | None
+        if self._file is not None:
+            ends = (await self._file.current()).resolve(recipient.address)
+        else:
+            ends = await self._map.expand(recipient.address)
+        if ends is None or [canonical_address(address) for address in ends] == [canonical_address(recipient.address)]:
+            return None
+        orcpt = recipient.orcpt or build_orcpt(recipient.address)
+        return Expansion(tuple(replace(recipient, address=address, orcpt=orcpt) for address in ends))
+
+
+def _is_mailbox(text: str) -> bool:
+    try:
+        parse_mailbox(text)
+    except SyntaxFault:
+        return False
+    return True

@@ -1,0 +1,156 @@
+"""The `archive` sink, which keeps a copy of each message.
+
+The copy goes to an extra recipient, or to a file that is synced to disk before the client gets 250. Mail from or to the
+archive's own address is never copied to that address.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import secrets
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TypeVar
+
+import structlog
+
+from router.addresses import canonical_address
+from router.patterns import ADDRESSES, NULL_SENDER, PatternSet
+from smtp_edge.base.smtp.address import parse_mailbox
+from smtp_edge.sinks.api import Message, Sink
+
+log = structlog.get_logger()
+
+LANES = 4
+"""The number of threads that write archive files. A hanging disk blocks only these threads."""
+IDENTITY_BYTES = 8
+PARTIAL = ".partial"
+
+T = TypeVar("T")
+
+
+class Archive(Sink):
+    """A sink that keeps a copy of each message. Raises ValueError for invalid settings."""
+
+    def __init__(
+        self,
+        recipient: str = "",
+        folder: str = "",
+        except_from: Sequence[str] = (),
+        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+    ) -> None:
+        if bool(recipient) == bool(folder):
+            raise ValueError("set either recipient or folder, but not both")
+        if isinstance(except_from, str) or not all(isinstance(pattern, str) and pattern for pattern in except_from):
+            raise ValueError('except_from must be a list of addresses or domains, such as ["vault.example.org"]')
+        if folder and not os.path.isabs(folder):
+            raise ValueError(f"folder must be an absolute path, not {folder!r}")
+        try:
+            self._recipient = parse_mailbox(recipient) if recipient else ""
+        except ValueError as error:
+            raise ValueError(f"recipient = {recipient!r} is not an address: {error}") from None
+        self._folder, self._now = Path(folder) if folder else None, now
+        own = (canonical_address(self._recipient),) if self._recipient else ()
+        self._except_from = PatternSet(ADDRESSES, (*map(ADDRESSES.parse, except_from), *own))
+        self._lanes: tuple[ThreadPoolExecutor, ...] = ()
+        self._turn = itertools.count()
+
+    async def start(self) -> None:
+        """Start the writing threads if a folder is configured. Raises OSError if the folder does not exist."""
+        if self._folder is not None:
+            if not await asyncio.to_thread(self._folder.is_dir):
+                raise NotADirectoryError(f"{self._folder} is not a folder")
+            self._lanes = tuple(ThreadPoolExecutor(1, "archive") for _ in range(LANES))
+
+    async def stop(self) -> None:
+        """Shut down the writing threads without waiting. Writes in progress still complete."""
+        for lane in self._lanes:
+            lane.shutdown(wait=False)
+
+    async def data(self, message: Message) -> None:
+        """Archive the message unless its sender is exempt. Raises OSError."""
+        sender = message.envelope.sender.lower() or NULL_SENDER
+        if self._except_from.matches(message.envelope.sender):
+            log.debug("archive.excepted", sender=sender)
+        elif self._folder is None:
+            message.add_recipient(self._recipient)
+        else:
+            await self._write(message, self._folder)
+
+    async def _write(self, message: Message, folder: Path) -> None:
+        at, lane = self._now(), self._lanes[next(self._turn) % LANES]
+        name = f"{at:%H%M%S.%f}-{secrets.token_hex(IDENTITY_BYTES)}.eml"
+        loop = asyncio.get_running_loop()
+
+        async def run(step: Callable[[], T]) -> T:
+            return await loop.run_in_executor(lane, step)
+
+        copy = ArchiveFile(folder, f"{at:%Y}/{at:%m}/{at:%d}", name)
+        try:
+            await run(copy.create)
+            await run(lambda: copy.write(envelope_fields(message)))
+            async for chunk in message.content():
+                await run(lambda piece=chunk: copy.write(piece))  # type: ignore[misc]
+            await run(copy.commit)
+        finally:
+            lane.submit(copy.close)  # runs after the thread's pending work on this file
+
+
+class ArchiveFile:
+    """An archive file that is being written. Use it from one thread only. Its methods raise OSError."""
+
+    def __init__(self, folder: Path, day: str, name: str) -> None:
+        self._folder, self._day, self._name = folder, day, name
+        self._partial = folder / day / (name + PARTIAL)
+        self._number = -1
+
+    def create(self) -> None:
+        """Create and sync the archive's folders for this file's date, and open an empty temporary file there."""
+        above = self._folder
+        for part in self._day.split("/"):
+            (above / part).mkdir(mode=0o700, exist_ok=True)
+            _sync(above)  # also if it exists: another thread may not have synced it yet
+            above = above / part
+        self._number = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+
+    def write(self, chunk: bytes) -> None:
+        """Append `chunk` to the file."""
+        rest = memoryview(chunk)
+        while rest:
+            rest = rest[os.write(self._number, rest) :]
+
+    def commit(self) -> None:
+        """Sync the file and give it its final name, so that it survives a power cut."""
+        os.fsync(self._number)
+        os.rename(self._partial, self._partial.with_name(self._name))
+        _sync(self._partial.parent)
+
+    def close(self) -> None:
+        """Close the file, and remove it if it was not committed."""
+        if self._number >= 0:
+            os.close(self._number)
+            self._partial.unlink(missing_ok=True)
+
+
+def envelope_fields(message: Message) -> bytes:
+    """Format a message's envelope as the header fields that begin its archive file.
+
+    Return-Path comes last, so everything after that field is the original message.
+    """
+    lines = [f"X-Envelope-To: {recipient.address}" for recipient in message.envelope.recipients]
+    lines.append(f"Return-Path: <{message.envelope.sender}>")
+    return "".join(f"{line}\r\n" for line in lines).encode("utf-8", "surrogateescape")
+
+
+def _sync(folder: Path) -> None:
+    number = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(number)
+    finally:
+        os.close(number)

@@ -1,0 +1,135 @@
+"""The `authres` sink, which checks SPF, DKIM, DMARC and ARC and adds an Authentication-Results header (RFC 8601).
+
+With the setting `enforce`, the sink also applies the DMARC policy of the From domain, including its percentage (`pct`).
+A message with several From domains passes only if all their policies allow it.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+import structlog
+
+from router.addresses import canonical_domain
+from smtp_edge.features.applications.authres.lookups import build_resolver
+from smtp_edge.features.applications.authres.results import (
+    FAIL,
+    FIELD,
+    TEMPERROR,
+    TOO_MANY_AUTHORS,
+    MethodResult,
+    build_value,
+    claims,
+    is_foreign_version,
+    quote,
+)
+from smtp_edge.sinks.api import Message, Reject, Sink, Verdict
+
+if TYPE_CHECKING:
+    from smtp_edge.features.applications.authres.verify import AuthenticationVerdict as Dmarc
+    from smtp_edge.features.applications.authres.verify import MessageEvidence, MessageVerifier, Signatures
+
+log = structlog.get_logger()
+
+CHOICES = {"temperror": ("label", "fail"), "header": ("first", "last"), "remove": ("ours", "all")}
+
+T = TypeVar("T")
+
+
+class AuthResError(Exception):
+    """A DNS query failed, so a check ended with a temporary error."""
+
+
+class AuthRes(Sink):
+    """A sink that checks SPF, DKIM, DMARC and ARC. Raises ValueError for invalid settings or missing libraries."""
+
+    def __init__(
+        self,
+        authserv_id: str = "",
+        dns_servers: Sequence[str] = (),
+        timeout_s: float = 20.0,
+        enforce: bool = False,
+        arc_trusted: Sequence[str] = (),
+        temperror: Literal["label", "fail"] = "label",
+        header: Literal["first", "last"] = "first",
+        remove: Literal["ours", "all"] = "ours",
+        threads_max: int = 16,
+        chance: Callable[[], float] = random.random,
+    ) -> None:
+        for name, value in (("temperror", temperror), ("header", header), ("remove", remove)):
+            if value not in CHOICES[name]:
+                raise ValueError(f"{name} = {value!r} must be one of: {', '.join(CHOICES[name])}")
+        for name, listed in (("dns_servers", dns_servers), ("arc_trusted", arc_trusted)):
+            if isinstance(listed, str) or not all(isinstance(item, str) for item in listed):
+                raise ValueError(f"{name} must be a list of strings")
+        if not 0 < timeout_s <= 120 or threads_max < 1:
+            raise ValueError("timeout_s must be above 0 and at most 120, and threads_max at least 1")
+        if any(character in authserv_id for character in ' \t\r\n"();'):
+            raise ValueError(f"authserv_id = {authserv_id!r} is not a valid name")
+        try:
+            from smtp_edge.features.applications.authres.verify import MessageVerifier
+        except ImportError as error:
+            raise ValueError(f"{error.name} is not installed; pip install 'smtpmesh[authres]'") from None
+        self._make_judge: Callable[[str], MessageVerifier] = lambda receiver: MessageVerifier(resolver, receiver)
+        resolver = build_resolver(dns_servers)
+        self._authserv_id, self._timeout_s, self._threads_max = authserv_id, timeout_s, threads_max
+        self._enforce, self._trusted, self._chance = enforce, frozenset(map(canonical_domain, arc_trusted)), chance
+        self._last, self._fails = header == "last", temperror == "fail"
+        self.owns = (FIELD,) if remove == "all" else ()
+
+    async def start(self) -> None:
+        """Load the public suffix list and start the threads that run the checks."""
+        self._authserv_id = self._authserv_id or self.node.hostname
+        self._judge = await asyncio.to_thread(self._make_judge, self._authserv_id)
+        self._threads = ThreadPoolExecutor(2 * self._threads_max, "authres")
+        self._turns = asyncio.Semaphore(self._threads_max)
+
+    async def stop(self) -> None:
+        """Shut down the threads without waiting. DNS queries in progress end at their timeout."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def data(self, message: Message) -> Verdict | None:
+        """Check the message, remove forged result headers, and add the real results. Raises AuthResError."""
+        case = self._judge.begin(message, self._timeout_s)
+        async with self._turns:
+            found, dmarc, results = await self._check(message, case)
+        if self._fails and any(result.result == TEMPERROR for result in results):
+            raise AuthResError("a DNS query that a check needs got no answer")
+        left = tuple(one for one in message.fields if not (one.is_named(FIELD) and self._is_forged(one.value)))
+        if len(left) < len(message.fields):
+            message.fields = left
+        message.add_header(FIELD, build_value(self._authserv_id, results), last=self._last)
+        return self._judge_policy(found, dmarc) if self._enforce else None
+
+    def _is_forged(self, value: str) -> bool:
+        return claims(value, self._authserv_id) or is_foreign_version(value)
+
+    async def _check(self, message: Message, case: MessageEvidence) -> tuple[Signatures, Dmarc, list[MethodResult]]:
+        if case.wants_body:
+            async for piece in message.body():
+                await self._run(lambda piece=piece: case.feed(piece))  # type: ignore[misc]
+        spf, found = await asyncio.gather(self._run(case.check_spf), self._run(case.check_signatures))
+        dmarc = await self._run(lambda: case.check_dmarc(spf, found.dkim))
+        return found, dmarc, [spf, *found.dkim, dmarc.result, found.arc]
+
+    def _judge_policy(self, found: Signatures, dmarc: Dmarc) -> Verdict | None:
+        if dmarc.result.reason == TOO_MANY_AUTHORS:
+            return Reject(TOO_MANY_AUTHORS, 550, "5.6.0")
+        if dmarc.result.result != FAIL or dmarc.policy.policy != "reject":
+            return None
+        domain = dmarc.result.domain
+        if found.sealers and found.sealers <= self._trusted:
+            log.info("authres.arc_trusted", domain=domain, sealers=sorted(found.sealers))
+            return None
+        if self._chance() * 100 >= dmarc.policy.percent:
+            return None
+        return Reject(f"refused by the DMARC policy of {quote(domain)}", 550, "5.7.1")
+
+    async def _run(self, step: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, step)

@@ -1,0 +1,115 @@
+"""The `clamav` sink, which scans messages for viruses with clamd and adds a header with the result.
+
+A message is marked as clean only if clamd has read all of it. If clamd is down, hangs or gives an unknown answer, the
+sink fails, and its `on_failure` setting decides what happens to the message.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Literal
+
+import structlog
+
+from smtp_edge.features.applications.clamav.clamd import ClamdError, Scan, parse_address, reports_limits, scan
+from smtp_edge.sinks.api import Discard, Message, Quarantine, Reject, Sink, TempFail, Verdict
+from smtp_edge.sinks.message.fields import make_field
+
+log = structlog.get_logger()
+
+STREAM_BYTES_MAX = 100 * 1024 * 1024
+"""The default size limit for scanning, which is clamd's StreamMaxLength in Debian."""
+CHECK_S = 3.0
+"""The timeout of the test scan that shows whether clamd reports content that it could not scan completely."""
+INFECTED = {"reject", "quarantine", "discard"}
+UNSCANNED = {"accept", "tempfail", "reject", "quarantine"}
+_OPAQUE = ("multipart/encrypted", "application/pgp-encrypted")
+_PKCS7 = ("application/pkcs7-mime", "application/x-pkcs7-mime")
+
+
+class ClamAV(Sink):
+    """A sink that scans messages for viruses with clamd. Raises ValueError for invalid settings."""
+
+    def __init__(
+        self,
+        address: str,
+        infected: Literal["reject", "quarantine", "discard"] = "reject",
+        unscanned: Literal["accept", "tempfail", "reject", "quarantine"] = "accept",
+        header: str = "X-Virus-Status",
+        stream_bytes_max: int = STREAM_BYTES_MAX,
+    ) -> None:
+        """Check the settings. Messages above `stream_bytes_max` (clamd's StreamMaxLength) are not sent to clamd."""
+        for name, value, known in (("infected", infected, INFECTED), ("unscanned", unscanned, UNSCANNED)):
+            if value not in known:
+                raise ValueError(f"{name} = {value!r} must be one of: {', '.join(sorted(known))}")
+        make_field(header, "Clean")
+        self._address = parse_address(address)
+        self._infected, self._unscanned, self._header = infected, unscanned, header
+        self._stream_bytes_max = stream_bytes_max
+        self.owns = (header,)
+        self._check: asyncio.Task[None] | None = None
+        """The task that checks clamd's settings. It starts after the first scan, as clamd may start after the node."""
+
+    async def stop(self) -> None:
+        """Cancel the background task that checks clamd's configuration."""
+        if self._check is not None:
+            await asyncio.wait({self._check}, timeout=CHECK_S)
+            self._check.cancel()
+
+    async def _check_settings(self) -> None:
+        """Log a warning if clamd is set to call a message clean when it is too large or too nested to scan."""
+        try:
+            async with asyncio.timeout(CHECK_S):
+                reported = await reports_limits(self._address)
+        except (ClamdError, TimeoutError):
+            self._check = None
+            return
+        if not reported:
+            log.warning("clamav.limits_not_reported", advice="set AlertExceedsMax yes in clamd.conf")
+
+    async def data(self, message: Message) -> Verdict | None:
+        """Scan the message, and return the configured verdict if it is infected or unscanned. Raises ClamdError."""
+        found = await self._scan(message)
+        if found.malware:
+            client, sender = message.client.address, message.envelope.sender
+            log.warning("clamav.malware", name=found.malware, sender=sender, client=client)
+            return self._judge_infected(found.malware)
+        message.add_header(self._header, f"Not scanned; {found.unscanned}" if found.unscanned else "Clean")
+        return self._judge_unscanned(found.unscanned) if found.unscanned else None
+
+    async def _scan(self, message: Message) -> Scan:
+        if message.size_bytes > self._stream_bytes_max:
+            return Scan(unscanned=f"larger than {self._stream_bytes_max} bytes")
+        found = await scan(self._address, message.content())
+        if self._check is None:
+            self._check = asyncio.create_task(self._check_settings())
+        if not found.malware and not found.unscanned and is_encrypted(message.headers.get("content-type")):
+            return Scan(unscanned="encrypted")
+        return found
+
+    def _judge_infected(self, name: str) -> Verdict:
+        if self._infected == "discard":
+            return Discard()
+        if self._infected == "quarantine":
+            return Quarantine(f"malware: {name}")
+        return Reject("the message contains malware", 550, "5.7.1")
+
+    def _judge_unscanned(self, why: str) -> Verdict | None:
+        match self._unscanned:
+            case "tempfail":
+                return TempFail("the message could not be scanned", 451, "4.7.1")
+            case "reject":
+                return Reject("messages that cannot be scanned are not accepted", 550, "5.7.1")
+            case "quarantine":
+                return Quarantine(f"not scanned: {why}")
+            case _:
+                return None
+
+
+def is_encrypted(content_type: str) -> bool:
+    """Return True if the Content-Type says that the whole message is encrypted with PGP/MIME or S/MIME."""
+    kind, _, parameters = content_type.lower().partition(";")
+    kind = kind.strip()
+    return kind in _OPAQUE or (kind in _PKCS7 and "signed-data" not in parameters and "certs-only" not in parameters)

@@ -1,0 +1,148 @@
+"""The `disclaimer` sink, which appends a footer to the plain text and HTML of messages.
+
+A text part keeps its charset and transfer encoding if they can represent the footer. Otherwise the part is converted to
+UTF-8 in quoted-printable. Attachments, and text parts above `TEXT_BYTES_MAX`, are left unchanged.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+
+import structlog
+
+from smtp_edge.features.applications.disclaimer.footer import (
+    TEXT_BYTES_MAX,
+    Footer,
+    FooterAppender,
+    TextPart,
+    append,
+    is_text,
+)
+from smtp_edge.sinks.api import BodyType, Message, Sink, offload
+from smtp_edge.sinks.message.fields import Field, join_header
+from smtp_edge.sinks.message.mime import MediaType, media_type_of
+from smtp_edge.sinks.message.protected_mime import Entity
+from smtp_edge.sinks.message.protection import ProtectedError, Protection, Signed
+from smtp_edge.sinks.message.smime import SmimeIdentity
+
+log = structlog.get_logger()
+
+SKIP = "skip"
+LEFT_ALONE = ("multipart/report", "multipart/encrypted")
+
+
+class NothingToAppendTo(Exception):
+    """The footer cannot be added, so the message stays unchanged. The exception's text gives the reason."""
+
+
+class Disclaimer(Sink):
+    """A sink that appends a footer. Raises ValueError for invalid settings, or OSError for an unreadable key."""
+
+    def __init__(self, text: str, html: str = "", signed: str = SKIP, certificate: str = "", key: str = "") -> None:
+        if not text.strip():
+            raise ValueError("text is empty: there is nothing to append")
+        choices = [SKIP, *(choice.value for choice in Signed)]
+        if signed not in choices:
+            raise ValueError(f"signed = {signed!r} must be one of: {', '.join(choices)}")
+        if bool(certificate) != bool(key) or (key and signed != Signed.RESIGN.value):
+            raise ValueError('certificate and key must be set together, and need signed = "resign"')
+        self._footer = Footer.build(text, html)
+        self._choice = None if signed == SKIP else Signed(signed)
+        self._key = self.watch_files(
+            lambda: SmimeIdentity.load(Path(certificate), Path(key)) if key else None, certificate, key
+        )
+
+    async def data(self, message: Message) -> None:
+        """Append the footer, or log why that is not possible. Raises ProtectedError, StoreError or MailDataLost."""
+        found = await message.inspect()
+        try:
+            if message.envelope.body_type is BodyType.BINARY_MIME:
+                raise NothingToAppendTo("it is binary")
+            if not message.is_well_formed:
+                raise NothingToAppendTo("its header does not end with an empty line")
+            if found.encrypted or (found.signed and self._choice is None):
+                raise NothingToAppendTo(str(found))
+            await self._append(message, found)
+        except NothingToAppendTo as reason:
+            log.info("disclaimer.left_alone", sender=message.envelope.sender, reason=str(reason))
+
+    async def _append(self, message: Message, found: Protection) -> None:
+        media_type = media_type_of(message.fields)
+        if self._choice is Signed.ANNOTATE and (media_type.kind == "multipart/signed" or found.opaque):
+            await self._put_beside(message)
+            return
+        try:
+            entity = await message.entity()
+        except ProtectedError as error:
+            raise NothingToAppendTo(str(error)) from error
+        media_type = media_type_of(entity.fields)
+        if media_type.kind.startswith("multipart/"):
+            if media_type.kind in LEFT_ALONE:
+                raise NothingToAppendTo(media_type.kind)
+            await self._replace(message, self._through(entity, media_type), found, entity.fields)
+            return
+        part = await offload(append, await _read_text(entity), self._footer)
+        if part is None:
+            raise NothingToAppendTo("its charset or transfer encoding is unknown, or not what it says")
+        await self._replace(message, part.body, found, part.fields)
+
+    async def _replace(
+        self, message: Message, body: bytes | AsyncIterator[bytes], found: Protection, fields: tuple[Field, ...]
+    ) -> None:
+        content = None if fields == (await message.entity()).fields else {item.name: _value(item) for item in fields}
+        choice = self._choice if found.signed else None
+        await message.replace_body(body, signed=choice, key=self._key.value, content=content, reason="disclaimer added")
+
+    async def _through(self, entity: Entity, media_type: MediaType) -> AsyncIterator[bytes]:
+        """Yield a multipart body with the footer added. Raises NothingToAppendTo at the end if no part got it."""
+        appender = FooterAppender(media_type, self._footer)
+        async with aclosing(entity.body()) as chunks:
+            async for chunk in chunks:
+                yield await offload(appender.feed, chunk)
+        yield await offload(appender.finish)
+        if not appender.added:
+            raise NothingToAppendTo("it has no text part")
+
+    async def _put_beside(self, message: Message) -> None:
+        """Add the footer to a signed message without breaking its signature.
+
+        The signed content becomes the first part of a new multipart, and the footer becomes the second part.
+        """
+        boundary = f"smtpmesh-{secrets.token_hex(16)}"
+        header = join_header(tuple(field for field in message.fields if field.name.lower().startswith("content-")))
+
+        async def both() -> AsyncIterator[bytes]:
+            yield f"--{boundary}\r\n".encode() + header
+            async with aclosing(message.body()) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+            own = append(TextPart((Field(b"Content-Type: text/plain; charset=us-ascii\r\n"),), b""), self._footer)
+            assert own is not None
+            yield f"\r\n--{boundary}\r\n".encode() + join_header(own.fields) + own.body + f"--{boundary}--\r\n".encode()
+
+        content = {"Content-Type": f'multipart/mixed; boundary="{boundary}"'}
+        await message.replace_body(both(), signed=Signed.ANNOTATE, content=content, reason="disclaimer added")
+
+
+async def _read_text(entity: Entity) -> TextPart:
+    """Read the text of a single-part message. Raises NothingToAppendTo if it is not text or is too large."""
+    if not is_text(entity.fields):
+        raise NothingToAppendTo(f"it is {media_type_of(entity.fields).kind}")
+    text = bytearray()
+    async with aclosing(entity.body()) as chunks:
+        async for chunk in chunks:
+            text += chunk
+            if len(text) > TEXT_BYTES_MAX:
+                raise NothingToAppendTo(f"its text is larger than {TEXT_BYTES_MAX} bytes")
+    return TextPart(entity.fields, bytes(text))
+
+
+def _value(field: Field) -> str:
+    """Return the value of a header field with its line folding intact."""
+    text = field.raw.partition(b":")[2].decode("utf-8", "surrogateescape")
+    return text.removesuffix("\r\n").strip(" \t")

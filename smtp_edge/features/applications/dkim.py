@@ -1,0 +1,192 @@
+"""The `dkim` sink: adds a DKIM-Signature (RFC 6376, RFC 8463) to mail of a domain.
+
+A later change would break the signature, so this must be the last sink at `data`. For the same reason the sink first
+converts 8-bit text and overlong lines, which some next hops refuse (RFC 6376 section 5.3).
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import re
+import time
+from collections.abc import AsyncIterable, Callable, Sequence
+from pathlib import Path
+from typing import Literal
+
+import structlog
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from router.addresses import canonical_domain
+from smtp_edge.features.applications.authres.body_hash import BodyHash, BodyHashParameters
+from smtp_edge.sinks.api import Message, Sink
+from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.mailboxes import find_mailboxes
+
+log = structlog.get_logger()
+
+SIGNED = (
+    *("from", "reply-to", "subject", "to", "cc"),
+    *("date", "message-id", "mime-version", "content-type", "content-transfer-encoding", "in-reply-to", "references"),
+    *("sender", "list-id", "list-help", "list-unsubscribe", "list-unsubscribe-post", "list-subscribe", "list-post"),
+    *("list-owner", "list-archive"),
+)
+"""The header fields that are signed if they are present (RFC 6376 section 5.4.1)."""
+SEALED = frozenset(SIGNED[:5])
+"""The header fields that are always oversigned, so that adding one breaks the signature (RFC 6376 section 8.15)."""
+SEALED_IF_PRESENT = frozenset(SIGNED[5:12])
+"""The header fields that are oversigned only if present, because relays add some of them when they are missing.
+
+The remaining fields of `SIGNED` are never oversigned, because mailing lists add them.
+"""
+RSA_BITS_MIN = 1024
+LINE_MAX = 72
+NAME = "DKIM-Signature"
+MAIL = {"submitted": "data", "originated": "originate"}
+"""Maps each value of the setting `mail` to the sink event at which that mail is signed."""
+_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9])?)*")
+_BLANKS = re.compile(rb"[ \t]+")
+
+
+class DKIM(Sink):
+    """A sink that signs mail with DKIM. Raises ValueError for invalid settings, or OSError for an unreadable key."""
+
+    signs = True
+
+    def __init__(
+        self,
+        domain: str,
+        selector: str,
+        key: str,
+        mail: Literal["submitted", "originated"] = "submitted",
+        now: Callable[[], float] = time.time,
+        convert: bool = True,
+    ) -> None:
+        if mail not in MAIL:
+            raise ValueError(f"mail = {mail!r} must be one of: {', '.join(MAIL)}")
+        self.events = (MAIL[mail],)
+        for name, value in (("domain", canonical_domain(domain)), ("selector", selector)):
+            if not _NAME.fullmatch(value):
+                raise ValueError(f"{name} = {value!r} is not a valid DNS name")
+        self._domain, self._selector, self._now = canonical_domain(domain), selector, now
+        self._convert = convert
+        self._key = self.watch_files(lambda: load_key(Path(key)), key)
+
+    async def data(self, message: Message) -> None:
+        """Sign a submitted message if its From address is in the signing domain or a subdomain."""
+        if self._covers(find_domain(message.headers.all("from"))):
+            await self._add_signature(message)
+
+    async def originate(self, message: Message) -> None:
+        """Sign mail that this node creates if its From address or envelope sender is in the signing domain.
+
+        The envelope sender counts so that a mailing list can sign posts from other domains.
+        """
+        domains = find_domain(message.headers.all("from")), canonical_domain(message.envelope.sender.rpartition("@")[2])
+        if any(map(self._covers, domains)):
+            await self._add_signature(message)
+
+    def _covers(self, domain: str) -> bool:
+        return domain == self._domain or domain.endswith(f".{self._domain}")
+
+    async def _add_signature(self, message: Message) -> None:
+        if self._convert:
+            await message.convert_to_seven_bit()
+        body_hash = await hash_body(message.body())
+        chosen = choose_fields(message.fields)
+        algorithm, sign = self._key.value
+        value = "; ".join(
+            (
+                f"v=1; a={algorithm}; c=relaxed/relaxed; d={self._domain}; s={self._selector}",
+                f"t={int(self._now())}",
+                f"h={':'.join(name for name, _ in chosen)}",
+                f"bh={base64.b64encode(body_hash).decode()}",
+                "b=",
+            )
+        )
+        value = fold(value)
+        signed = b"".join(canonical_field(field) for _, field in chosen if field is not None)
+        signed += canonical_field(Field(f"{NAME}: {value}\r\n".encode())).removesuffix(b"\r\n")
+        signature = base64.b64encode(await asyncio.to_thread(sign, signed)).decode()
+        message.add_header(NAME, value + fold_tail(signature))
+
+
+def load_key(path: Path) -> tuple[str, Callable[[bytes], bytes]]:
+    """Load a private key. Return the DKIM algorithm name and a signing function. Raises ValueError or OSError."""
+    try:
+        key = load_pem_private_key(path.read_bytes(), password=None)
+    except (ValueError, TypeError) as error:
+        raise ValueError(f"{path} is not an unencrypted private key in PEM format: {error}") from None
+    if isinstance(key, Ed25519PrivateKey):
+        signer = key
+        return "ed25519-sha256", lambda data: signer.sign(hashlib.sha256(data).digest())
+    if isinstance(key, RSAPrivateKey):
+        if key.key_size < RSA_BITS_MIN:
+            raise ValueError(
+                f"{path} has {key.key_size} bits; verifiers require at least {RSA_BITS_MIN}, and 2048 is usual"
+            )
+        rsa = key
+        return "rsa-sha256", lambda data: rsa.sign(data, PKCS1v15(), hashes.SHA256())
+    raise ValueError(f"{path} is neither an RSA nor an Ed25519 key")
+
+
+def find_domain(values: Sequence[str]) -> str:
+    """Return the author's domain in DNS form, or "" unless there is exactly one From header with one address."""
+    addresses = find_mailboxes(values)
+    if len(values) != 1 or len(addresses) != 1:
+        return ""
+    return canonical_domain(addresses[0].rpartition("@")[2])
+
+
+def choose_fields(fields: Sequence[Field]) -> list[tuple[str, Field | None]]:
+    """Return the names and header fields to sign, each name from the bottom up (RFC 6376 section 5.4.2).
+
+    A field of None oversigns the name: it asserts that there is no further field with that name.
+    """
+    chosen: list[tuple[str, Field | None]] = []
+    named = [(field.name.lower(), field) for field in reversed(fields)]
+    for name in SIGNED:
+        present = [pair for pair in named if pair[0] == name]
+        chosen += present
+        if name in SEALED or (present and name in SEALED_IF_PRESENT):
+            chosen.append((name, None))
+    return chosen
+
+
+def canonical_field(field: Field) -> bytes:
+    """Return a header field in DKIM's relaxed canonical form (RFC 6376 section 3.4.2)."""
+    name, _, value = field.raw.partition(b":")
+    value = _BLANKS.sub(b" ", value.replace(b"\r\n", b"")).strip(b" \t")
+    return name.rstrip(b" \t").lower() + b":" + value + b"\r\n"
+
+
+async def hash_body(chunks: AsyncIterable[bytes]) -> bytes:
+    """Return the SHA-256 of a body in relaxed canonical form (RFC 6376 section 3.4.4)."""
+    body_hash = BodyHash(BodyHashParameters(relaxed=True))
+    async for chunk in chunks:
+        body_hash.feed(chunk)
+    return body_hash.finish()
+
+
+def fold(value: str) -> str:
+    """Fold the value of a DKIM-Signature header into short lines, after semicolons and colons."""
+    lines: list[str] = []
+    line, room = "", LINE_MAX - len(NAME)
+    for word in re.split(r"(?<=[;:]) ?", value):
+        if line and len(line) + len(word) > room:
+            lines.append(line)
+            line, room = "", LINE_MAX
+        line += (" " if line and line.endswith(";") else "") + word
+    return "\r\n ".join([*lines, line])
+
+
+def fold_tail(signature: str) -> str:
+    """Fold the base64 signature, the value of the `b=` tag, into continuation lines."""
+    return "".join(f"\r\n {signature[at : at + LINE_MAX]}" for at in range(0, len(signature), LINE_MAX))

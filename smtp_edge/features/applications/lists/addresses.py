@@ -1,0 +1,191 @@
+"""The settings of mailing lists, and the addresses that belong to each list. This module does no I/O.
+
+talk@lists.example.org                       posts
+talk-request@                                commands, in the subject or line by line in the text
+talk-join@ talk-subscribe@                   join
+talk-leave@ talk-unsubscribe@                leave
+talk-confirm+TOKEN@                          confirmations
+talk-owner@                                  the owners
+talk-bounces@ talk-bounces+TAG@              reverse-path of a list's mail; the tag identifies the member
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from router.addresses import canonical_address, canonical_domain
+from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
+from smtp_edge.sinks.message.fields import make_field
+
+NAME_MAX = 32
+"""Most octets in a list's local part. This leaves room for `-confirm+` and a token within RFC 5321's 64 octets."""
+
+
+class Role(enum.StrEnum):
+    """The purpose of one of a mailing list's addresses, such as posting, joining or receiving bounces."""
+
+    POST = "post"
+    REQUEST = "request"
+    JOIN = "join"
+    LEAVE = "leave"
+    CONFIRM = "confirm"
+    OWNER = "owner"
+    BOUNCES = "bounces"
+
+
+SUFFIXES = {role.value: role for role in Role if role is not Role.POST} | {
+    "subscribe": Role.JOIN,
+    "unsubscribe": Role.LEAVE,
+}
+_DETAILED = (Role.CONFIRM, Role.BOUNCES)
+_CHOICES = {
+    "posts": ("anyone", "members", "owners"),
+    "others": ("hold", "refuse"),
+    "joins": ("open", "closed"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MailingList:
+    """The settings of one mailing list. Raises ValueError if they are invalid."""
+
+    address: str
+    owners: tuple[str, ...]
+    title: str = ""
+    """The list's display name. If it is empty, the local part of the list's address is used."""
+    posts: str = "members"
+    """Who can post without approval: `anyone`, `members` or `owners`. Owners always can."""
+    others: str = "hold"
+    """What happens to posts from senders who may not post: `hold` them for approval, or `refuse` them."""
+    joins: str = "open"
+    """Who can join: anyone if `open`, or only those whom an owner approves if `closed`."""
+    unsubscribe_url: str = ""
+    """An `https:` page where members can unsubscribe. It appears in the List-Unsubscribe header."""
+    bounces_max: int = 5
+    """A member is suspended when their mail has bounced permanently on this many different days.
+
+    Only the last `store.BOUNCE_DAYS` days count.
+    """
+
+    def __post_init__(self) -> None:
+        for name, known in _CHOICES.items():
+            if getattr(self, name) not in known:
+                raise ValueError(f"{name} = {getattr(self, name)!r} must be one of: {', '.join(known)}")
+        if not self.owners:
+            raise ValueError("owners must not be empty")
+        for owner in self.owners:
+            _check_address("owners", owner)
+        if not isinstance(self.bounces_max, int) or self.bounces_max < 1:
+            raise ValueError("bounces_max must be at least 1")
+        url = self.unsubscribe_url
+        if url and not (url.startswith("https://") and url.isascii() and not set(url) & set(" <>,\r\n")):
+            raise ValueError(f"unsubscribe_url must be an https URL, not {url!r}")
+        if set(self.title) & set('<>"\r\n'):
+            raise ValueError("title must be one line without <, > and quotation marks")
+        make_field("List-Id", f"{self.title} <{self.list_id}>")
+
+    @property
+    def local(self) -> str:
+        """The local part of the list's address."""
+        return self.address.rpartition("@")[0]
+
+    @property
+    def domain(self) -> str:
+        """The domain of the list's address."""
+        return self.address.rpartition("@")[2]
+
+    @property
+    def name(self) -> str:
+        """The list's display name: its title, or else the local part of its address."""
+        return self.title or self.local
+
+    @property
+    def list_id(self) -> str:
+        """The identifier in the List-Id header (RFC 2919), without angle brackets."""
+        return f"{self.local}.{self.domain}"
+
+    def address_of(self, role: Role, detail: str = "") -> str:
+        """Return the list's address for a role, such as `talk-confirm+DETAIL@example.org`."""
+        if role is Role.POST:
+            return self.address
+        return f"{self.local}-{role.value}{'+' if detail else ''}{detail}@{self.domain}"
+
+    def is_owner(self, *addresses: str) -> bool:
+        """Return True if any of the addresses belongs to an owner of the list."""
+        known = set(map(canonical_address, self.owners))
+        return any(canonical_address(address) in known for address in addresses)
+
+
+@dataclass(frozen=True, slots=True)
+class ListAddress:
+    """A parsed address of a mailing list: the list, the purpose of the address, and any text after `+`."""
+
+    of: MailingList
+    role: Role
+    detail: str = ""
+
+
+class ListDirectory:
+    """The mailing lists of one `lists` sink, for lookup by address."""
+
+    def __init__(self, lists: Mapping[str, Mapping[str, object]]) -> None:
+        """Parse the settings of each list, given by address. Raises ValueError, which names the faulty list."""
+        if not isinstance(lists, Mapping) or not lists:
+            raise ValueError("lists must not be empty")
+        self._lists = {canonical_address(address): _parse_list(address, found) for address, found in lists.items()}
+        self.domains = frozenset(canonical_domain(one.domain) for one in self._lists.values())
+        for one in self._lists.values():
+            self._check_apart(one)
+
+    def _check_apart(self, one: MailingList) -> None:
+        for suffix in SUFFIXES:
+            other = f"{one.local}-{suffix}@{one.domain}"
+            if canonical_address(other) in self._lists:
+                raise ValueError(f"lists: {other} cannot be a list: {one.address} has that address")
+
+    def find(self, address: str) -> ListAddress | None:
+        """Return the list and role that an address belongs to, or None if it belongs to no list."""
+        local, _, domain = canonical_address(address).rpartition("@")
+        whole = self._lists.get(f"{local}@{domain}")
+        if whole is not None:
+            return ListAddress(whole, Role.POST)
+        base, plus, detail = local.partition("+")
+        name, _, suffix = base.rpartition("-")
+        found, role = self._lists.get(f"{name}@{domain}"), SUFFIXES.get(suffix)
+        if found is None or role is None or (plus and role not in _DETAILED):
+            return None
+        return ListAddress(found, role, detail)
+
+
+def _parse_list(address: str, found: Mapping[str, object]) -> MailingList:
+    try:
+        _check_address("the list", address)
+        local = address.rpartition("@")[0]
+        if "+" in local or '"' in local or len(local.encode()) > NAME_MAX:
+            raise ValueError(f"a list's name must have no + or quotation marks, and at most {NAME_MAX} bytes")
+        known = [field.name for field in dataclasses.fields(MailingList)][1:]
+        unknown = sorted(set(found) - set(known))
+        if unknown:
+            raise ValueError(f"{unknown[0]} is not a setting of a list; the settings are: {', '.join(known)}")
+        owners = found.get("owners", ())
+        if not isinstance(owners, list | tuple):
+            raise ValueError('owners must be a list of addresses, such as ["ann@example.org"]')
+        for name in ("title", "posts", "others", "joins", "unsubscribe_url"):
+            if not isinstance(found.get(name, ""), str):
+                raise ValueError(f"{name} must be a string")
+        settings = {**found, "owners": tuple(owners)}
+        return MailingList(address=address, **settings)  # type: ignore[arg-type]
+    except ValueError as error:
+        raise ValueError(f"lists: {address}: {error}") from None
+
+
+def _check_address(name: str, address: object) -> None:
+    try:
+        whole = isinstance(address, str) and "@" in parse_mailbox(address)
+    except SyntaxFault:
+        whole = False
+    if not whole:
+        raise ValueError(f"{name}: {address!r} is not an address")

@@ -1,0 +1,132 @@
+"""Examines posts to a mailing list for their author and for mail loops, and builds the header that members receive.
+
+The list adds List-Id (RFC 2919) and List-Help, List-Post and the like (RFC 2369). These replace the headers of another
+list (RFC 2369 section 4), but X-Loop headers are kept. List-Unsubscribe-Post is not added, because RFC 8058 section 3.1
+requires a URL for each member.
+
+Requests for read receipts are removed, because every member's mail client would answer them. The subject and body stay
+unchanged, so that signatures remain valid.
+"""
+
+from __future__ import annotations
+
+import email.errors
+import email.header
+import email.utils
+import re
+from urllib.parse import quote
+
+from router.addresses import canonical_address
+from smtp_edge.base.smtp.address import parse_mailbox
+from smtp_edge.features.applications.lists.addresses import MailingList, Role
+from smtp_edge.features.applications.lists.parsing import VALUE_CHARACTERS_MAX
+from smtp_edge.sinks.message.fields import Field, make_field
+from smtp_edge.sinks.message.mailboxes import find_mailboxes
+from smtp_edge.sinks.message.message import Headers
+
+SUBJECT_MAX = 200
+_REPLACED = {
+    "list-id", "list-help", "list-post", "list-owner", "list-subscribe", "list-unsubscribe", "list-unsubscribe-post",
+    "list-archive", "precedence", "return-path", "disposition-notification-to", "return-receipt-to",
+    "x-confirm-reading-to",
+}  # fmt: skip
+_MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
+_LIST_ID = re.compile(r"<([^<>]*)>\s*$")
+_WORDS = re.compile(r"[\w!#$%&'*+/=?^`{|}~-]+(?: [\w!#$%&'*+/=?^`{|}~-]+)*", re.ASCII)
+_ROBOTS = re.compile(r"(?:mailer-daemon|owner-.*|.*-(?:request|bounces|owner)|no-?reply)(?:\+.*)?@.*", re.IGNORECASE)
+
+
+def find_author(headers: Headers, sender: str) -> str:
+    """Return the first valid address in the From header, or else the envelope sender, which may be empty."""
+    for address in find_mailboxes([headers.get("from")]):
+        try:
+            if "@" in parse_mailbox(address):
+                return address
+        except ValueError:
+            continue
+    return sender
+
+
+def is_automatic(headers: Headers, sender: str) -> bool:
+    """Return True if a message was sent by a program and must not get an automatic reply (RFC 3834 section 2)."""
+    if not sender or _ROBOTS.fullmatch(sender) or _is_marked(headers):
+        return True
+    if headers.get("precedence").lower() in ("bulk", "list", "junk"):
+        return True
+    report = headers.get("content-type").lower().startswith("multipart/report")
+    return report or any(name in headers for name in ("list-id", "x-auto-response-suppress"))
+
+
+def _is_marked(headers: Headers) -> bool:
+    return _first_word(headers.get("auto-submitted")) not in ("", "no")
+
+
+def is_reply_of_a_program(headers: Headers, sender: str) -> bool:
+    """Return True if a message is a bounce or an automatic reply rather than a post."""
+    return not sender or _first_word(headers.get("auto-submitted")) in ("auto-replied", "auto-notified")
+
+
+def _first_word(value: str) -> str:
+    return value.partition(";")[0].strip().lower()
+
+
+def has_been_here(headers: Headers, of: MailingList) -> bool:
+    """Return True if the headers show that the list `of` has already sent this message, which means a loop."""
+    ids = [match[1] for match in map(_LIST_ID.search, headers.all("list-id")) if match is not None]
+    loops = [value.strip() for value in headers.all("x-loop")]
+    return canonical_address(of.list_id) in map(canonical_address, ids) or canonical_address(of.address) in map(
+        canonical_address, loops
+    )
+
+
+def dress(fields: tuple[Field, ...], of: MailingList) -> tuple[Field, ...]:
+    """Return a post's header fields as members receive them, with the list's own headers added."""
+    kept = tuple(field for field in fields if field.name.lower() not in _REPLACED)
+    return (*kept, *(make_field(name, value) for name, value in list_fields(of)))
+
+
+def list_fields(of: MailingList) -> list[tuple[str, str]]:
+    """Return the names and values of the headers that a list adds to its posts."""
+    leave = f"<{build_mailto(of.address_of(Role.LEAVE))}>"
+    return [
+        ("X-Loop", of.address),
+        ("Precedence", "list"),
+        ("List-Id", f"{encode_phrase(of.title)} <{of.list_id}>" if of.title else f"<{of.list_id}>"),
+        ("List-Help", f"<{build_mailto(of.address_of(Role.REQUEST))}?subject=help>"),
+        ("List-Post", f"<{build_mailto(of.address)}>"),
+        ("List-Owner", f"<{build_mailto(of.address_of(Role.OWNER))}>"),
+        ("List-Subscribe", f"<{build_mailto(of.address_of(Role.JOIN))}>"),
+        ("List-Unsubscribe", f"<{of.unsubscribe_url}>,\r\n {leave}" if of.unsubscribe_url else leave),
+    ]
+
+
+def encode_phrase(text: str) -> str:
+    """Encode text as a header phrase (RFC 5322 section 3.2.5), quoted or in RFC 2047 words if necessary."""
+    if not text.isascii():
+        return email.header.Header(text, "utf-8").encode(linesep="\r\n")
+    if _WORDS.fullmatch(text):
+        return text
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped}"'
+
+
+def build_mailto(address: str) -> str:
+    """Build the mailto: URI of an address (RFC 6068)."""
+    return f"mailto:{quote(address, safe='@+!$*,:')}"
+
+
+def read_subject(headers: Headers) -> str:
+    """Return the decoded subject as one printable line of at most `SUBJECT_MAX` characters."""
+    raw = headers.get("subject")[:VALUE_CHARACTERS_MAX]
+    try:
+        text = str(email.header.make_header(email.header.decode_header(raw)))
+    except (ValueError, LookupError, email.errors.MessageError):
+        text = raw
+    printable = "".join(character if character.isprintable() else " " for character in text)
+    return printable.encode("utf-8", "replace").decode()[:SUBJECT_MAX].strip()
+
+
+def read_message_id(headers: Headers) -> str:
+    """Return the Message-ID with its angle brackets, or an empty string if it is missing or invalid."""
+    found = _MESSAGE_ID.search(headers.get("message-id"))
+    return found[0] if found is not None else ""

@@ -1,0 +1,297 @@
+"""The `lists` sink, which runs mailing lists.
+
+At RCPT the sink refuses mail that no list would accept. After a message has been accepted, the sink distributes it to
+the members if it is a post, or executes the commands in it.
+
+A post is one entry in the queue with all members as recipients. Each member's copy has its own envelope sender, so that
+a bounce identifies the member (`bounces.py`). An author is recognised as a member by the envelope sender at RCPT, and
+also by the From header once the post has arrived. Neither is proof of identity.
+
+A post is dropped if an earlier one had the same Message-ID and text. Such repeats occur when a client has missed the
+250 reply, or when a mail loop has removed the list's headers. The text is compared because some programs give all their
+mail the same Message-ID. Posts without a Message-ID are never dropped as repeats.
+
+The actions that a message causes are stored with a hash of the message (`store.py`), so the sink gives the same answer
+if it is called again after a crash. A client that sends an identical command twice still gets two answers.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import BinaryIO, Literal
+
+import structlog
+
+from router.addresses import canonical_address, split_address
+from smtp_edge.features.applications.lists.addresses import ListAddress, ListDirectory, MailingList, Role
+from smtp_edge.features.applications.lists.bounces import find_member, is_hard, take_bounce
+from smtp_edge.features.applications.lists.commands import obey, read_commands
+from smtp_edge.features.applications.lists.notices import EXCERPT_BYTES_MAX, ListNotices
+from smtp_edge.features.applications.lists.posts import (
+    dress,
+    find_author,
+    has_been_here,
+    is_automatic,
+    is_reply_of_a_program,
+    read_message_id,
+    read_subject,
+)
+from smtp_edge.features.applications.lists.store import DAY_S, HELD_LIFE_S, Effect, State, Store
+from smtp_edge.sinks.api import (
+    Client,
+    Envelope,
+    Expansion,
+    Mail,
+    Message,
+    Notify,
+    Recipient,
+    Reject,
+    Sink,
+    TempFail,
+    Verdict,
+    offload,
+)
+from smtp_edge.sinks.message.fields import join_header, split_header
+
+log = structlog.get_logger()
+
+READ_BYTES_MAX = 256 * 1024
+"""Most bytes that the sink reads of a bounce, or of a message with list commands."""
+HELD_MAX = 1000
+"""Most posts to one list that may wait for an owner's approval. Further such posts get a temporary refusal."""
+ENDED = Expansion()
+
+
+class Lists(Sink):
+    """A sink that runs mailing lists. Raises ValueError for invalid settings."""
+
+    alone = True
+
+    def __init__(
+        self, lists: Mapping[str, Mapping[str, object]], unknown: Literal["refuse", "pass"] = "refuse"
+    ) -> None:
+        """Set up the lists, whose settings `lists` gives by address.
+
+        `unknown` says whether to refuse or pass other recipients in the lists' domains.
+        """
+        if unknown not in ("refuse", "pass"):
+            raise ValueError(f"unknown = {unknown!r} must be one of: refuse, pass")
+        self._book, self._refuses = ListDirectory(lists), unknown == "refuse"
+        self.clock: Callable[[], float] = time.time
+        self._tidied_at = 0.0
+
+    async def start(self) -> None:
+        """Open the database of the lists. Raises sqlite3.Error or OSError."""
+        self.store = await offload(Store, self.node.data_dir)
+
+    async def stop(self) -> None:
+        """Close the database of the lists."""
+        await offload(self.store.close)
+
+    # -- before the 250 ------------------------------------------------------------------------------------------------
+
+    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
+        """Refuse unknown lists and posts that are not allowed."""
+        target = self._book.find(recipient.address)
+        if target is None:
+            local, _, domain = split_address(canonical_address(recipient.address))
+            if self._refuses and domain in self._book.domains and local != "postmaster":
+                return Reject("there is no such list", 550, "5.1.1")
+            return None
+        if target.role is not Role.POST or await self._may_post(target.of, envelope.sender):
+            return None
+        if target.of.others == "refuse":
+            return Reject(f"only {target.of.posts} may post to this list", 550, "5.7.1")
+        if await offload(self.store.ask(target.of.address).held_count) >= HELD_MAX:
+            return TempFail("too many posts wait for the owners of this list", 452, "4.3.1")
+        return None
+
+    async def _may_post(self, of: MailingList, *authors: str) -> bool:
+        if of.posts == "anyone" or of.is_owner(*authors):
+            return True
+        return of.posts == "members" and await offload(self.store.ask(of.address).is_member, *authors)
+
+    # -- after it ------------------------------------------------------------------------------------------------------
+
+    async def expand(self, message: Message) -> Expansion | None:
+        """Handle a post, a command, a bounce or mail to the owners. Raises sqlite3.Error or OSError."""
+        (recipient,) = message.envelope.recipients
+        target = self._book.find(recipient.address)
+        if target is None:
+            return None
+        await self._tidy()
+        if target.role is Role.OWNER:
+            return Expansion(tuple(Recipient(owner, notify=recipient.notify) for owner in target.of.owners))
+        if target.role is Role.BOUNCES:
+            return await self._take_bounce(message, target)
+        if target.role is Role.POST:
+            return await self._take_post(message, target.of)
+        return await self._take_commands(message, target)
+
+    async def _tidy(self) -> None:
+        now = self.clock()
+        if now - self._tidied_at > DAY_S:
+            self._tidied_at = now
+            await offload(self.store.forget, now)
+
+    async def _change(
+        self, of: MailingList, identity: str, decide: Callable[[State], Sequence[Effect]]
+    ) -> list[Effect]:
+        return await offload(self.store.change, of.address, identity, self.clock(), decide)
+
+    # -- posts ---------------------------------------------------------------------------------------------------------
+
+    async def _take_post(self, message: Message, of: MailingList) -> Expansion:
+        headers, sender = message.headers, message.envelope.sender
+        if has_been_here(headers, of):
+            log.warning("lists.loop", list=of.address, sender=sender, message_id=headers.get("message-id"))
+            return ENDED
+        if await self._is_repeat(message, of):
+            log.warning("lists.repeat", list=of.address, sender=sender, message_id=headers.get("message-id"))
+            return ENDED
+        if is_reply_of_a_program(headers, sender):
+            return await self._hold(message, of, "it is the answer of a program")
+        if not await self._may_post(of, sender, find_author(headers, sender)):
+            return await self._hold(message, of, f"only {of.posts} may post without asking")
+        message.fields = dress(message.fields, of)
+        copies = await self._recipients(of)
+        log.info("lists.post", list=of.address, sender=sender, copies=len(copies))
+        if not copies:
+            return ENDED
+        key = await offload(self.store.verp_key, of.address)
+        return Expansion(copies, of.address_of(Role.BOUNCES), verp=True, verp_key=key)
+
+    async def _is_repeat(self, message: Message, of: MailingList) -> bool:
+        """Return True if the list `of` has already received a post with the same Message-ID and body.
+
+        Return False if the earlier post is this very queue entry, which the node passes in again after a crash.
+        """
+        message_id = read_message_id(message.headers)
+        if not message_id:
+            return False
+        named = hashlib.sha256(f"post\0{of.address}\0{message_id}\0".encode("utf-8", "surrogateescape"))
+        async for chunk in message.body():
+            named.update(chunk)
+        first = await self._change(of, named.hexdigest(), lambda _: [("post", message.key)])
+        return first != [("post", message.key)]
+
+    async def _recipients(self, of: MailingList) -> tuple[Recipient, ...]:
+        """Return the active members as recipients that request only failure DSNs (RFC 3461 section 5.2.7.3)."""
+        addresses = await offload(self.store.recipients, of.address)
+        return tuple(Recipient(address, notify=Notify.FAILURE) for address in addresses)
+
+    async def _hold(self, message: Message, of: MailingList, reason: str) -> Expansion:
+        headers, sender = message.headers, message.envelope.sender
+        identity, excerpt = await _keep(message, self.store.held_path)
+        author, subject = find_author(headers, sender), read_subject(headers)
+        answered = "" if is_automatic(headers, sender) else author
+        message_id = read_message_id(headers)
+
+        def decide(state: State) -> list[Effect]:
+            state.hold(identity, answered, subject, message_id)
+            tokens = [state.make_token(word, identity, HELD_LIFE_S) for word in ("approve", "refuse")]
+            notice: Effect = ("held", author or "(nobody)", subject, reason, *tokens)
+            return [notice, ("note", answered, "held", reason)] if answered else [notice]
+
+        return await self._answer(of, await self._change(of, identity, decide), message_id, excerpt)
+
+    async def _release(self, of: MailingList, identity: str) -> Mail | None:
+        """Build the mail that sends an approved post to the members. Return None if there are no active members."""
+        copies = await self._recipients(of)
+        content = await offload(self.store.held_path(identity).read_bytes)
+        header = split_header(content)
+        whole = join_header(dress(header.fields, of)) + content[header.length :]
+        key = await offload(self.store.verp_key, of.address)
+        return Mail(of.address_of(Role.BOUNCES), copies, whole, verp=True, verp_key=key) if copies else None
+
+    # -- commands and bounces ------------------------------------------------------------------------------------------
+
+    async def _take_commands(self, message: Message, target: ListAddress) -> Expansion:
+        headers, sender = message.headers, message.envelope.sender
+        if is_automatic(headers, sender) or has_been_here(headers, target.of):
+            log.info("lists.not_answered", list=target.of.address, sender=sender)
+            return ENDED
+        identity, content = await _read(message)
+        author = find_author(headers, sender)
+        commands = await asyncio.to_thread(read_commands, target.role, target.detail, content, read_subject(headers))
+        effects = await self._change(target.of, identity, lambda state: obey(state, target.of, author, commands))
+        log.info("lists.commands", list=target.of.address, author=author, effects=[effect[0] for effect in effects])
+        return await self._answer(target.of, effects, read_message_id(headers))
+
+    async def _take_bounce(self, message: Message, target: ListAddress) -> Expansion:
+        member = await offload(self._find_member, target)
+        identity, content = await _read(message)
+        hard = not message.envelope.sender and bool(member) and await asyncio.to_thread(is_hard, content)
+        log.info("lists.bounce", list=target.of.address, member=member, hard=hard)
+        if not hard:
+            return ENDED
+        effects = await self._change(target.of, identity, lambda state: take_bounce(state, target.of, member))
+        return await self._answer(target.of, effects, "")
+
+    def _find_member(self, target: ListAddress) -> str:
+        address = target.of.address
+        return find_member(target.detail, self.store.verp_key(address), self.store.recipients(address))
+
+    async def _answer(
+        self, of: MailingList, effects: Sequence[Effect], message_id: str, excerpt: bytes = b""
+    ) -> Expansion:
+        letters = ListNotices(of, message_id)
+        mails = list[Mail]()
+        for effect in effects:
+            mail = await self._release(of, effect[1]) if effect[0] == "release" else letters.write(effect, excerpt)
+            mails += [mail] if mail is not None else []
+        return Expansion(also=tuple(mails))
+
+
+def _begin_identity(message: Message) -> hashlib._Hash:
+    (recipient,) = message.envelope.recipients
+    return hashlib.sha256(f"{message.envelope.sender}\0{recipient.address}\0".encode("utf-8", "surrogateescape"))
+
+
+async def _read(message: Message) -> tuple[str, bytes]:
+    """Return a hash that identifies the message, and its first `READ_BYTES_MAX` bytes."""
+    identity, begun = _begin_identity(message), bytearray()
+    async for chunk in message.content():
+        identity.update(chunk)
+        begun += chunk[: READ_BYTES_MAX - len(begun)]
+    return identity.hexdigest(), bytes(begun)
+
+
+async def _keep(message: Message, path_of: Callable[[str], Path]) -> tuple[str, bytes]:
+    """Write a post that needs approval to disk, and return its identifying hash and its first bytes.
+
+    Storing the same post twice is harmless.
+    """
+    identity, begun = await _read(message)
+    path = path_of(identity)
+    partial = path.with_suffix(f".{os.urandom(4).hex()}")
+    with partial.open("wb") as file:
+        try:
+            async for chunk in message.content():
+                await offload(file.write, chunk)
+            await offload(_sync, file)
+            partial.rename(path)
+        finally:
+            partial.unlink(missing_ok=True)
+    await offload(_sync_folder, path.parent)
+    return identity, begun[:EXCERPT_BYTES_MAX]
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def _sync_folder(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,200 @@
+"""The `maildir` sink, which delivers to Maildir++ mailboxes and refuses unknown recipients at RCPT.
+
+A message is synced to disk before the reply, and is stored exactly once even if the node crashes. The only exception is
+when a reader moves or deletes the message before the restarted node retries it. Lines end with LF, as Maildir readers
+expect, except in BINARYMIME messages, which stay unchanged.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import AsyncGenerator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Literal, TypeVar, TypeVarTuple, Unpack
+
+import structlog
+
+from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
+from smtp_edge.features.applications.maildir.files import (
+    Incoming,
+    add_to_maildirsize,
+    base_name,
+    digest_of,
+    find,
+    find_folder,
+    make_folder,
+    remove_leftovers,
+    sync,
+    used_bytes,
+)
+from smtp_edge.features.applications.maildir.names import MailboxLayout, folder_name
+from smtp_edge.reply import NO_SPACE, Reply
+from smtp_edge.sinks.api import Delivery, Reject, Sink, TempFail, Verdict
+
+log = structlog.get_logger()
+
+WRITE_BYTES = 256 * 1024
+"""The approximate number of bytes that are written to a file at once."""
+MODES = {"0600": 0o600, "0640": 0o640, "0660": 0o660}
+STORED = Reply(250, "stored", "2.0.0")
+UNKNOWN = Reject("no such mailbox", 550, "5.1.1")
+FULL_FOR_NOW = Reply(452, "the mailbox is full", "4.2.2")
+FULL = Reply(552, "the mailbox is full", "5.2.2")
+TOO_LARGE = Reply(552, "the message is larger than the mailbox may be", "5.2.3")
+UNAVAILABLE = TempFail("the mail store is not available now", 451, "4.3.0")
+ODD = Reply(451, "the mailbox is not in order", "4.2.0")
+_BY_ERRNO = {
+    errno.ENOSPC: NO_SPACE,
+    errno.EDQUOT: FULL_FOR_NOW,
+    **dict.fromkeys((errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.ELOOP), ODD),
+}
+"""The SMTP replies for specific file system errors, by errno. Any other error gets the reply `UNAVAILABLE`."""
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class Maildir(Sink):
+    """A sink that delivers mail to Maildir++ mailboxes. Raises ValueError for invalid settings."""
+
+    def __init__(
+        self,
+        root: str,
+        layout: str = "{domain}/{local}",
+        delimiter: str = "+",
+        create_folders: bool = False,
+        quota_bytes: int = 0,
+        over_quota: Literal["tempfail", "reject"] = "tempfail",
+        mode: str = "0600",
+        threads_max: int = 4,
+    ) -> None:
+        if not Path(root).is_absolute():
+            raise ValueError(f"root = {root!r} is not an absolute path")
+        if quota_bytes < 0 or threads_max < 1:
+            raise ValueError("quota_bytes must be at least 0, threads_max at least 1")
+        if over_quota not in ("tempfail", "reject"):
+            raise ValueError(f"over_quota = {over_quota!r} must be one of: reject, tempfail")
+        if mode not in MODES:
+            raise ValueError(f"mode = {mode!r} must be one of: {', '.join(MODES)}")
+        self._root, self._layout = Path(root), MailboxLayout.parse(layout, delimiter)
+        self._create_folders, self._mode = create_folders, MODES[mode]
+        self._quota_bytes, self._full = quota_bytes, FULL if over_quota == "reject" else FULL_FOR_NOW
+        self._threads = ThreadPoolExecutor(threads_max, "maildir")
+
+    async def stop(self) -> None:
+        """Shut down the writing threads without waiting for them, because a thread may be stuck on a failing disk."""
+        self._threads.shutdown(wait=False)
+
+    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
+        """Refuse recipients without a mailbox."""
+        try:
+            found = await self._run(self._find_mailbox, recipient.address)
+        except OSError as error:
+            _record_failure(recipient, error)
+            return UNAVAILABLE
+        return None if found else UNKNOWN
+
+    async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
+        """Store a copy for each recipient, and return one reply for each. Raises MailDataLost."""
+        return [await self._deliver_to(delivery, recipient) for recipient in delivery.envelope.recipients]
+
+    async def _deliver_to(self, delivery: Delivery, recipient: Recipient) -> Reply:
+        try:
+            found = await self._run(self._find_mailbox, recipient.address)
+            return await self._store(delivery, recipient, *found) if found else UNKNOWN.reply
+        except OSError as error:
+            _record_failure(recipient, error)
+            return _BY_ERRNO.get(error.errno or 0, UNAVAILABLE.reply)
+
+    async def _store(self, delivery: Delivery, recipient: Recipient, mailbox: Path, folder: Path) -> Reply:
+        key = delivery.key_of(recipient)
+        if await self._run(_is_there, digest_of(key), mailbox, folder):
+            return STORED
+        if self._quota_bytes:
+            if delivery.size_bytes > self._quota_bytes:
+                return TOO_LARGE
+            if await self._run(used_bytes, mailbox) + delivery.size_bytes > self._quota_bytes:
+                return self._full
+        incoming = Incoming(folder, base_name(key, delivery.received_at), self._mode)
+        try:
+            await self._run(self._begin, incoming, mailbox, folder)
+            async with contextlib.aclosing(_pieces(delivery, recipient)) as pieces:
+                async for piece in pieces:
+                    await self._run(incoming.write, piece)
+            await self._run(incoming.commit)
+        except BaseException:
+            self._threads.submit(incoming.abort)  # not awaited: a disk may hang
+            raise
+        await self._run(add_to_maildirsize, mailbox, incoming.size_bytes)
+        return STORED
+
+    def _begin(self, incoming: Incoming, mailbox: Path, folder: Path) -> None:
+        make_folder(mailbox, self._mode)
+        if folder != mailbox:
+            make_folder(folder, self._mode)
+        incoming.begin()
+
+    def _find_mailbox(self, address: str) -> tuple[Path, Path] | None:
+        """Return the mailbox of an address and the folder to deliver to, or None if there is no mailbox.
+
+        The folder may not exist yet. Raises OSError, for example if the root folder is missing.
+        """
+        if not self._root.is_dir():
+            raise FileNotFoundError(errno.ENOENT, "there is no root", str(self._root))
+        for place in self._layout.places(address):
+            mailbox = self._root.joinpath(*place.mailbox)
+            if not mailbox.is_dir():
+                continue
+            name = folder_name(place.folder)
+            folder = find_folder(mailbox, name) if name else None
+            if name and not folder and self._create_folders:
+                folder = mailbox / name
+            return mailbox, folder or mailbox
+        return None
+
+    async def _run(self, step: Callable[[Unpack[Ts]], T], *arguments: *Ts) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, step, *arguments)
+
+
+def _is_there(digest: str, mailbox: Path, folder: Path) -> bool:
+    """Return True if the message with the hash `digest` has already been delivered to `folder` or to the inbox.
+
+    The inbox is searched because the folder may have been created after the first delivery. Temporary files of earlier
+    attempts are deleted.
+    """
+    places = dict.fromkeys((folder, mailbox))
+    for place in places:
+        remove_leftovers(place, digest)
+    found = next(filter(None, (find(place, digest) for place in places)), None)
+    if found:
+        sync(found.parent)
+    return bool(found)
+
+
+async def _pieces(delivery: Delivery, recipient: Recipient) -> AsyncGenerator[bytes, None]:
+    """Yield the content of a recipient's message file in pieces of about `WRITE_BYTES`. Raises MailDataLost."""
+    fields = f"Return-Path: <{delivery.envelope.sender}>\r\nDelivered-To: {recipient.address}\r\n"
+    binary = delivery.envelope.body_type is BodyType.BINARY_MIME
+    piece = [fields.encode("utf-8", "surrogateescape")]
+    length = 0
+    async for chunk in delivery.content():
+        piece.append(chunk)
+        length += len(chunk)
+        if length >= WRITE_BYTES and not chunk.endswith(b"\r"):
+            yield _join(piece, binary)
+            piece, length = [], 0
+    yield _join(piece, binary)
+
+
+def _join(piece: Sequence[bytes], binary: bool) -> bytes:
+    joined = b"".join(piece)
+    return joined if binary else joined.replace(b"\r\n", b"\n")
+
+
+def _record_failure(recipient: Recipient, error: OSError) -> None:
+    log.warning("maildir.failed", recipient=recipient.address, path=error.filename, error=error.strerror or str(error))

@@ -1,0 +1,79 @@
+"""Connects to a milter and exchanges packets with it. The caller must set a timeout.
+
+Every failure of the filter or the network raises `MilterError`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncIterator
+
+from smtp_edge.config.values.endpoints import check_host
+from smtp_edge.features.applications.milter.replies import decode, decode_length
+from smtp_edge.features.applications.milter.wire import LENGTH_BYTES, Answer, MilterCommand, MilterError, encode
+
+Address = tuple[str, int] | str
+"""The address of a milter: (host, port), or the path of a Unix socket."""
+_INET = re.compile(r"inet6?:(?:(?P<port>\d{1,5})@(?P<host>.+)|(?P<first>.+):(?P<last>\d{1,5}))")
+
+
+def parse_address(text: str) -> Address:
+    """Parse the address of a milter. Raises ValueError.
+
+    The forms are `inet:PORT@HOST`, `inet6:PORT@HOST`, Postfix's `inet:HOST:PORT`, `unix:/PATH` and `local:/PATH`.
+    """
+    kind, _, path = text.partition(":")
+    if kind in ("unix", "local") and path.startswith("/"):
+        return path
+    found = _INET.fullmatch(text)
+    if found is not None and 0 < (port := int(found["port"] or found["last"])) < 65536:
+        host = (found["host"] or found["first"]).strip("[]")
+        check_host(host)
+        return host, port
+    raise ValueError(f"address = {text!r} must be one of inet:PORT@HOST, inet6:PORT@HOST, inet:HOST:PORT, unix:/PATH")
+
+
+class MilterConnection:
+    """A connection to a filter."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+
+    async def send(self, packets: bytes) -> None:
+        """Send encoded packets to the filter. Raises MilterError."""
+        try:
+            self._writer.write(packets)
+            await self._writer.drain()
+        except OSError as error:
+            raise MilterError(f"the filter is gone: {error.strerror or error}") from error
+
+    async def receive(self) -> Answer:
+        """Read and decode the filter's next packet. Raises MilterError."""
+        try:
+            length = decode_length(await self._reader.readexactly(LENGTH_BYTES))
+            return decode(await self._reader.readexactly(length))
+        except asyncio.IncompleteReadError:
+            raise MilterError("the filter hung up") from None
+        except OSError as error:
+            raise MilterError(f"the filter is gone: {error.strerror or error}") from error
+
+
+@contextlib.asynccontextmanager
+async def connect(address: Address) -> AsyncIterator[MilterConnection]:
+    """Connect to a filter. On exit, send QUIT, or abort the connection after an exception. Raises MilterError."""
+    try:
+        if isinstance(address, str):
+            reader, writer = await asyncio.open_unix_connection(address)
+        else:
+            reader, writer = await asyncio.open_connection(*address)
+    except OSError as error:
+        raise MilterError(f"the filter cannot be reached: {error.strerror or error}") from error
+    try:
+        yield MilterConnection(reader, writer)
+        writer.write(encode(MilterCommand.QUIT))
+        writer.close()
+    except BaseException:
+        writer.transport.abort()
+        raise

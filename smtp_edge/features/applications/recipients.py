@@ -1,0 +1,199 @@
+"""The `recipients` sink, which refuses unknown recipients at RCPT so that no bounce goes to a forged sender later.
+
+    path    a file of valid addresses; every address is valid in domains that the file does not mention
+    tables  Postfix's tables of valid addresses, as in `relay_recipient_maps`
+    ask     a mail store that is asked with MAIL and RCPT; its answers are cached
+
+If the mail store cannot answer, the recipient is accepted and the mail is queued. Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Sequence
+from typing import cast
+
+import aiosmtplib
+import structlog
+
+from router.addresses import canonical_address, split_address
+from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.tables.file import list_watched, watch_table
+from smtp_edge.config.tables import Line, Table, split_fields, split_lines
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.envelope import Client, Envelope, Recipient
+from smtp_edge.sinks.api import MatchList, Reject, Sink, Tables, find_address
+
+log = structlog.get_logger()
+
+UNKNOWN = Reject("no such user", status="5.1.1")
+UNKNOWN_SENDER = Reject("no such sender", status="5.1.0")
+VALID_S, UNKNOWN_S = 3600.0, 300.0
+"""How long the mail store's answer is cached for a valid address, and for an unknown one.
+
+The second time is short so that a new mailbox soon gets mail.
+"""
+ANSWERS_MAX = 20_000
+TIMEOUT_S = 10.0
+QUESTIONS_MAX = 10
+"""Most simultaneous connections to the mail store."""
+OF_VALID_ADDRESSES = frozenset({"5.1.7", "5.1.8", "5.2.2", "5.2.3", "5.2.4"})
+"""The 5.1.x and 5.2.x status codes (RFC 3463) that do not mean an unknown recipient.
+
+These codes report a problem with the sender, or with a mailbox that exists.
+"""
+_MAP_ENTRY = re.compile(r"(?:\*?\.|[^\s,;@]*@)[^\s,;]*\s+[^\s,;]")
+"""Matches a line that begins with a pattern and has a value after a blank, as in Postfix's maps."""
+_STATUS = re.compile(r"5\.(\d{1,3})\.\d{1,3}\b")
+
+
+class AnswerCache:
+    """Caches whether the mail store knows each address. `now` is a time in seconds."""
+
+    def __init__(self) -> None:
+        self._answers: dict[str, tuple[bool, float]] = {}
+
+    def find(self, address: str, now: float) -> bool | None:
+        """Return whether the address is valid, or None if no unexpired answer is cached."""
+        valid, until = self._answers.get(address, (False, 0.0))
+        return valid if now < until else None
+
+    def add(self, address: str, valid: bool, now: float) -> None:
+        """Cache an answer. If the cache is full, drop the oldest answer."""
+        self._answers.pop(address, None)
+        if len(self._answers) >= ANSWERS_MAX:
+            del self._answers[next(iter(self._answers))]
+        self._answers[address] = valid, now + (VALID_S if valid else UNKNOWN_S)
+
+
+class RecipientList:
+    """The valid addresses in a file. Raises TableError for a line that has none, or that is ambiguous."""
+
+    def __init__(self, text: str, plus: str = "") -> None:
+        self._plus = plus
+        lines = split_lines(text, stands_alone=lambda line: "@" in line)
+        valid = {line.parse_pattern(field): True for line in lines for field in _find_addresses(line)}
+        self._count = len(valid)
+        self._valid: Table[bool] = PatternMap(ADDRESSES, valid)
+        domains = (pattern.rpartition("@")[2] for pattern in valid)
+        self._checked = PatternSet(DOMAINS, (domain for domain in domains if domain != EVERYTHING))
+        """The domains that the file names. `postmaster@` names none, or it would close all other mailboxes."""
+
+    def __len__(self) -> int:
+        return self._count
+
+    def holds(self, address: str) -> bool:
+        """Return True if the address is listed, or is in a domain that the list does not mention."""
+        local, at, domain = split_address(canonical_address(address))
+        if not at or not self._checked.matches(domain) or self._valid.find(address):
+            return True
+        return bool(self._plus and self._valid.find(f"{local[:1]}{local[1:].partition(self._plus)[0]}@{domain}"))
+
+
+def _find_addresses(line: Line) -> list[str]:
+    """Return the fields of a line that name valid recipients. Raises TableError.
+
+    The line may be an entry of a Postfix map, whose value is ignored, a list of addresses, or a row of a spreadsheet
+    with one address among its columns.
+    """
+    fields = split_fields(line.text)
+    if len(fields) == 1 or _MAP_ENTRY.match(line.text):
+        return fields[:1]
+    addresses = [field for field in fields if "@" in field]
+    if not addresses:
+        raise line.refuse("it has no address; put # before a title or a comment")
+    if len(set(addresses)) > 1 and len(addresses) < len(fields):
+        raise line.refuse("it has several addresses among other columns; keep only the valid recipients")
+    return addresses
+
+
+class Recipients(Sink):
+    """A sink that refuses unknown recipients. Raises ValueError for invalid settings, or OSError."""
+
+    def __init__(
+        self,
+        path: str = "",
+        ask: str = "",
+        lmtp: bool = False,
+        plus: str = "",
+        tables: Sequence[str] = (),
+        domains: Sequence[str] = (),
+        local_domains: Sequence[str] = (),
+        senders: bool = False,
+    ) -> None:
+        """Verify recipients against the file `path` or Postfix's `tables`, or by asking a mail store.
+
+        The mail store at `ask` (host:port) speaks SMTP, or LMTP if `lmtp` is set. `plus` is the character that starts
+        an address extension, as in ann+news. `tables` must list the recipients of `domains`, or of all domains if
+        that is empty. A name alone is a key in `local_domains`, which default to `domains`. With `senders`, the tables
+        must list the sender instead of the recipient.
+        """
+        if sum(map(bool, (path, ask, tables))) != 1:
+            raise ValueError("either path or ask or tables is required")
+        if (domains or local_domains or senders) and not tables:
+            raise ValueError("domains needs tables, and so do local_domains and senders")
+        if plus and not tables and (len(plus) != 1 or ask):
+            raise ValueError('plus must be one character, such as "+", and needs path')
+        self._file = watch_table(self, path, lambda text: RecipientList(text, plus)) if path else None
+        self._tables, self._domains, self._plus = Tables(tables), MatchList(domains, "domains"), plus
+        self._local = MatchList(local_domains, "domains") if local_domains else self._domains
+        self._checks_senders = senders
+        self.watched_files = list_watched(self, self._tables, self._domains, self._local)
+        self._store = Endpoint.parse(ask, default_port=25) if ask else None
+        self._hello = b"LHLO" if lmtp else b"EHLO"
+        self._cache, self._slots = AnswerCache(), asyncio.Semaphore(QUESTIONS_MAX)
+        self._now: Callable[[], float] = time.monotonic
+
+    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Reject | None:
+        """Refuse an unknown recipient. Raises LookupFailed."""
+        if self._tables:
+            checked = Recipient(envelope.sender) if self._checks_senders else recipient
+            if not checked.domain or (self._domains and not await self._domains.matches(checked.domain)):
+                return None
+            found = await find_address(self._tables, checked.address, plus=self._plus, local=self._local)
+            return None if found else UNKNOWN_SENDER if self._checks_senders else UNKNOWN
+        if self._file is not None:
+            return None if (await self._file.current()).holds(recipient.address) else UNKNOWN
+        address = recipient.address.lower()  # not canonical, because a mail store may know only one spelling
+        valid = self._cache.find(address, self._now())
+        if valid is None and address.isascii():
+            valid = await self._ask(recipient.address)
+            if valid is not None:
+                self._cache.add(address, valid, self._now())
+        return UNKNOWN if valid is False else None
+
+    async def _ask(self, address: str) -> bool | None:
+        """Ask the mail store whether it knows the address. Return None if it cannot tell now."""
+        assert self._store is not None
+        server = aiosmtplib.SMTP(
+            hostname=self._store.host, port=self._store.port, timeout=TIMEOUT_S, start_tls=False, use_tls=False
+        )
+        try:
+            async with self._slots, asyncio.timeout(TIMEOUT_S):
+                await server.connect()
+                for words in ((self._hello, self.node.hostname.encode()), (b"MAIL", b"FROM:<>")):
+                    if (await server.execute_command(*words)).code != 250:
+                        return None
+                reply = await server.execute_command(b"RCPT", f"TO:<{address}>".encode())
+                return _judge(reply.code, reply.message)
+        except (aiosmtplib.SMTPException, OSError, TimeoutError) as error:
+            log.warning("recipients.store_silent", store=str(self._store), reason=describe_error(error))
+            return None
+        finally:
+            if server.transport is not None:  # the mail store would log a missing QUIT as an error
+                cast(asyncio.Transport, server.transport).write(b"QUIT\r\n")
+            server.close()
+
+
+def _judge(code: int, text: str) -> bool | None:
+    """Return whether a reply to RCPT shows that the address exists, or None if the reply is about something else."""
+    if code < 300:
+        return True
+    status = _STATUS.match(text)
+    if status is None:
+        return False if code in (550, 551, 553) else None
+    about_address = status[1] in ("1", "2") and status[0] not in OF_VALID_ADDRESSES
+    return False if code >= 500 and about_address else None

@@ -1,0 +1,118 @@
+"""The `applier` sink, which applies database changes that arrive by mail, each exactly once.
+
+The `replicate` sink sends these messages, and `table_changes.py` defines their format. A key that identifies the
+message is stored in the same transaction as its changes. A message that arrives again, after a crash or a lost reply,
+therefore changes nothing and gets 250.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+import structlog
+
+from smtp_edge.features.applications.replication.databases import Conflict, NotYet, Unavailable
+from smtp_edge.features.applications.replication.open_database import open_database
+from smtp_edge.features.applications.replication.table_changes import (
+    Poisoned,
+    RowChange,
+    parse_changes,
+    parse_tables,
+    read_document,
+)
+from smtp_edge.features.applications.secret import load_password, load_secret
+from smtp_edge.sinks.api import Delivery, Quarantine, Reply, Sink
+
+log = structlog.get_logger()
+
+SIZE_BYTES_MAX = 4 * 1024 * 1024
+"""The largest message that is applied, because it is read into memory. Larger ones are held for the operator."""
+FORGET_EVERY_S = 3600.0
+CONFLICTS_MAX = 10
+"""The number of attempts after which a message that violates a unique constraint is held for the operator."""
+APPLIED = Reply(250, "applied", "2.0.0")
+REPEATED = Reply(250, "applied before", "2.0.0")
+LATER = Reply(451, "the database cannot be written now", "4.3.0")
+NOT_YET = Reply(451, "it needs a change that has not arrived yet", "4.2.0")
+"""The 451 reply to a message whose change refers to a row that has not been replicated yet.
+
+Only that message is deferred, because the database works and other mail can still be applied.
+"""
+
+
+class Applier(Sink):
+    """A sink that applies mailed changes to a database. Raises ValueError for invalid settings, or OSError."""
+
+    def __init__(
+        self,
+        database: str,
+        tables: Mapping[str, object],
+        password_file: str = "",
+        secret_file: str = "",
+        statement_timeout_s: float = 10,
+        remember_days: int = 30,
+    ) -> None:
+        if remember_days < 1:
+            raise ValueError("remember_days must be at least 1, and longer than mail stays in a queue")
+        self._tables = parse_tables(tables)
+        self._secret = self.watch_files(lambda: load_secret(secret_file) if secret_file else b"", secret_file)
+        password = self.watch_files(lambda: load_password(password_file), password_file)
+        self._database = open_database(database, password, self._tables, statement_timeout_s)
+        self._remember_days = remember_days
+        self._forget_at = 0.0
+
+    async def stop(self) -> None:
+        """Close the database."""
+        await self._database.close()
+
+    async def deliver(self, delivery: Delivery) -> Sequence[Reply | Quarantine]:
+        """Apply the message's changes once for each recipient, and return the replies. Raises MailDataLost."""
+        try:
+            changes = await self._read(delivery)
+        except Poisoned as error:
+            log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+            return [Quarantine(str(error))] * len(delivery.envelope.recipients)
+        keys = [delivery.key_of(recipient) for recipient in delivery.envelope.recipients]
+        answers = [await self._apply(delivery, key, changes) for key in keys]
+        await self._forget()
+        return answers
+
+    async def _read(self, delivery: Delivery) -> list[RowChange]:
+        if delivery.size_bytes > SIZE_BYTES_MAX:
+            raise Poisoned(f"it has {delivery.size_bytes} bytes; {SIZE_BYTES_MAX} are taken")
+        return parse_changes(read_document(await delivery.read(), self._secret.value), self._tables)
+
+    async def _apply(self, delivery: Delivery, key: str, changes: Sequence[RowChange]) -> Reply | Quarantine:
+        try:
+            applied = await self._database.apply(key, changes)
+        except Poisoned as error:
+            log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+            return Quarantine(str(error))
+        except (NotYet, Unavailable) as error:
+            if isinstance(error, Conflict) and delivery.attempts >= CONFLICTS_MAX:
+                log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+                return Quarantine(str(error))
+            log.warning("applier.later", queue_id=delivery.queue_id, reason=str(error))
+            return NOT_YET if isinstance(error, NotYet) else LATER
+        log.debug(
+            "applier.applied",
+            queue_id=delivery.queue_id,
+            repeated=applied.repeated,
+            changes=applied.changes,
+            stale=applied.stale,
+        )
+        return REPEATED if applied.repeated else APPLIED
+
+    async def _forget(self) -> None:
+        """Delete the expired records of which messages have been applied, at most once every `FORGET_EVERY_S`."""
+        now = asyncio.get_running_loop().time()
+        if now < self._forget_at:
+            return
+        self._forget_at = now + FORGET_EVERY_S
+        try:
+            await self._database.forget(self._remember_days)
+        except (Unavailable, Poisoned) as error:
+            log.warning("applier.forget", reason=str(error))

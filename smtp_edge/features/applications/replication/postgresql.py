@@ -1,0 +1,328 @@
+"""Reads and applies replicated table changes in PostgreSQL, using asyncpg.
+
+PostgreSQL itself converts a row's JSON to the column types (`jsonb_populate_record`). The versions of a message's rows
+are written first, sorted by key, so that two messages do not deadlock on them. A connection is closed after any
+failure.
+
+PgBouncer is supported in the pool modes session and transaction. For that reason there are no start-up settings, which
+it refuses, and all work happens in transactions without named prepared statements, because the next transaction may use
+another server connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.features.applications.replication.databases import (
+    Applied,
+    Conflict,
+    NotYet,
+    OutboxRow,
+    Unavailable,
+    key_text,
+    parse_outbox_row,
+    quote,
+    select_newest,
+)
+from smtp_edge.features.applications.replication.table_changes import Poisoned, ReplicatedTable, RowChange, dump_row
+from smtp_edge.sinks.api import Watched
+
+try:
+    import asyncpg
+except ImportError:  # reported by the constructor
+    asyncpg = None
+
+MARGIN = 1.5
+"""The client's timeout for a query, as a multiple of PostgreSQL's own timeout.
+
+PostgreSQL then times out first, and its error says what was slow.
+"""
+IDLE_MAX = 20
+"""Most idle connections that are kept for reuse."""
+_DATA, _CONSTRAINT, _FOREIGN_KEY, _UNIQUE = "22", "23", "23503", "23505"
+"""The SQLSTATE classes for invalid data and violated constraints, and the codes for foreign and unique keys.
+
+An error of either class means that a message can never be applied. A violated foreign or unique key is the exception,
+because a change that the message depends on may still arrive.
+"""
+
+_IN_THE_WAY = ("40P01", "40001")
+"""The SQLSTATE codes for a deadlock and a serialization failure."""
+DEADLOCKS_MAX = 4
+"""How many times a message's transaction is retried at once after a deadlock."""
+
+TABLES = """
+CREATE TABLE IF NOT EXISTS smtpmesh_applied (
+    key text PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now(),
+    changes integer NOT NULL DEFAULT 0, stale integer NOT NULL DEFAULT 0, repeats integer NOT NULL DEFAULT 0);
+CREATE TABLE IF NOT EXISTS smtpmesh_versions (
+    table_name text, key text, version bigint NOT NULL, deleted boolean NOT NULL, PRIMARY KEY (table_name, key));
+CREATE TABLE IF NOT EXISTS smtpmesh_outbox (
+    id bigserial PRIMARY KEY, table_name text NOT NULL, key jsonb NOT NULL, op text NOT NULL, row_json jsonb,
+    made_at timestamptz NOT NULL DEFAULT now(), sent_at timestamptz, queue_id text NOT NULL DEFAULT '');
+CREATE INDEX IF NOT EXISTS smtpmesh_outbox_unsent ON smtpmesh_outbox (id) WHERE sent_at IS NULL;
+CREATE INDEX IF NOT EXISTS smtpmesh_applied_at ON smtpmesh_applied (applied_at);
+"""
+BEGIN = """
+BEGIN; SET LOCAL statement_timeout = {statement_ms}; SET LOCAL idle_in_transaction_session_timeout = {idle_ms}
+"""
+MADE = """
+SELECT count(*) = 3 FROM pg_class WHERE pg_table_is_visible(oid)
+AND relname IN ('smtpmesh_applied', 'smtpmesh_versions', 'smtpmesh_outbox')
+"""
+"""A query for whether smtpmesh's three bookkeeping tables exist.
+
+It reads pg_class, because the result of to_regclass can be stale within a transaction.
+"""
+CLAIM = """
+INSERT INTO smtpmesh_applied (key) VALUES ($1)
+ON CONFLICT (key) DO UPDATE SET repeats = smtpmesh_applied.repeats + 1 RETURNING repeats
+"""
+VERSIONS = """
+INSERT INTO smtpmesh_versions AS there (table_name, key, version, deleted)
+SELECT * FROM unnest($1::text[], $2::text[], $3::bigint[], $4::boolean[])
+ON CONFLICT (table_name, key) DO UPDATE SET version = excluded.version, deleted = excluded.deleted
+WHERE there.version < excluded.version RETURNING table_name, key
+"""
+COUNT = "UPDATE smtpmesh_applied SET changes = $2, stale = $3 WHERE key = $1"
+FUNCTION = """
+CREATE OR REPLACE FUNCTION smtpmesh_note_change() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = {schema}, pg_temp AS $$
+BEGIN
+    IF TG_OP = 'DELETE' OR TG_OP = 'UPDATE' AND to_jsonb(OLD) -> TG_ARGV[1] <> to_jsonb(NEW) -> TG_ARGV[1] THEN
+        INSERT INTO smtpmesh_outbox (table_name, key, op) VALUES (TG_ARGV[0], to_jsonb(OLD) -> TG_ARGV[1], 'delete');
+    END IF;
+    IF TG_OP <> 'DELETE' THEN
+        INSERT INTO smtpmesh_outbox (table_name, key, op, row_json)
+        VALUES (TG_ARGV[0], to_jsonb(NEW) -> TG_ARGV[1], 'upsert', to_jsonb(NEW));
+    END IF;
+    RETURN NULL;
+END $$
+"""
+TRUNCATE_FUNCTION = """
+CREATE OR REPLACE FUNCTION smtpmesh_note_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = {schema}, pg_temp AS $$
+BEGIN
+    EXECUTE format('INSERT INTO smtpmesh_outbox (table_name, key, op) SELECT %L, to_jsonb(%I), ''delete'' FROM %s',
+        TG_ARGV[0], TG_ARGV[1], TG_RELID::regclass);
+    RETURN NULL;
+END $$
+"""
+TRUNCATE_TRIGGER = """
+CREATE OR REPLACE TRIGGER smtpmesh_outbox_truncate BEFORE TRUNCATE ON {table}
+FOR EACH STATEMENT EXECUTE FUNCTION smtpmesh_note_truncate('{name}', '{key}')
+"""
+TRIGGER = """
+CREATE OR REPLACE TRIGGER smtpmesh_outbox AFTER INSERT OR UPDATE OR DELETE ON {table}
+FOR EACH ROW EXECUTE FUNCTION smtpmesh_note_change('{name}', '{key}')
+"""
+OUTBOX = """
+SELECT id, table_name, key::text, op, row_json::text FROM smtpmesh_outbox
+WHERE sent_at IS NULL AND table_name = ANY($1::text[]) ORDER BY id LIMIT $2
+"""
+LOCK = 0x736D7470
+"""The key of the PostgreSQL advisory lock that is held while the tables are created."""
+
+
+class _Deadlock(Unavailable):
+    """The server aborted the transaction because of a deadlock. Nothing was changed, and a retry may succeed."""
+
+
+class PostgreSQL:
+    """A `Database` in PostgreSQL. Raises ValueError if asyncpg is not installed."""
+
+    def __init__(
+        self, address: str, password: Watched[str], tables: Mapping[str, ReplicatedTable], timeout_s: float
+    ) -> None:
+        if asyncpg is None:
+            raise ValueError("PostgreSQL needs asyncpg: pip install 'smtpmesh[postgres]'")
+        self._address, self._password, self._timeout_s = address, password, timeout_s
+        self._begin = BEGIN.format(statement_ms=round(timeout_s * 1000), idle_ms=round(timeout_s * 1000 * MARGIN))
+        self._effects = {table.name: _statements(table) for table in tables.values()}
+        self._idle: list[Any] = []
+        self._made = False
+
+    async def apply(self, key: str, changes: Sequence[RowChange]) -> Applied:
+        newest = select_newest(changes)
+        try:
+            return await self._try(key, [newest], len(changes))
+        except Conflict:
+            if len(newest) == len(changes):
+                raise
+            return await self._try(key, [[change] for change in changes], len(changes))
+
+    async def _try(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
+        """Apply a message in one transaction, and retry if the server aborts it because of a deadlock."""
+        for _ in range(DEADLOCKS_MAX):
+            try:
+                return await self._apply(key, steps, count)
+            except _Deadlock:
+                continue
+        return await self._apply(key, steps, count)
+
+    async def _apply(self, key: str, steps: Sequence[Sequence[RowChange]], count: int) -> Applied:
+        async with self._transaction() as connection:
+            if await connection.fetchval(CLAIM, key):
+                return Applied(repeated=True)
+            done = 0
+            for step in steps:
+                done += await self._take_step(connection, step)
+            await connection.execute(COUNT, key, done, count - done)
+            return Applied(changes=done, stale=count - done)
+
+    async def _take_step(self, connection: Any, changes: Sequence[RowChange]) -> int:
+        """Apply those changes that are newer than their row's stored version, and return their number.
+
+        No two of the changes may concern the same row.
+        """
+        ordered = sorted(changes, key=lambda change: (change.table, key_text(change)))
+        rows = await connection.fetch(
+            VERSIONS,
+            [change.table for change in ordered],
+            [key_text(change) for change in ordered],
+            [change.version for change in ordered],
+            [change.op == "delete" for change in ordered],
+        )
+        newer = {(row["table_name"], row["key"]) for row in rows}
+        for change in changes:
+            if (change.table, key_text(change)) in newer:
+                await self._take_effect(connection, change)
+        return len(newer)
+
+    async def _take_effect(self, connection: Any, change: RowChange) -> None:
+        table, delete = self._effects[change.table]
+        await connection.execute(delete if change.op == "delete" else _upsert(table, change), dump_row(change.row))
+
+    async def forget(self, days: int) -> None:
+        async with self._transaction() as connection:
+            for table, column in (("smtpmesh_applied", "applied_at"), ("smtpmesh_outbox", "sent_at")):
+                await connection.execute(
+                    f"DELETE FROM {table} WHERE {column} < now() - make_interval(days => $1)", days
+                )
+
+    async def install(self, tables: Sequence[ReplicatedTable]) -> None:
+        async with self._transaction() as connection:
+            schema = await connection.fetchval("SELECT quote_ident(current_schema())")
+            for function in (FUNCTION, TRUNCATE_FUNCTION):
+                await connection.execute(function.format(schema=schema))
+            for table in tables:
+                for trigger in (TRIGGER, TRUNCATE_TRIGGER):
+                    await connection.execute(trigger.format(table=quote(table.name), name=table.name, key=table.key))
+
+    async def read_outbox(self, limit: int) -> list[OutboxRow]:
+        async with self._transaction() as connection:
+            rows = await connection.fetch(OUTBOX, list(self._effects), limit)
+        return [parse_outbox_row(*row) for row in rows]
+
+    async def mark_sent(self, ids: Sequence[int], queue_id: str) -> None:
+        async with self._transaction() as connection:
+            statement = "UPDATE smtpmesh_outbox SET sent_at = now(), queue_id = $2 WHERE id = ANY($1::bigint[])"
+            await connection.execute(statement, list(ids), queue_id)
+
+    async def close(self) -> None:
+        while self._idle:
+            self._idle.pop().terminate()
+
+    # -- connections ---------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _transaction(self) -> AsyncIterator[Any]:
+        """Provide a connection in a transaction that has a timeout. Raises Unavailable, Poisoned or NotYet."""
+        connection = None
+        try:
+            async with asyncio.timeout(self._timeout_s * MARGIN):
+                connection = await self._take()
+                async with self._ending(connection):
+                    yield connection
+            self._give_back(connection)
+        except BaseException as error:
+            if connection is not None:
+                connection.terminate()
+            raise _translate(error) from error
+
+    async def _take(self) -> Any:
+        while self._idle:
+            connection = self._idle.pop()
+            if not connection.is_closed():
+                return connection
+        connection = await asyncpg.connect(
+            self._address,
+            password=self._password.value or None,
+            timeout=self._timeout_s,
+            statement_cache_size=0,
+            server_settings={"application_name": "smtpmesh"},
+        )
+        if not self._made:
+            try:
+                await self._make_tables(connection)
+            except BaseException:
+                connection.terminate()
+                raise
+            self._made = True
+        return connection
+
+    async def _make_tables(self, connection: Any) -> None:
+        """Create smtpmesh's bookkeeping tables if they are missing.
+
+        The check comes first because CREATE INDEX IF NOT EXISTS locks a table even if the index exists.
+        """
+        async with self._ending(connection):
+            if await connection.fetchval(MADE):
+                return
+            await connection.execute("SELECT pg_advisory_xact_lock($1)", LOCK)
+            if not await connection.fetchval(MADE):  # the previous lock holder may have made them
+                await connection.execute(TABLES)
+
+    @asynccontextmanager
+    async def _ending(self, connection: Any) -> AsyncIterator[None]:
+        """Wrap a block in BEGIN and COMMIT. There is no ROLLBACK, because an error closes the connection."""
+        await connection.execute(self._begin)
+        yield
+        await connection.execute("COMMIT")
+
+    def _give_back(self, connection: Any) -> None:
+        if len(self._idle) < IDLE_MAX and not connection.is_closed():
+            self._idle.append(connection)
+        else:
+            connection.terminate()
+
+
+def _statements(table: ReplicatedTable) -> tuple[ReplicatedTable, str]:
+    """Return the table together with the SQL statement that deletes one of its rows."""
+    name, key = quote(table.name), quote(table.key)
+    row = f"(SELECT {key} FROM jsonb_populate_record(NULL::{name}, $1::jsonb))"
+    return table, f"DELETE FROM {name} WHERE {key} = {row}"
+
+
+def _upsert(table: ReplicatedTable, change: RowChange) -> str:
+    """Build the SQL statement that inserts a row or updates the columns that the change names."""
+    name, key = quote(table.name), quote(table.key)
+    columns = sorted(change.row)
+    listed = ", ".join(map(quote, columns))
+    others = [f"{quote(column)} = excluded.{quote(column)}" for column in columns if column != table.key]
+    action = f"UPDATE SET {', '.join(others)}" if others else "NOTHING"
+    return (
+        f"INSERT INTO {name} ({listed}) SELECT {listed} FROM jsonb_populate_record(NULL::{name}, $1::jsonb) "
+        f"ON CONFLICT ({key}) DO {action}"
+    )
+
+
+def _translate(error: BaseException) -> BaseException:
+    """Translate an asyncpg or network error into an exception of `Database`. Return other errors unchanged."""
+    if isinstance(error, asyncpg.PostgresError):
+        state = str(getattr(error, "sqlstate", None) or "")
+        text = f"PostgreSQL: {str(error).partition(chr(10))[0][:200]} ({state})"
+        if state in (_FOREIGN_KEY, _UNIQUE):
+            return NotYet(text) if state == _FOREIGN_KEY else Conflict(text)
+        if state in _IN_THE_WAY:
+            return _Deadlock(text)
+        return Poisoned(text) if state[:2] in (_DATA, _CONSTRAINT) else Unavailable(text)
+    if isinstance(error, TimeoutError):
+        return Unavailable("PostgreSQL does not answer in time")
+    if isinstance(error, (OSError, asyncpg.InterfaceError, asyncpg.InternalClientError)):
+        return Unavailable(f"PostgreSQL cannot be asked: {describe_error(error)[:200]}")
+    return error

@@ -1,0 +1,457 @@
+"""Runs lists of restrictions for one recipient or one message, in the order and with the codes of Postfix's smtpd(8).
+
+    a restriction gives      and then
+    None                     the next restriction runs
+    Accept                   the rest of this list is skipped, and the next list runs
+    a refusal                the client gets it
+
+Two deferrals wait for what comes later. `defer_if_reject` replaces a permanent refusal in the same list, and
+`defer_if_permit` applies if no list refuses. A DNS query that fails sets the one that keeps its unknown answer from
+deciding anything. Unlike in Postfix, a reply does not repeat the name or address that it is about.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import assert_never
+
+import structlog
+
+from router.addresses import canonical_domain, fold_text, split_address
+from smtp_edge.config.values.networks import parse_address
+from smtp_edge.features.applications.actions import (
+    MISCONFIGURED,
+    Effects,
+    Refusal,
+    build_refusal,
+    split_action,
+    split_status,
+)
+from smtp_edge.features.applications.restrictions import names
+from smtp_edge.features.applications.restrictions.dns_lists import ERROR_PREFIX, DnsList, reverse_address
+from smtp_edge.features.applications.restrictions.lists import (
+    ACCESS_WORDS,
+    DNS_LIST_WORDS,
+    LOGIN_WORDS,
+    Restriction,
+    parse_result,
+)
+from smtp_edge.features.applications.restrictions.lookups import ClientNames, DnsFailure, DomainKind, Resolver
+from smtp_edge.features.applications.restrictions.policy import PolicyFailure, PolicyService
+from smtp_edge.sinks.api import Accept, Client, MatchList, Reject, Tables, TempFail, find_address
+
+log = structlog.get_logger()
+
+Result = Accept | Refusal | None
+
+DEPTH_MAX = 20
+"""Most levels of classes and table results that lead to further restrictions. Beyond it the mail is deferred."""
+CODES = {
+    "access_map": 554, "access_map_defer": 450, "defer": 450, "invalid_hostname": 501, "maps_rbl": 554,
+    "multi_recipient_bounce": 550, "non_fqdn": 504, "plaintext": 450, "reject": 554, "relay_domains": 554,
+    "unknown_address": 450, "unknown_client": 450, "unknown_hostname": 450,
+}  # fmt: skip
+"""The default reply codes, named as in Postfix's parameters without `_reject_code` or `_code`."""
+TITLES = {
+    "client": "Client host", "address": "Client host", "reverse_client": "Unverified Client host",
+    "helo": "Helo command", "sender": "Sender address", "recipient": "Recipient address", "relay": "Recipient address",
+    "user": "SASL login name", "data": "Data command", "end_of_data": "End-of-data",
+}  # fmt: skip
+"""For each subject of a restriction and each list, the words with which a refusal begins."""
+_CODE = re.compile(r"[45][0-9][0-9]")
+_ROUTING = re.compile("[%!@]")
+_SENDER_DETAILS = {"1": "7", "2": "8", "3": "7", "4": "7", "5": "0", "6": "7"}
+_RECIPIENT_DETAILS = {"7": "3", "8": "2"}
+"""How the y of a status X.1.y changes in a reply about a sender or a recipient (RFC 3463 section 3.2)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The settings of the sink that restrictions consult."""
+
+    classes: Mapping[str, Sequence[Restriction]]
+    networks: MatchList
+    domains: MatchList
+    sender_logins: Tables
+    parent_matches: bool
+    plus: str
+    codes: Mapping[str, int]
+    policy_timeout_s: float
+
+
+@dataclass(slots=True)
+class Transaction:
+    """What the restrictions have found out and decided about one message, from MAIL on."""
+
+    instance: str = field(default_factory=lambda: secrets.token_hex(8))
+    """An id by which a policy service recognises requests about the same message."""
+    effects: Effects = field(default_factory=Effects)
+    names: ClientNames | None = None
+    """The client's host names, once they have been looked up."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The recipient or message that is to be judged."""
+
+    client: Client
+    sender: str
+    recipient: str
+    """Empty for a message with several recipients. Restrictions about the recipient then do nothing."""
+    recipients_count: int = 0
+    """The number of accepted recipients of a message, and 0 at RCPT."""
+    size_bytes: int = 0
+
+
+class Evaluation:
+    """Judges one request. Create a new one for each."""
+
+    def __init__(self, setup: Setup, resolver: Resolver, transaction: Transaction, request: Request) -> None:
+        self._setup, self._resolver, self._transaction, self._request = setup, resolver, transaction, request
+        self._list = ""
+        self._if_permit: Refusal | None = None
+        self._if_reject: Refusal | None = None
+
+    async def judge(self, lists: Mapping[str, Sequence[Restriction]]) -> Refusal | None:
+        """Run the lists in their order, and return the refusal if there is one. Raises LookupFailed."""
+        for name, restrictions in lists.items():
+            self._list, self._if_reject = name, None
+            result = await self._run(restrictions, name, 0)
+            if isinstance(result, Reject):
+                return self._if_reject or result
+            if result is not None and not isinstance(result, Accept):
+                return result
+        return self._if_permit
+
+    async def _run(self, restrictions: Sequence[Restriction], subject: str, depth: int) -> Result:
+        """Return the first result of a list. `subject` is what a plain `reject` is said to be about."""
+        if depth > DEPTH_MAX:
+            return self._give_up(f"restrictions lead to each other more than {DEPTH_MAX} levels deep")
+        for restriction in restrictions:
+            before = self._if_permit
+            result = await self._apply(restriction, subject, depth)
+            if restriction.only_warns:
+                refusal = None if isinstance(result, Accept) else result
+                refusal = refusal or (self._if_permit if self._if_permit is not before else None)
+                if refusal is not None:
+                    self._log("restrictions.would_refuse", restriction, refusal)
+                self._if_permit, result = before, result if isinstance(result, Accept) else None
+            if result is not None:
+                if not depth and not isinstance(result, Accept):
+                    self._log("restrictions.refused", restriction, result)
+                return result
+        return None
+
+    async def _apply(self, restriction: Restriction, subject: str, depth: int) -> Result:
+        word, argument = restriction.word, restriction.argument
+        match argument:
+            case Tables():
+                result = await self._search(argument, ACCESS_WORDS[word])
+                return None if result is None else await self._act(result, ACCESS_WORDS[word], depth)
+            case DnsList():
+                return await self._ask_list(argument, DNS_LIST_WORDS[word], permits=word.startswith("permit"))
+            case PolicyService():
+                try:
+                    action = await argument.ask(await self._describe(), self._setup.policy_timeout_s)
+                except PolicyFailure as failure:
+                    return self._give_up(str(failure))
+                return await self._act(action, subject, depth)
+            case None if word in self._setup.classes:
+                return await self._run(self._setup.classes[word], subject, depth + 1)
+            case None:
+                return await self._check(word, subject)
+            case _:
+                assert_never(argument)
+
+    # -- restrictions without an argument ------------------------------------------------------------------------------
+
+    async def _check(self, word: str, subject: str) -> Result:
+        request, client = self._request, self._request.client
+        match word:
+            case "permit":
+                return Accept()
+            case "reject":
+                return self._refuse("reject", "5.7.1", subject, "Access denied")
+            case "defer":
+                return self._refuse("defer", "4.3.2", subject, "Try again later")
+            case "defer_if_permit":
+                self._if_permit = self._if_permit or self._refuse("defer", "4.7.0", subject, "Try again later")
+            case "defer_if_reject":
+                self._if_reject = self._if_reject or self._refuse("defer", "4.7.0", subject, "Try again later")
+            case "permit_mynetworks" if await self._setup.networks.matches(client.address):
+                return Accept()
+            case "permit_sasl_authenticated" if client.user:
+                return Accept()
+            case "permit_auth_destination" if request.recipient and await self._is_own(request.recipient):
+                return Accept()
+            case "reject_unauth_destination" | "defer_unauth_destination":
+                if request.recipient and not await self._is_own(request.recipient):
+                    code = self._setup.codes["relay_domains"]
+                    return build_refusal(code if word[0] == "r" else 400 + code % 100, "5.7.1", "Relay access denied")
+            case "reject_plaintext_session" if not client.tls:
+                return build_refusal(self._setup.codes["plaintext"], "4.7.1", "Session encryption is required")
+            case "reject_multi_recipient_bounce" if not request.sender and request.recipients_count > 1:
+                return self._refuse("multi_recipient_bounce", "5.5.3", subject, "Multi-recipient bounce")
+            case "reject_invalid_helo_hostname" | "reject_non_fqdn_helo_hostname" | "reject_unknown_helo_hostname":
+                return await self._check_helo(word)
+            case "reject_non_fqdn_sender" | "reject_non_fqdn_recipient":
+                return self._check_qualified(word.rpartition("_")[2])
+            case "reject_unknown_sender_domain" | "reject_unknown_recipient_domain":
+                return await self._check_domain(word.split("_")[2])
+            case "reject_unknown_client_hostname" | "reject_unknown_reverse_client_hostname":
+                return await self._check_client_name(reverse="reverse" in word)
+            case _ if word in LOGIN_WORDS:
+                return await self._check_login(word.split("_")[1])
+        return None
+
+    async def _is_own(self, recipient: str) -> bool:
+        """Return True if a recipient is in one of the sink's `domains` and hides no other destination."""
+        local, _, domain = split_address(recipient)
+        return not domain or (not _ROUTING.search(local) and await self._setup.domains.matches(domain))
+
+    async def _check_helo(self, word: str) -> Result:
+        helo = self._request.client.helo
+        if names.is_literal(helo):
+            return None
+        if helo.startswith("["):
+            return self._refuse("invalid_hostname", "5.5.2", "helo", "invalid ip address")
+        if "invalid" in word:
+            valid = names.is_hostname(helo) or parse_address(helo) is not None
+            return None if valid else self._refuse("invalid_hostname", "5.5.2", "helo", "Invalid name")
+        if "fqdn" in word:
+            valid = names.is_qualified(helo)
+            return None if valid else self._refuse("non_fqdn", "5.5.2", "helo", "need fully-qualified hostname")
+        try:
+            if names.is_hostname(helo) and await self._resolver.classify(helo) is not DomainKind.UNKNOWN:
+                return None
+        except DnsFailure as failure:
+            self._defer_for_dns(failure, "4.7.1", "helo")
+            return None
+        return self._refuse("unknown_hostname", "4.7.1", "helo", "Host not found")
+
+    def _check_qualified(self, subject: str) -> Result:
+        address = self._get_address(subject)
+        domain = canonical_domain(split_address(address)[2])
+        if not address or domain.startswith("[") or names.is_qualified(domain):
+            return None
+        if subject == "recipient" and not domain:  # every server must accept <postmaster> (RFC 5321 section 4.5.1)
+            return None
+        return self._refuse("non_fqdn", "5.5.2", subject, "need fully-qualified address")
+
+    async def _check_domain(self, subject: str) -> Result:
+        domain, is_sender = canonical_domain(split_address(self._get_address(subject))[2]), subject == "sender"
+        if not domain or domain.startswith("[") or await self._setup.domains.matches(domain):
+            return None
+        status = "4.1.8" if is_sender else "4.1.2"
+        try:
+            kind = await self._resolver.classify(domain)
+        except DnsFailure as failure:
+            self._defer_for_dns(failure, status, subject)
+            return None
+        if kind is DomainKind.NULL_MX:  # RFC 7505 section 4
+            code, status = (550, "5.7.27") if is_sender else (556, "5.1.10")
+            return self._refuse(code, status, subject, "Domain does not accept mail (nullMX)")
+        return (
+            None if kind is DomainKind.KNOWN else self._refuse("unknown_address", status, subject, "Domain not found")
+        )
+
+    async def _check_client_name(self, *, reverse: bool) -> Result:
+        found = await self._find_names()
+        if found.reverse if reverse else found.verified:
+            return None
+        status, text = ("4.7.1", "reverse hostname") if reverse else ("4.7.25", "hostname")
+        return self._refuse(450 if found.failed else "unknown_client", status, "client", f"cannot find your {text}")
+
+    async def _check_login(self, kind: str) -> Result:
+        """Compare the login with the owners of the sender. `kind` is the second word of the restriction."""
+        setup, sender, user = self._setup, self._request.sender, self._request.client.user
+        if not sender or kind == ("unauthenticated" if user else "authenticated"):
+            return None
+        found = await find_address(setup.sender_logins, sender, plus=setup.plus, local=setup.domains)
+        if found is None and (not user or kind == "known"):
+            return None
+        if user and found is not None and fold_text(user) in fold_text(found.value).replace(",", " ").split():
+            return None
+        return self._refuse(553, "5.7.1", "sender", "not owned by this user" if user else "not logged in")
+
+    # -- tables and policy services ------------------------------------------------------------------------------------
+
+    async def _search(self, tables: Tables, subject: str) -> str | None:
+        """Return the result that an access table has for a subject, or None."""
+        setup, client = self._setup, self._request.client
+        if subject in ("client", "reverse_client"):
+            return await self._search_client(tables, subject)
+        if subject == "helo":
+            keys = names.list_domain_keys(client.helo, parent_matches=setup.parent_matches)
+        elif subject == "user":
+            keys = [client.user] if client.user else []
+        elif subject == "sender" or self._request.recipient:
+            keys = names.list_mail_keys(
+                self._get_address(subject), plus=setup.plus, parent_matches=setup.parent_matches
+            )
+        else:
+            keys = []
+        found = await tables.find(keys)
+        return None if found is None else found.value
+
+    async def _search_client(self, tables: Tables, subject: str) -> str | None:
+        """Search a table for the client's name, and then for its address."""
+        name, found = "", None
+        if needs_name := await tables.may_have_names():
+            name = await self._find_name(subject)
+            keys = names.list_domain_keys(name or "unknown", parent_matches=self._setup.parent_matches)
+            found = await tables.find(keys)
+        by_address = (
+            None if found and name else await tables.find(names.list_network_keys(self._request.client.address))
+        )
+        if needs_name and not name and (await self._find_names()).failed:
+            found = None
+            if by_address is None or split_action(by_address.value)[0] != "OK":  # the name might permit or refuse
+                self._defer_for_dns(DnsFailure("the client's name"), "4.7.25", subject, may_permit=True)
+        found = found or by_address
+        return None if found is None else found.value
+
+    async def _act(self, result: str, subject: str, depth: int) -> Result:
+        """Carry out the result of an access table or a policy service, as access(5) describes it."""
+        word, text = split_action(result)
+        status, reason = split_status(text, "5.7.1")
+        status = _fit_status(status, subject)
+        if word in ("OK", "RELAY") or (word.isascii() and word.isdigit() and not text):
+            return Accept()
+        if word in ("REJECT", "DEFER") or _CODE.fullmatch(word):
+            code = {"REJECT": "access_map", "DEFER": "access_map_defer"}.get(word) or int(word)
+            return self._refuse(code, status, subject, reason or "Access denied")
+        if word in ("DEFER_IF_PERMIT", "DEFER_IF_REJECT"):
+            deferral = self._refuse("access_map_defer", status, subject, reason or "Service unavailable")
+            if word == "DEFER_IF_PERMIT":
+                self._if_permit = self._if_permit or deferral
+            else:
+                self._if_reject = self._if_reject or deferral
+            return None
+        if word == "DUNNO" or self._transaction.effects.record(word, text):
+            return Accept() if word == "DISCARD" else None
+        try:
+            restrictions = parse_result(result, self._setup.classes)
+        except ValueError as error:
+            return self._give_up(str(error))
+        return await self._run(restrictions, subject, depth + 1) if restrictions else self._give_up("an empty result")
+
+    async def _describe(self) -> dict[str, object]:
+        """Return the attributes of a request to a policy service."""
+        request, client, found = self._request, self._request.client, await self._find_names()
+        protocol, _, cipher = client.tls.partition(" ")
+        return {
+            "protocol_state": {"data": "DATA", "end_of_data": "END-OF-MESSAGE"}.get(self._list, "RCPT"),
+            "protocol_name": "SMTP" if client.protocol == "SMTP" else "ESMTP",
+            "client_address": client.address,
+            "client_port": client.port,
+            "client_name": found.verified or "unknown",
+            "reverse_client_name": found.reverse or "unknown",
+            "server_address": client.local_address,
+            "server_port": client.local_port,
+            "helo_name": client.helo,
+            "sender": request.sender,
+            "recipient": request.recipient,
+            "recipient_count": request.recipients_count,
+            "size": request.size_bytes,
+            "instance": self._transaction.instance,
+            "sasl_method": "PLAIN" if client.user else "",  # sinks do not learn the mechanism, but services test it
+            "sasl_username": client.user,
+            "encryption_protocol": protocol,
+            "encryption_cipher": cipher,
+            **dict.fromkeys(("queue_id", "sasl_sender", "ccert_subject", "ccert_issuer", "ccert_fingerprint"), ""),
+        }
+
+    # -- DNS -----------------------------------------------------------------------------------------------------------
+
+    async def _ask_list(self, dns_list: DnsList, subject: str, *, permits: bool) -> Result:
+        request = self._request
+        if permits and request.recipient and not await self._is_own(request.recipient):
+            return None  # a third party must not be able to skip reject_unauth_destination
+        try:
+            label = await self._find_label(subject)
+            answers = await self._resolver.ask(f"{label}.{dns_list.zone}", "A") if label else []
+        except DnsFailure as failure:
+            log.warning("restrictions.dns_failed", list=dns_list.public_name, reason=str(failure))
+            deferral = self._refuse(450, "4.7.1", subject, "Temporary DNS failure")
+            if permits:
+                self._if_reject = self._if_reject or deferral
+            else:
+                self._if_permit = self._if_permit or deferral
+            return None
+        if errors := [answer for answer in answers if answer.startswith(ERROR_PREFIX)]:
+            log.warning("restrictions.list_refuses_queries", list=dns_list.public_name, answer=errors[0])
+        if not any(map(dns_list.is_listing, answers)):
+            return None
+        text = f"Service unavailable; {TITLES[subject]} blocked using {dns_list.public_name}"
+        return Accept() if permits else build_refusal(self._setup.codes["maps_rbl"], "5.7.1", text)
+
+    async def _find_label(self, subject: str) -> str:
+        """Return what is put before the zone of a DNS list, or "" if there is nothing to ask. Raises DnsFailure."""
+        if subject == "address":
+            return reverse_address(self._request.client.address)
+        if subject in ("client", "reverse_client"):
+            name = await self._find_name(subject)
+            if not name and (await self._find_names()).failed:
+                raise DnsFailure("the client's name")
+        else:
+            name = self._request.client.helo if subject == "helo" else split_address(self._get_address(subject))[2]
+        return canonical_domain(name) if names.is_hostname(canonical_domain(name)) else ""
+
+    async def _find_name(self, subject: str) -> str:
+        found = await self._find_names()
+        return found.verified if subject == "client" else found.reverse
+
+    async def _find_names(self) -> ClientNames:
+        client, transaction = self._request.client, self._transaction
+        if transaction.names is None:
+            given = ClientNames(client.name, client.name) if client.name else None  # by a trusted proxy, with XCLIENT
+            transaction.names = given or await self._resolver.find_names(client.address)
+        return transaction.names
+
+    def _defer_for_dns(self, failure: DnsFailure, status: str, subject: str, *, may_permit: bool = False) -> None:
+        """Defer the request unless it is refused anyway. With `may_permit`, the answer might have prevented that."""
+        log.warning("restrictions.dns_failed", subject=subject, reason=str(failure))
+        deferral = self._refuse(450, status, subject, "Temporary DNS failure")
+        self._if_permit = self._if_permit or deferral
+        if may_permit:
+            self._if_reject = self._if_reject or deferral
+
+    # -- replies -------------------------------------------------------------------------------------------------------
+
+    def _get_address(self, subject: str) -> str:
+        return self._request.sender if subject == "sender" else self._request.recipient
+
+    def _refuse(self, code: int | str, status: str, subject: str, text: str) -> Refusal:
+        """Build a refusal. `code` is a reply code or a key of `CODES`."""
+        number = code if isinstance(code, int) else self._setup.codes[code]
+        return build_refusal(number, status, f"{TITLES[subject]} rejected: {text}")
+
+    def _give_up(self, reason: str) -> TempFail:
+        log.error("restrictions.failed", list=self._list, reason=reason)
+        return MISCONFIGURED
+
+    def _log(self, event: str, restriction: Restriction, refusal: Refusal) -> None:
+        request = self._request
+        log.info(
+            event,
+            list=self._list,
+            restriction=restriction.word,
+            client=request.client.address,
+            sender=request.sender,
+            recipient=request.recipient,
+            reply=str(refusal.reply),
+        )
+
+
+def _fit_status(status: str, subject: str) -> str:
+    """Turn a status X.1.y into the one for the subject, so that one table can serve for senders and recipients."""
+    kind, topic, detail = status.split(".")
+    if topic != "1":
+        return status
+    if subject == "sender":
+        return f"{kind}.1.{_SENDER_DETAILS.get(detail, detail)}"
+    return f"{kind}.1.{_RECIPIENT_DETAILS.get(detail, detail)}" if subject in ("recipient", "relay") else f"{kind}.0.0"

@@ -1,0 +1,57 @@
+"""Checks the form of host names, and lists the keys under which Postfix's access(5) looks up names and addresses."""
+
+from __future__ import annotations
+
+import re
+
+from router.addresses import canonical_domain, split_address, unicode_domain, unquote
+from smtp_edge.base.smtp.address import DOMAIN_BYTES_MAX
+from smtp_edge.base.tables.address_keys import list_address_keys, split_extension
+from smtp_edge.base.tables.match_list import list_parents
+from smtp_edge.config.values.networks import parse_address
+
+_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
+
+
+def is_hostname(name: str) -> bool:
+    """Return True for a well-formed host name, which may have underscores and a final dot, but not only digits."""
+    labels = name.removesuffix(".").split(".")
+    well_formed = len(name.removesuffix(".")) <= DOMAIN_BYTES_MAX and all(map(_LABEL.fullmatch, labels))
+    return well_formed and not all(map(str.isdigit, labels))
+
+
+def is_qualified(name: str) -> bool:
+    """Return True for a well-formed host name with at least two labels."""
+    return is_hostname(name) and "." in name.removesuffix(".")
+
+
+def is_literal(name: str) -> bool:
+    """Return True for `[192.0.2.1]` or `[IPv6:2001:db8::1]` (RFC 5321 section 4.1.3)."""
+    inner = name[1:-1].lower()
+    bracketed = name.startswith("[") and name.endswith("]") and inner.startswith("ipv6:") == (":" in inner)
+    return bracketed and parse_address(inner.removeprefix("ipv6:")) is not None
+
+
+def list_domain_keys(name: str, *, parent_matches: bool) -> list[str]:
+    """Return the keys for a host name: itself, then its parent domains, with a leading dot unless `parent_matches`."""
+    domain = canonical_domain(name)
+    names = [domain, *list_parents(domain, dotted=not parent_matches)]
+    return list(dict.fromkeys(spelling for each in names for spelling in (each, unicode_domain(each))))
+
+
+def list_network_keys(address: str) -> list[str]:
+    """Return the keys for an IP address: `192.0.2.1`, `192.0.2`, `192.0` and `192`, and likewise for IPv6."""
+    text = str(parse_address(address) or address)
+    separator = ":" if ":" in text else "."
+    parts = text.split(separator)
+    return [key for count in range(len(parts), 0, -1) if (key := separator.join(parts[:count]))]
+
+
+def list_mail_keys(address: str, *, plus: str, parent_matches: bool) -> list[str]:
+    """Return the keys for a mail address: the whole, its domain and parent domains, and `user@`. `<>` if empty."""
+    if not address:
+        return ["<>"]
+    local, _, domain = split_address(address)
+    names = (unquote(local), split_extension(unquote(local), plus)[0])
+    domains = list_domain_keys(domain, parent_matches=parent_matches) if domain else []
+    return list(dict.fromkeys([*list_address_keys(address, plus), *domains, *(f"{name}@" for name in names)]))

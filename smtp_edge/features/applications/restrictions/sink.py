@@ -1,0 +1,146 @@
+"""The `restrictions` sink: its settings, and the moments at which each list runs.
+
+The lists about the client, HELO, the sender and the recipient all run at RCPT, as with Postfix's default
+`smtpd_delay_reject = yes`. The sink can only refuse what the listener would accept, so no permit grants relaying.
+
+Settings: docs/checks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+
+from smtp_edge.base.tables.file import list_watched
+from smtp_edge.features.applications.actions import LOOKUP_FAILED, Refusal
+from smtp_edge.features.applications.authres.lookups import parse_servers
+from smtp_edge.features.applications.restrictions.evaluation import CODES, Evaluation, Request, Setup, Transaction
+from smtp_edge.features.applications.restrictions.lists import Restriction, check_class_name, parse_list
+from smtp_edge.features.applications.restrictions.lookups import Resolver
+from smtp_edge.sinks.api import Client, Envelope, LookupFailed, MatchList, Message, Recipient, Sink, Tables, Verdict
+
+TOTAL_S = 28.0
+"""The time for all lists together, after which the mail is deferred.
+
+It is below the default time limit of a sink, because repeated timeouts would suspend the sink for all clients, and a
+client can make queries about its own domains slow.
+"""
+_IMPLIED = {name: f"check_{name}_access" for name in ("client", "helo", "sender", "recipient")}
+_IMPLIED["relay"] = _IMPLIED["recipient"]
+
+Lists = dict[str, tuple[Restriction, ...]]
+
+
+class Restrictions(Sink):
+    """A sink that runs ordered lists of restrictions. Raises ValueError for bad settings, or OSError."""
+
+    per_transaction = True
+
+    def __init__(
+        self,
+        client: Sequence[str] = (),
+        helo: Sequence[str] = (),
+        sender: Sequence[str] = (),
+        relay: Sequence[str] = (),
+        recipient: Sequence[str] = (),
+        data: Sequence[str] = (),
+        end_of_data: Sequence[str] = (),
+        classes: Mapping[str, Sequence[str]] = {},
+        networks: Sequence[str] = (),
+        domains: Sequence[str] = (),
+        sender_logins: Sequence[str] = (),
+        parent_matches: bool = True,
+        plus: str = "",
+        codes: Mapping[str, int] = {},
+        dns_servers: Sequence[str] = (),
+        policy_timeout_s: float = 20,
+    ) -> None:
+        _check_codes(codes)
+        if not isinstance(classes, Mapping):
+            raise ValueError('classes must be a table, such as { strict = ["reject_unknown_client_hostname"] }')
+        for name in classes:
+            check_class_name(name)
+        if not 0 < policy_timeout_s <= TOTAL_S:
+            raise ValueError(f"policy_timeout_s must be above 0 and at most {TOTAL_S:g}")
+        parse_servers(dns_servers)
+        at_rcpt = {"client": client, "helo": helo, "sender": sender, "relay": relay, "recipient": recipient}
+        self._at_rcpt = _parse_lists(at_rcpt, classes)
+        self._at_data = _parse_lists({"data": data, "end_of_data": end_of_data}, classes)
+        if not (self._at_rcpt or self._at_data):
+            raise ValueError('a list of restrictions is required, such as sender = ["reject_unknown_sender_domain"]')
+        self._setup = Setup(
+            {**dict.fromkeys(classes, ()), **_parse_lists(classes, classes)},
+            MatchList(networks, "networks"),
+            MatchList(domains, "domains"),
+            Tables(sender_logins),
+            parent_matches,
+            plus,
+            {**CODES, **codes},
+            policy_timeout_s,
+        )
+        self._dns_servers = dns_servers
+        self._get_resolver = lru_cache(maxsize=1)(Resolver)
+        """Returns the DNS client that all sessions share, or a new one after a reload has changed the servers."""
+        self._transaction: Transaction | None = None
+        """None until the sink is asked about MAIL or RCPT. Mail from `sendmail` has neither, and is not restricted."""
+        lists = (*self._at_rcpt.values(), *self._at_data.values(), *self._setup.classes.values())
+        steps = [restriction for restrictions in lists for restriction in restrictions]
+        tables = [step.argument for step in steps if isinstance(step.argument, Tables)]
+        self.watched_files = list_watched(self._setup.networks, self._setup.domains, self._setup.sender_logins, *tables)
+        words = {step.word for step in steps}
+        self.setting_warnings = [
+            f"{word} is used, but `{setting}` is empty"
+            for word, setting, value in (
+                ("permit_mynetworks", "networks", networks),
+                ("reject_sender_login_mismatch", "sender_logins", sender_logins),
+            )
+            if word in words and not value
+        ]
+
+    async def mail(self, client: Client, envelope: Envelope) -> None:
+        """Begin the transaction, so that the lists at DATA run even if this sink is not asked about a recipient."""
+        self._transaction = Transaction()
+
+    async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Verdict | None:
+        """Run the lists `client`, `helo`, `sender`, `relay` and `recipient`."""
+        transaction = self._transaction = self._transaction or Transaction()  # an earlier sink may have accepted MAIL
+        return await self._judge(self._at_rcpt, transaction, Request(client, envelope.sender, recipient.address))
+
+    async def data(self, message: Message) -> Verdict | None:
+        """Run the lists `data` and `end_of_data`, and carry out the actions that concern the whole message."""
+        transaction = self._transaction
+        if transaction is None:
+            return None
+        recipients = message.envelope.recipients
+        only = recipients[0].address if len(recipients) == 1 else ""
+        request = Request(message.client, message.envelope.sender, only, len(recipients), message.size_bytes)
+        return await self._judge(self._at_data, transaction, request) or transaction.effects.apply(message)
+
+    async def _judge(self, lists: Lists, transaction: Transaction, request: Request) -> Refusal | None:
+        resolver = self._get_resolver(tuple(self._dns_servers or self.node.dns_servers))
+        try:
+            async with asyncio.timeout(TOTAL_S):
+                return await Evaluation(self._setup, resolver, transaction, request).judge(lists)
+        except (LookupFailed, TimeoutError):
+            return LOOKUP_FAILED
+
+
+def _parse_lists(lists: Mapping[str, Sequence[str]], classes: Mapping[str, object]) -> Lists:
+    """Parse lists by their names, and leave out the empty ones. Raises ValueError or OSError."""
+    parsed = {}
+    for name, items in lists.items():
+        try:
+            parsed[name] = parse_list(items, classes, _IMPLIED.get(name, ""))
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
+    return {name: restrictions for name, restrictions in parsed.items() if restrictions}
+
+
+def _check_codes(codes: Mapping[str, int]) -> None:
+    if not isinstance(codes, Mapping) or not codes.keys() <= CODES.keys():
+        raise ValueError(f"codes must be a table with some of these keys: {', '.join(CODES)}")
+    for name, code in codes.items():
+        highest = 499 if "defer" in name else 599
+        if not isinstance(code, int) or not 400 <= code <= highest:
+            raise ValueError(f"codes.{name} must be a reply code from 400 to {highest}")

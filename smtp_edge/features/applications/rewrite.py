@@ -1,0 +1,174 @@
+"""The `rewrite` sink, which replaces addresses in the envelope and the header.
+
+It uses Postfix's tables (`smtp_edge.base.tables.addresses`), or a file of its own.
+That file has two columns, like Postfix's canonical(5) and generic(5):
+
+    root@web1.internal     noreply@example.org
+    @web1.internal         @example.org             the same name in another domain
+    @*.internal            noreply@example.org      any address in a subdomain
+
+The most specific line applies: first the whole address, then the domain, then the patterns in their order. The new
+address is not rewritten again.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from router.patterns import ADDRESSES, DOMAINS, PatternMap
+from smtp_edge.base.smtp.address import SyntaxFault, build_orcpt, parse_mailbox
+from smtp_edge.base.smtp.address_list import find_addresses
+from smtp_edge.base.tables.addresses import AddressMap
+from smtp_edge.base.tables.file import list_watched, watch_table
+from smtp_edge.config.tables import Table, split_fields, split_lines
+from smtp_edge.sinks.api import Message, Recipient, Sink
+from smtp_edge.sinks.message.fields import Field
+
+SENDER_FIELDS = {
+    "from", "sender", "reply-to", "resent-from", "resent-sender", "resent-reply-to", "errors-to", "mail-followup-to",
+    "return-path", "return-receipt-to", "disposition-notification-to",
+}  # fmt: skip
+RECIPIENT_FIELDS = {"to", "cc", "bcc", "resent-to", "resent-cc", "resent-bcc", "apparently-to"}
+ADDRESS_CLASSES = ("envelope_sender", "header_sender", "envelope_recipient", "header_recipient")
+_FIELDS = {"header_sender": SENDER_FIELDS, "header_recipient": RECIPIENT_FIELDS}
+_ADDRESS = re.compile(r"""(?:"[^"\r\n]*"|(?<![^\s<>,;:()"@])[^\s<>,;:()"@]+)@[^\s<>,;:()"@]+""")
+"""Matches an address in a header. The lookbehind keeps the search linear by trying each word only once."""
+
+
+class RewriteTable:
+    """Maps old sender addresses to new ones. Raises ValueError for a mistake in `text` or `masquerade`."""
+
+    def __init__(self, text: str, masquerade: Sequence[str] = ()) -> None:
+        entries: dict[str, tuple[int, str]] = {}
+        for line in split_lines(text):
+            fields = split_fields(line.text)
+            if len(fields) != 2 or not _is_replacement(fields[1]) or not {"@", ".", "*"} & set(fields[0]):
+                raise line.refuse("expected two columns: an address or @domain, and its replacement")
+            rank = line.number if "*" in fields[0] or fields[0].startswith(".") else 0
+            entries.setdefault(line.parse_pattern(fields[0]), (rank, fields[1]))
+        self._count = len(entries)
+        self._entries: Table[tuple[int, str]] = PatternMap(ADDRESSES, entries)
+        """Each replacement with its rank: 0 for a whole address or domain, and the line's number for a pattern."""
+        parents: dict[str, tuple[int, str]] = {}
+        for rank, entry in enumerate(masquerade):
+            parent = DOMAINS.parse(entry.removeprefix("!"))
+            if "*" in parent:
+                raise ValueError(f"masquerade: {entry!r} is a pattern; write the domain that is to remain")
+            parents.setdefault(parent, (rank, ""))
+            parents.setdefault(f"*.{parent}", (rank, "" if entry.startswith("!") else parent))
+        self._parents = PatternMap(DOMAINS, parents)
+        """For each domain that `masquerade` covers, the entry's position and the new domain; empty = unchanged."""
+
+    def __len__(self) -> int:
+        return self._count
+
+    def replace(self, address: str) -> str:
+        """Return the rewritten address, or the address itself if no rule applies."""
+        local, at, domain = address.rpartition("@")
+        if not at:
+            return address
+        if found := self._entries.find(address):
+            _, new = min(found, key=lambda entry: entry[0])
+            return f"{local}{new}" if new.startswith("@") else new
+        _, parent = min(self._parents.find(domain), default=(0, ""))  # as Postfix's masquerade_domains: the first one
+        return f"{local}@{parent or domain}"
+
+    def replace_all(self, text: str) -> str:
+        """Rewrite every address in the text of a header field."""
+        return _ADDRESS.sub(lambda found: self.replace(found[0]), text)
+
+
+def _is_replacement(word: str) -> bool:
+    try:
+        return "*" not in word and "@" in parse_mailbox(f"x{word}" if word.startswith("@") else word)
+    except SyntaxFault:
+        return False
+
+
+class Rewrite(Sink):
+    """A sink that rewrites addresses. Raises ValueError for bad settings or entries, or OSError."""
+
+    def __init__(
+        self,
+        path: str = "",
+        masquerade: Sequence[str] = (),
+        tables: Sequence[str] = (),
+        addresses: Sequence[str] = ADDRESS_CLASSES[:2],
+        recursive: bool = True,
+        domains: Sequence[str] = (),
+        plus: str = "",
+        origin: str = "",
+    ) -> None:
+        """Open Postfix's `tables` and read the rewrite file at `path`, as far as they are given.
+
+        `masquerade` lists domains whose subdomains are stripped, so that ann@web1.example.org becomes ann@example.org.
+        A domain with `!` in front is exempt. `addresses` says which addresses of a message are rewritten.
+
+        `tables` apply first: as canonical(5) if `recursive` is set, and otherwise as generic(5). `domains`, `plus` and
+        `origin` are those of `AddressMap`.
+        """
+        if not (path or masquerade or tables):
+            raise ValueError("tables, path or masquerade is required")
+        if isinstance(masquerade, str):
+            raise ValueError('masquerade must be a list of domains, such as ["example.org"]')
+        if not addresses or not set(addresses) <= set(ADDRESS_CLASSES):
+            raise ValueError(f"addresses must be a list with some of {', '.join(ADDRESS_CLASSES)}")
+        self._file = watch_table(self, path, lambda text: RewriteTable(text, masquerade)) if path else None
+        self._masquerade = RewriteTable("", masquerade)
+        self._map = AddressMap(tables, domains, plus, origin, keep_extension=recursive) if tables else None
+        self._classes, self._recursive = frozenset(addresses), recursive
+        self._field_names = {name for kind in addresses for name in _FIELDS.get(kind, ())}
+        if self._map is not None:
+            self.watched_files = list_watched(self, self._map)
+
+    async def data(self, message: Message) -> None:
+        """Rewrite the addresses in the envelope and the header. Raises LookupFailed."""
+        table = await self._file.current() if self._file is not None else self._masquerade
+        sender = message.envelope.sender
+        if (
+            sender
+            and "envelope_sender" in self._classes
+            and (new := table.replace(await self._look_up(sender))) != sender
+        ):
+            message.set_sender(new)
+        if "envelope_recipient" in self._classes:
+            recipients: dict[str, Recipient] = {}
+            for old in message.envelope.recipients:
+                new = table.replace(await self._look_up(old.address))
+                changed = replace(old, address=new, orcpt=old.orcpt or build_orcpt(old.address))
+                recipients.setdefault(new, old if new == old.address else changed)
+            message.envelope = replace(message.envelope, recipients=tuple(recipients.values()))
+        fields = tuple([await self._rewrite(field, table) for field in message.fields])
+        if fields != message.fields:
+            message.fields = fields
+
+    async def _look_up(self, address: str) -> str:
+        """Return the address that Postfix's tables give for an address, or the address itself."""
+        if self._map is None:
+            return address
+        found = await self._map.expand(address, first_only=True) if self._recursive else await self._map.map(address)
+        return found[0] if found else address
+
+    async def _rewrite(self, field: Field, table: RewriteTable) -> Field:
+        """Rewrite the addresses in a header field if it is of a configured class, keeping its line folding."""
+        if field.name.lower() not in self._field_names:
+            return field
+        name, _, value = field.raw.decode("utf-8", "surrogateescape").partition(":")
+        pieces, done = [], 0
+        for address, end, certain in find_addresses(value) if self._map is not None else ():
+            if certain and (new := await self._look_up(address)) != address:
+                pieces += [value[done : _find_start(value, address, end)], new]
+                done = end
+        text = table.replace_all("".join([*pieces, value[done:]]))
+        return Field(f"{name}:{text}".encode("utf-8", "surrogateescape"))
+
+
+def _find_start(text: str, address: str, end: int) -> int:
+    """Return where an address that ends at `end` begins in a header, where it may have blanks or comments inside."""
+    for sign in reversed(address):
+        end = text.rindex(sign, 0, end)
+    return end

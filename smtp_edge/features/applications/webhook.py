@@ -1,0 +1,241 @@
+"""The `webhook` sink, which posts each message to an HTTP endpoint, signed as the Standard Webhooks specification says.
+
+There is one POST for each recipient. The message is streamed from disk twice: first to compute the signature, and then
+to send it. Redirects are not followed, and proxy settings in the environment are ignored.
+
+Settings: docs/builtin-sinks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import json
+import secrets
+import ssl
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from typing import Literal
+
+import aiohttp
+import structlog
+from yarl import URL
+
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.runtime.http_client import open_session, parse_retry_after
+from smtp_edge.features.applications.http_url import parse_http_url
+from smtp_edge.features.applications.secret import is_standard_webhook_secret, load_webhook_secrets
+from smtp_edge.sinks.api import Delivery, Quarantine, Recipient, Reply, Sink
+
+log = structlog.get_logger()
+
+ANSWER_BYTES_MAX = 4096
+"""Most bytes that are read of a response body. Its first line is logged and shown to the operator."""
+TEXT_MAX = 120
+PAUSE_MAX_S = 3600.0
+"""The longest pause that an endpoint can ask for. All mail for the endpoint waits meanwhile."""
+NOT_NOW = frozenset({408, 425, 429})
+DELIVERED = Reply(250, "delivered", "2.0.0")
+UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
+Body = Callable[[], AsyncIterator[bytes]]
+"""A function that yields the body of a request, and the same bytes each time that it is called."""
+
+
+@dataclass(frozen=True, slots=True)
+class WebhookAnswer:
+    """The HTTP response of a webhook endpoint."""
+
+    status: int
+    text: str = ""
+    """The first line of the response body."""
+    wait_s: float = 0.0
+    """The delay that the Retry-After header asks for, or 0."""
+
+    @property
+    def delivered(self) -> bool:
+        """True if the endpoint accepted the message with a 2xx status."""
+        return 200 <= self.status < 300
+
+    @property
+    def later(self) -> bool:
+        """True if the request failed temporarily and should be retried."""
+        return not self.delivered and (not 400 <= self.status < 500 or self.status in NOT_NOW)
+
+
+def build_id(key: str) -> str:
+    """Build the Webhook-Id header's value from the key that identifies a delivery.
+
+    The value is the same for every retry, and contains neither an address nor a dot.
+    """
+    return f"msg_{hashlib.sha256(key.encode('utf-8', 'surrogateescape')).hexdigest()[:40]}"
+
+
+class Webhook(Sink):
+    """A sink that posts mail to an HTTP endpoint. Raises ValueError for invalid settings, or OSError."""
+
+    def __init__(
+        self,
+        url: str,
+        secret_file: str,
+        refused: Literal["quarantine", "bounce"] = "quarantine",
+        timeout_s: float = 30,
+        ca_file: str = "",
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        if refused not in ("quarantine", "bounce"):
+            raise ValueError(f"refused = {refused!r} is neither quarantine nor bounce")
+        if timeout_s <= 0:
+            raise ValueError("timeout_s must be a number of seconds above 0")
+        self._url = parse_url(url)
+        self._secrets = self.watch_files(lambda: load_webhook_secrets(secret_file), secret_file)
+        if not is_standard_webhook_secret(secret_file):
+            self.setting_warnings = (
+                f"the Standard Webhooks libraries cannot verify requests with the secret in {secret_file}, because "
+                "they decode every secret as base64; write whsec_ followed by at least 16 random bytes in base64",
+            )
+        self._tls = self.watch_files(lambda: ssl.create_default_context(cafile=ca_file or None), ca_file)
+        self._refused, self._timeout_s, self._now = refused, timeout_s, now
+        self._wait_until = 0.0
+        self._session: aiohttp.ClientSession | None = None
+
+    async def start(self) -> None:
+        """Create the HTTP client; it connects with the first request."""
+        self._session = open_session(self._timeout_s)
+
+    async def stop(self) -> None:
+        """Close all connections."""
+        if self._session is not None:
+            await self._session.close()
+
+    async def deliver(self, delivery: Delivery) -> Sequence[Reply | Quarantine]:
+        """Post the message once for each recipient, stopping at the first temporary failure. Raises MailDataLost."""
+        answers: list[Reply | Quarantine] = []
+        for recipient in delivery.envelope.recipients:
+            answer = await self._deliver(delivery, recipient)
+            answers.append(answer)
+            if isinstance(answer, Reply) and answer.transient:
+                break
+        return answers + [answers[-1]] * (len(delivery.envelope.recipients) - len(answers))
+
+    async def _deliver(self, delivery: Delivery, recipient: Recipient) -> Reply | Quarantine:
+        key, boundary = build_id(delivery.key_of(recipient)), secrets.token_hex(16)
+        body = partial(build_body, delivery, recipient, boundary)
+        answer = await self._ask(delivery.queue_id, key, f"multipart/form-data; boundary={boundary}", body)
+        return answer if isinstance(answer, Reply) else decide(answer, self._refused)
+
+    async def _ask(self, queue_id: str, key: str, content_type: str, body: Body) -> WebhookAnswer | Reply:
+        """Post one request, and return the response. Return a 451 reply if the endpoint is not available."""
+        loop = asyncio.get_running_loop()
+        if (left_s := self._wait_until - loop.time()) > 0:
+            return Reply(451, f"the endpoint wants to be asked again in {left_s:.0f} s", "4.3.2")
+        try:
+            answer = await self._post(key, content_type, body)
+        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
+            reason = "no answer in time" if isinstance(error, TimeoutError) else describe_error(error)[:200]
+            log.warning("webhook.unanswered", queue_id=queue_id, reason=reason)
+            return UNANSWERED
+        log.debug("webhook.answered", queue_id=queue_id, status=answer.status, text=answer.text)
+        if answer.wait_s and answer.later:
+            self._wait_until = loop.time() + min(answer.wait_s, PAUSE_MAX_S)
+        return answer
+
+    async def _post(self, key: str, content_type: str, body: Body) -> WebhookAnswer:
+        assert self._session is not None
+        at = str(int(self._now()))
+        signatures = [hmac.new(secret, f"{key}.{at}.".encode(), hashlib.sha256) for secret in self._secrets.value]
+        length = 0
+        async for chunk in body():
+            for signature in signatures:
+                signature.update(chunk)
+            length += len(chunk)
+        header = {
+            "Content-Type": content_type,
+            "Content-Length": str(length),
+            "Idempotency-Key": key,
+            "Webhook-Id": key,
+            "Webhook-Timestamp": at,
+            "Webhook-Signature": " ".join(f"v1,{base64.b64encode(one.digest()).decode()}" for one in signatures),
+        }
+        async with self._session.post(
+            self._url, data=body(), headers=header, allow_redirects=False, ssl=self._tls.value
+        ) as answer:
+            text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
+            wait_s = parse_retry_after(answer.headers.get("Retry-After", ""), datetime.fromtimestamp(self._now(), UTC))
+            return WebhookAnswer(answer.status, "".join(filter(str.isprintable, text))[:TEXT_MAX].strip(), wait_s)
+
+
+class EventWebhook(Webhook):
+    """Posts queued delivery events to the endpoint of `[events]`, one in each request.
+
+    The local part of each recipient is the number of the line that has its event. `client` is the `Delivery.client` of
+    the relay's own events. Other mail is refused, so that nobody can have a text of their own signed.
+    """
+
+    def __init__(self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str) -> None:
+        super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file)
+        self._client = client
+
+    async def _deliver(self, delivery: Delivery, recipient: Recipient) -> Reply:
+        if delivery.client != self._client:
+            return Reply(550, "this address takes no mail", "5.1.1")
+        content = b"".join([chunk async for chunk in delivery.content()])
+        event = content.partition(b"\r\n\r\n")[2].splitlines()[int(recipient.address.partition("@")[0])]
+
+        async def body() -> AsyncIterator[bytes]:
+            yield event
+
+        answer = await self._ask(delivery.queue_id, json.loads(event)["id"], "application/json", body)
+        if isinstance(answer, Reply):
+            return answer
+        # Every refusal is retried. One that may be about this event alone (4.2.0) does not hold up the others.
+        status = "4.3.2" if answer.later else "4.2.0"
+        return DELIVERED if answer.delivered else Reply(451, f"the endpoint answered {answer.status}", status)
+
+
+def decide(answer: WebhookAnswer, refused: str) -> Reply | Quarantine:
+    """Translate an HTTP response into the delivery's result. `refused` chooses between bounce and quarantine."""
+    if answer.delivered:
+        return DELIVERED
+    if answer.later:
+        return Reply(451, f"the endpoint answered {answer.status}", "4.3.2")
+    if refused == "bounce":
+        return Reply(550, f"the endpoint answered {answer.status}", "5.7.1")
+    return Quarantine(f"the endpoint answered {answer.status} {answer.text}".strip())
+
+
+async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) -> AsyncIterator[bytes]:
+    """Yield the form data (RFC 7578) with the envelope and the message. Raises MailDataLost.
+
+    Repeated calls yield the same bytes, which the signature relies on.
+    """
+    envelope = {
+        "queue_id": delivery.queue_id,
+        "sender": delivery.envelope.sender,
+        "recipient": recipient.address,
+        "received_at": f"{delivery.received_at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}",
+        "attempts": delivery.attempts,
+        "client": delivery.client,
+    }
+    yield (
+        f'--{boundary}\r\nContent-Disposition: form-data; name="envelope"\r\nContent-Type: application/json\r\n\r\n'
+        f"{json.dumps(envelope)}\r\n"
+        f'--{boundary}\r\nContent-Disposition: form-data; name="message"; filename="message.eml"\r\n'
+        "Content-Type: message/rfc822\r\n\r\n"
+    ).encode()
+    async for chunk in delivery.content():
+        if chunk:
+            yield chunk
+    yield f"\r\n--{boundary}--\r\n".encode()
+
+
+def parse_url(text: str) -> URL:
+    """Parse the endpoint's URL, which must be https, or http to a loopback address. Raises ValueError."""
+    url = parse_http_url(text, instead_of_password="remove them, the signature authenticates requests")
+    if url.fragment:
+        raise ValueError("url must have the form https://host/path")
+    return url

@@ -1,0 +1,236 @@
+"""SQL that captures the rows that each commit changes, so that the queue can be replicated to another relay.
+
+Temporary triggers note the messages and deliveries that any change touches. After the commit their rows are read as
+they are then. So a copy follows the tables, whatever the change was, and receiving the same rows twice does no harm.
+
+Claims are not passed on, because they end with the process. Nor is the state `corrupt`, because the copy may be intact.
+History is passed on with the next change of a delivery.
+
+The table `lineage` has a row for each start, with a random number and the count of messages stored since. It is part of
+the database, so a backup has an earlier lineage, and a keeper can tell that its copies are newer than a restored queue.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from sqlite3 import Connection
+from typing import Any, NamedTuple
+
+from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.connection import Connection as AnyConnection
+from smtp_edge.core.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COLUMNS
+from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, FINAL_STATES
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+
+STARTS_MAX = 256
+"""The most starts of the relay that the history of its queue lists.
+
+A relay whose copies of the queue are older than all of them treats the queue as restored from a backup.
+"""
+WHOLE = -1
+"""Used in place of a delivery's number to note that a message has to be copied with all its deliveries."""
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+CAPTURE = (
+    "CREATE TEMP TABLE touched"
+    " (queue_id TEXT NOT NULL, copy INTEGER NOT NULL, PRIMARY KEY (queue_id, copy)) WITHOUT ROWID",
+    "CREATE TEMP TRIGGER touched_new AFTER INSERT ON main.entry WHEN NEW.finished_at IS NULL"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
+    "CREATE TEMP TRIGGER touched_end AFTER UPDATE OF finished_at ON main.entry"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
+    "CREATE TEMP TRIGGER touched_custody AFTER UPDATE OF document ON main.entry WHEN NEW.finished_at IS NULL"
+    f" BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, {WHOLE}); END",
+    "CREATE TEMP TRIGGER touched_state AFTER UPDATE OF state, class_id, recipients ON main.delivery"
+    f" WHEN NEW.state NOT IN ('{CLAIMED}', '{CORRUPT}')"
+    " BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, NEW.copy); END",
+    "CREATE TEMP TRIGGER touched_part AFTER INSERT ON main.delivery"
+    f" WHEN NEW.copy > 0 AND NEW.state NOT IN ({_FINAL})"
+    " BEGIN INSERT OR IGNORE INTO touched VALUES (NEW.queue_id, NEW.copy); END",
+)
+_TOUCHED = "temp.touched t CROSS JOIN entry e USING (queue_id)"
+_ENTRIES = ", ".join(f"e.{name}" for name in ENTRY_COLUMNS.split(", "))
+_ENTRY_NAMES = ENTRY_COLUMNS.split(", ")
+
+
+def _as_json(table: str, columns: str) -> str:
+    """Build an SQL expression that gives a row as a JSON object."""
+    pairs = ", ".join(f"'{name}', {table}.{name}" for name in columns.split(", "))
+    return f"json_object({pairs})"
+
+
+_DELIVERIES = f"d.queue_id || ' ' || d.copy || ' ' || {_as_json('d', DELIVERY_COLUMNS)}"
+_NOTES = f"n.queue_id || ' ' || {_as_json('n', NOTE_COLUMNS)}"
+
+
+class Mark(NamedTuple):
+    """A point in the history of a queue: a start of the relay, and the number of messages stored since then."""
+
+    start: int
+    """A random number, never 0, that identifies one start of the relay."""
+    stored: int
+    """How many messages the relay had stored since the start that `start` identifies."""
+
+
+@dataclass(frozen=True, slots=True)
+class CopiedMessage:
+    """The entry and mail data of a waiting message, as sent to the relay that keeps its second copy."""
+
+    queue_id: str
+    columns: str
+    """The row of the entry, as a JSON object."""
+    header_bytes: int
+    content: bytes
+    """The mail data, or only the header if the mail data is in a spool file."""
+    spool: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueChanges:
+    """The rows that one or more commits have changed, as sent to the relay that keeps second copies."""
+
+    messages: Sequence[CopiedMessage] = ()
+    deliveries: Sequence[tuple[str, int, str]] = ()
+    """For each delivery its queue id, its number within the message, and its row as a JSON object."""
+    histories: Sequence[tuple[str, str]] = ()
+    """For each message its queue id, and all its lines of history as a JSON list."""
+    ended: Sequence[str] = ()
+    """The queue ids of messages that no longer wait."""
+    whole: bool = False
+    """True if, with these changes, the relay that keeps the copies has been sent every waiting message."""
+    missed: bool = False
+    """True if the changes of a commit could not be read, so that all waiting mail has to be copied again."""
+    mark: Mark | None = None
+    """The point that the queue's history has reached with these changes; None if they add no messages."""
+
+    def __bool__(self) -> bool:
+        return bool(self.messages or self.deliveries or self.ended or self.missed)
+
+
+def merge(commits: Iterable[QueueChanges]) -> QueueChanges:
+    """Combine the changes of several commits. Messages that have ended meanwhile are left out."""
+    messages, histories, ended = dict[str, CopiedMessage](), dict[str, str](), dict[str, None]()
+    deliveries = defaultdict[str, dict[int, str]](dict)
+    whole = missed = False
+    for changes in commits:
+        for message in changes.messages:
+            messages[message.queue_id] = message
+            deliveries.pop(message.queue_id, None)
+            ended.pop(message.queue_id, None)
+        for queue_id, copy, columns in changes.deliveries:
+            deliveries[queue_id][copy] = columns
+        histories.update(changes.histories)
+        for queue_id in changes.ended:
+            for rows in (messages, deliveries, histories):
+                rows.pop(queue_id, None)
+            ended[queue_id] = None
+        whole, missed = whole or changes.whole, missed or changes.missed
+    left = [(queue_id, copy, columns) for queue_id, copies in deliveries.items() for copy, columns in copies.items()]
+    return QueueChanges(list(messages.values()), left, list(histories.items()), list(ended), whole, missed)
+
+
+def begin_capture(connection: Connection) -> None:
+    """Create the temporary triggers that record which messages and deliveries this connection changes."""
+    connection.execute("PRAGMA temp_store = MEMORY")
+    for statement in CAPTURE:
+        connection.execute(statement)
+
+
+def begin_lineage(connection: Connection) -> list[Mark]:
+    """Record a new start of the relay in the database, and count the messages that are stored from now on.
+
+    Returns the history of the queue: the recorded starts with their counts, oldest first.
+    """
+    with connection:
+        connection.execute("BEGIN IMMEDIATE")
+        connection.execute(
+            "CREATE TABLE IF NOT EXISTS lineage"
+            " (position INTEGER PRIMARY KEY, start INTEGER NOT NULL, stored INTEGER NOT NULL)"
+        )
+        added = connection.execute("INSERT INTO lineage (start, stored) VALUES ((random() & ~(1 << 63)) | 1, 0)")
+        position = added.lastrowid or 0
+        connection.execute("DELETE FROM lineage WHERE position <= ?", (position - STARTS_MAX,))
+        connection.execute(
+            "CREATE TEMP TRIGGER count_stored AFTER INSERT ON main.entry WHEN NEW.finished_at IS NULL"
+            f" BEGIN UPDATE lineage SET stored = stored + 1 WHERE position = {position}; END"
+        )
+        return [Mark(*row) for row in connection.execute("SELECT start, stored FROM lineage ORDER BY position")]
+
+
+def read_mark(connection: Connection) -> Mark:
+    """Return the current point in the queue's history: this start, and the number of messages stored since."""
+    return Mark(*connection.execute("SELECT start, stored FROM lineage ORDER BY position DESC LIMIT 1").fetchone())
+
+
+def read_changes(connection: Connection) -> QueueChanges:
+    """Return what has changed since the last call. No transaction may be open."""
+    if connection.execute("SELECT 1 FROM temp.touched LIMIT 1").fetchone() is None:
+        return QueueChanges()
+    messages = [
+        _build_message(row[:-2], row[-2], row[-1])
+        for row in connection.execute(
+            f"SELECT {_ENTRIES}, b.header_bytes, b.content FROM {_TOUCHED} JOIN body b USING (queue_id)"
+            f" WHERE t.copy = {WHOLE} AND e.finished_at IS NULL"
+        )
+    ]
+    deliveries = [
+        (queue_id, int(copy), columns)
+        for queue_id, copy, columns in _read_lines(
+            connection,
+            f"SELECT {_DELIVERIES} AS line FROM {_TOUCHED} JOIN delivery d ON d.queue_id = t.queue_id"
+            f" AND (t.copy = {WHOLE} OR t.copy = d.copy) WHERE e.finished_at IS NULL",
+            3,
+        )
+    ]
+    ended = _read_lines(
+        connection,
+        "SELECT t.queue_id AS line FROM temp.touched t LEFT JOIN entry e USING (queue_id)"
+        f" WHERE t.copy = {WHOLE} AND (e.queue_id IS NULL OR e.finished_at IS NOT NULL)",
+        1,
+    )
+    notes = defaultdict[str, list[str]](list)
+    for queue_id, columns in _read_lines(
+        connection,
+        f"SELECT {_NOTES} AS line FROM (SELECT DISTINCT queue_id FROM temp.touched) t"
+        " CROSS JOIN entry e USING (queue_id) JOIN note n ON n.queue_id = t.queue_id WHERE e.finished_at IS NULL"
+        " ORDER BY n.at, n.rowid",
+        2,
+    ):
+        notes[queue_id].append(columns)
+    connection.execute("DELETE FROM temp.touched")
+    histories = [(queue_id, f"[{','.join(rows)}]") for queue_id, rows in notes.items()]
+    return QueueChanges(messages, deliveries, histories, [queue_id for (queue_id,) in ended])
+
+
+def _read_lines(connection: Connection, query: str, words: int) -> list[list[str]]:
+    """Return the column `line` of a query, with each line split into `words` fields. JSON has no line breaks.
+
+    All lines are fetched as one row, because each row makes the thread wait for the interpreter's lock.
+    """
+    (text,) = connection.execute(f"SELECT group_concat(line, char(10)) FROM ({query})").fetchone()
+    return [line.split(" ", words - 1) for line in text.split("\n")] if text else []
+
+
+def _build_message(row: Sequence[Any], header_bytes: int, content: bytes) -> CopiedMessage:
+    columns: Mapping[str, Any] = dict(zip(_ENTRY_NAMES, row, strict=True))
+    text = json.dumps(columns, separators=(",", ":"))
+    return CopiedMessage(columns["queue_id"], text, header_bytes, content, columns["spool"] or "")
+
+
+@dataclass(frozen=True, slots=True)
+class CopyAgain(Change[str]):
+    """Mark a batch of waiting messages as changed, so that they are sent to the relay that keeps second copies.
+
+    The batch begins after a given queue id. The result is its last id, or empty if there are no more messages.
+    """
+
+    after: str
+    limit: int
+
+    def apply(self, connection: AnyConnection, totals: TotalsChanges) -> str:
+        rows = connection.execute(
+            "SELECT queue_id FROM body WHERE queue_id > ? ORDER BY queue_id LIMIT ?", (self.after, self.limit)
+        ).fetchall()
+        connection.executemany(f"INSERT OR IGNORE INTO temp.touched VALUES (?, {WHOLE})", rows)
+        return str(rows[-1][0]) if rows else ""

@@ -1,0 +1,469 @@
+"""Sends every change of this relay's queue to the keeper, the other relay that stores second copies of its mail.
+
+Each session with a keeper begins by asking which messages it has taken over. The relay then sends the changes that the
+previous keeper did not confirm, new changes in the order of their commits, and in between all mail that was already
+waiting. This module does the I/O; the decisions are in owner.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import structlog
+
+from gossip.linkstate import NodeId
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.features.copies.capture import Mark, QueueChanges, merge
+from smtp_edge.features.copies.cluster import Cluster, Connection, Stream, ask
+from smtp_edge.features.copies.owner import Group, Owner
+from smtp_edge.features.copies.parts import build_parts, decode_mark, encode_mark
+from smtp_edge.features.copies.record import CopiesRecord
+from smtp_edge.features.copies.states import descends_from, find_sure_until, rank_keepers
+from smtp_edge.features.copies.store import CopyFeed
+from smtpmesh.copies.v1 import copies_pb2 as pb
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+TICK_S = 0.2
+AGAIN_S = 0.5
+"""The pause before reconnecting to the relay that keeps this relay's copies, after a session has failed."""
+PAGE_COUNT = 100
+"""How many messages are read in one transaction when a new session copies the mail that was already waiting."""
+GROUPS_AHEAD = 4
+"""The most commits that may await confirmation by the relay that keeps the copies before bulk copying pauses.
+
+Unconfirmed commits are held in memory.
+"""
+STOP_S = 1.0
+"""How long a relay that shuts down waits for the keeper of its copies to confirm the last changes."""
+CONFIRM_S = 3.0
+"""The longest wait for the keeper of the copies to confirm an operator's command, or mail that was taken over."""
+ASK_MIN_S = 2 * CONFIRM_S
+"""The shortest wait, after an absence, for the relay with this relay's copies to say which mail it has taken over.
+
+That relay may itself wait for `CONFIRM_S` before it answers.
+"""
+SURVEY_S = 2.0
+"""How long a relay that has started waits for absent relays, to ask whether they have copies of its mail."""
+OPEN_S = 60.0
+"""How long a keeper of copies may take to accept a new session. It first finishes any takeover in progress."""
+CHECK_S = 2.0
+"""The time between two checks whether a different relay should keep the second copies of this relay's mail."""
+MOVE_PAUSE_MAX_S = 3600.0
+"""The longest pause between two attempts to move the copies to a relay in the preferred zone.
+
+Each move copies all waiting mail, so the pause doubles after each one.
+"""
+
+
+class KeeperError(Exception):
+    """The relay that keeps the copies has to be replaced by another one. `str()` says why."""
+
+
+class CopySource(Protocol):
+    """A message store whose commits are replicated to another relay, by passing their changes to `feed`."""
+
+    feed: CopyFeed
+
+    async def copy_again(self, after: str, limit: int) -> str:
+        """Pass up to `limit` waiting messages whose queue ids follow `after` to `feed`, to be copied.
+
+        Returns the last queue id, or an empty string if there are no more messages.
+        """
+
+
+class Feed:
+    """Sends the changes of this relay's queue to the relay that keeps its copies. Implements `CopyFeed`.
+
+    With `queue.copies = 1` it only asks the former keepers what they have taken over, and has them discard their
+    copies. `on_taken` is called with the messages that a keeper has taken over (queue id -> number of adoptions) and
+    the keeper's name, and must give them up. `on_sure` is called when mail may be sent again.
+    """
+
+    def __init__(
+        self,
+        store: CopySource,
+        directory: Path,
+        record: CopiesRecord,
+        cluster: Cluster,
+        *,
+        name: str,
+        settings: Callable[[], QueueSettings],
+        on_taken: Callable[[Mapping[str, int], str], Awaitable[None]],
+        on_sure: Callable[[], None],
+    ) -> None:
+        self._store, self._directory, self.record = store, directory, record
+        self._cluster, self._name, self._settings = cluster, name, settings
+        self._on_taken, self._on_sure = on_taken, on_sure
+        self._now = asyncio.get_running_loop().time
+        self.wanted = settings().copies > 1
+        self._owner = Owner(record.keepers, max(ASK_MIN_S, settings().in_doubt_hold_s), self._now())
+        self._owner.surveying = record.session > 0
+        self._lineage: list[Mark] = []
+        self._serving: NodeId | None = None
+        """The relay with which a session for sending copies is open or being opened, or None."""
+        self._outbox: deque[Group] = deque()
+        self._awaits = False
+        """True while the keeper has not confirmed the last batch of changes. Later commits are merged into the next."""
+        self._news, self._confirmed = asyncio.Event(), asyncio.Event()
+        self._failure: dict[NodeId, str] = {}
+        self._move_pause_s = CHECK_S
+        self._saving = ThreadPoolExecutor(1, "copies-record")
+        """The thread that saves `record`. A single thread keeps the saves in order, even if a caller is cancelled."""
+
+    # -- for the store -------------------------------------------------------------------------------------------------
+
+    def begin(self, lineage: Sequence[Mark]) -> None:
+        """Remember the history of the queue, which is sent to the keeper at the beginning of each session.
+
+        `lineage` has one item for each start of this relay on the queue, with the number of messages stored since that
+        start. The keeper compares it with what it has seen, to detect a queue that was restored from a backup.
+        """
+        self._lineage = list(lineage)
+
+    def add(self, changes: QueueChanges) -> None:
+        """Send the changes of a commit to the keeper."""
+        if changes.mark is not None:
+            self._lineage[-1:] = [changes.mark]
+        if self.wanted and (group := self._owner.add(changes)) is not None:
+            self._outbox.append(group)
+            self._news.set()
+
+    def wait_kept(self) -> asyncio.Future[bool]:
+        """Return a future that becomes True when another relay has a copy of all changes so far.
+
+        It becomes False if copies are turned off, or if no relay was found in time to keep them.
+        """
+        kept: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self.wanted:
+            self._owner.when_kept(lambda result: None if kept.done() else kept.set_result(result))
+        else:
+            kept.set_result(False)
+        return kept
+
+    @property
+    def defers(self) -> bool:
+        """True if mail may be accepted only with a second copy."""
+        return self.wanted and self._settings().copies_missing == "defer"
+
+    def refuses(self) -> bool:
+        """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
+        return self._owner.alone and self.defers
+
+    def may_send(self) -> bool:
+        """Return False while another relay may have taken over this relay's mail, or its copies lag far behind."""
+        return self._owner.may_send(self._now())
+
+    @property
+    def asks(self) -> bool:
+        """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
+        return self._owner.is_unsure(self._now())
+
+    async def confirm(self) -> bool:
+        """Wait until the keeper of the copies has all changes so far, but for `CONFIRM_S` at most.
+
+        Return True if no other relay could deliver mail from outdated copies. The result is also True in a cluster of
+        two whose other relay is missing: that relay has no majority for a takeover, and needs one unless
+        `copies_takeover` is `alone`.
+        """
+        if self._owner.alone or not self.wanted:
+            standing = self._cluster.standing()
+            is_pair = len(standing.heard_at) + len(standing.away_s) <= 1
+            return not self._owner.keepers or (is_pair and self._settings().copies_takeover != "alone")
+        try:
+            async with asyncio.timeout(CONFIRM_S):
+                return await self.wait_kept() or not self._owner.keepers
+        except TimeoutError:
+            return not self._owner.keepers
+
+    # -- for the rest of the package -----------------------------------------------------------------------------------
+
+    @property
+    def keeper(self) -> str:
+        """The name of the relay that has copies of all waiting mail; empty if there is none."""
+        owner = self._owner
+        return self._cluster.name_of(owner.current) if owner.current and owner.whole else ""
+
+    def answer(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+        """Answer a relay that has copies of this relay's mail and asks whether they are still needed.
+
+        The answer also tells it whether this relay's queue was replaced, or restored from a backup.
+        """
+        answer = pb.Answer(own_queue=self.record.queue)
+        if question.queue == self.record.queue:
+            mark = decode_mark(question.mark)
+            answer.restored = bool(mark and self._lineage and not descends_from(self._lineage, mark))
+            if question.unreported or (answer.restored and self._owner.surveying):
+                self._owner.suspect(keeper)
+        answer.kept_by_you = keeper in self._owner.keepers
+        return answer
+
+    async def wait_room(self) -> None:
+        """Wait until the relay that keeps the copies has confirmed all but a few commits.
+
+        This bounds the memory that unconfirmed commits use.
+        """
+        while len(self._owner.groups) > GROUPS_AHEAD and not self._owner.alone:
+            self._confirmed.clear()
+            await self._confirmed.wait()
+
+    async def wait_copied(self) -> None:
+        """Wait until another relay has copies of all waiting mail, but for `CONFIRM_S` at most."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONFIRM_S):
+                while self.wanted and not (self._owner.whole and await self.wait_kept()):  # noqa: ASYNC110
+                    await asyncio.sleep(TICK_S / 2)
+
+    async def drain(self) -> None:
+        """Wait until the relay that keeps the copies has confirmed all changes, but for `STOP_S` at most."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STOP_S):
+                while self._owner.current and self._owner.groups:
+                    self._confirmed.clear()
+                    await self._confirmed.wait()
+
+    def close(self) -> None:
+        """Wake all callers that still wait for a second copy. Call this after the background tasks have ended."""
+        self._owner.lose(self._now())
+        self._owner.go_alone()
+        self._confirmed.set()
+
+    # -- the tasks, each of which runs until it is cancelled -----------------------------------------------------------
+
+    async def judge(self) -> None:
+        """Check several times a second whether another relay could have taken over the mail. Runs until cancelled."""
+        sure = False
+        while True:
+            now, owner = self._now(), self._owner
+            alone = self._settings().copies_takeover == "alone"
+            owner.judge(find_sure_until(self._cluster.standing(), alone=alone), now)
+            owner.check_patience(now)
+            if owner.alone:
+                self._confirmed.set()
+            if owner.current in owner.unasked and not owner.groups:
+                self.add(QueueChanges())  # its confirmation shows that the keeper has not taken over
+            if owner.may_send(now) and not sure:
+                self._on_sure()
+            sure = owner.may_send(now)
+            await asyncio.sleep(TICK_S)
+
+    async def ask_former(self) -> None:
+        """Ask the relays that kept copies earlier whether they have taken over any mail. Runs until cancelled."""
+        await self._survey()
+        while True:
+            owner = self._owner
+            for node in list(self._cluster.standing().heard_at):
+                if self.wanted and owner.is_suspected(node) and node != (self._serving or self._choose()):
+                    await self._try(node, self._ask_former)
+                elif not self.wanted and node in owner.keepers:
+                    await self._try(node, self._release)
+            owner.forget(self._cluster.standing().forgotten)
+            if list(self.record.keepers) != owner.keepers:
+                with contextlib.suppress(OSError):  # at worst the next start asks a keeper too many
+                    await self._save()
+            await asyncio.sleep(TICK_S)
+
+    async def serve(self) -> None:
+        """Choose a relay to keep the copies and send it the changes, again after each session. Runs until cancelled."""
+        while True:
+            node = self._serving = self._choose()
+            if node is not None:
+                try:
+                    if not await self._try(node, self._hold_session):
+                        self._owner.avoid(node, self._now())
+                finally:
+                    self._serving = None
+                    self._owner.lose(self._now())
+            await asyncio.sleep(TICK_S if node is None else AGAIN_S if node == self._choose() else 0)
+
+    async def _survey(self) -> None:
+        """Ask all relays after a start whether they have copies of this relay's mail.
+
+        The saved list of such relays is not enough, because it may have been restored from a backup.
+        """
+        asked, question = set(self._owner.keepers), pb.Question(owner=self._cluster.node_id, queue=self.record.queue)
+        while self._owner.surveying:
+            standing = self._cluster.standing()
+            new = [node for node in standing.heard_at if node not in asked]
+            answers = await asyncio.gather(*(ask(self._cluster, node, question) for node in new))
+            asked.update(new)
+            for node, answer in zip(new, answers, strict=True):
+                if answer is not None and (answer.has_file or answer.session):
+                    self._owner.suspect(node)
+            all_here = bool(standing.heard_at) and standing.away_s.keys() <= standing.stopped
+            if (all_here and not new) or standing.age_s >= SURVEY_S:
+                self._owner.surveying = False
+            elif not new:
+                await asyncio.sleep(TICK_S)
+
+    def _choose(self) -> NodeId | None:
+        candidates = rank_keepers(self._cluster.node_id, self._cluster.find_candidates())
+        return self._owner.choose(candidates, [node for node in candidates if self._is_preferred(node)], self._now())
+
+    def _is_preferred(self, node: NodeId) -> bool:
+        same = self._cluster.zone_of(node) == self._cluster.zone_of(self._cluster.node_id)
+        return same == (self._settings().copies_zone == "same")
+
+    async def _try(self, node: NodeId, work: Callable[[NodeId, Connection], Awaitable[None]]) -> bool:
+        """Connect to a relay and run `work` on the connection. Returns False after a failure.
+
+        A failure is logged unless the previous one with this relay had the same reason.
+        """
+        try:
+            async with self._cluster.connect(node) as connection:
+                await work(node, connection)
+        except (OSError, StoreError, KeeperError) as error:
+            reason = describe_error(error)
+            if self._failure.get(node) != reason:
+                self._failure[node] = reason
+                log.warning("copies.no_keeper", relay=self._cluster.name_of(node), reason=reason)
+            return False
+        return True
+
+    # -- sessions ------------------------------------------------------------------------------------------------------
+
+    async def _ask_former(self, node: NodeId, connection: Connection) -> None:
+        (await self._open(node, connection)).cancel()
+
+    async def _release(self, node: NodeId, connection: Connection) -> None:
+        """Tell a relay that kept copies of this relay's mail to discard them."""
+        stream = await self._open(node, connection)
+        await stream.write(pb.Part(number=1, whole=True, mark=encode_mark(self._mark)))
+        await self._while_there(node, stream.read())
+        if node not in self._owner.unasked:
+            self._owner.keepers.remove(node)
+
+    async def _open(self, node: NodeId, connection: Connection) -> Stream:
+        """Begin a session with a keeper of copies, and end the local messages that it reports as taken over."""
+        asked_at = self._now()
+        session = self.record.session = self.record.session + 1
+        await self._save()
+        stream = connection.keep()
+        opening = pb.Opening(queue=self.record.queue, session=session, owner_name=self._name)
+        opening.lineage.extend(encode_mark(mark) for mark in self._lineage)
+        await self._while_there(node, stream.write(pb.Part(opening=opening)))
+        taken, more = dict[str, int](), True
+        while more:
+            receipt = await self._while_there(node, stream.read())
+            taken.update(zip(receipt.taken, receipt.adoptions or [1] * len(receipt.taken), strict=True))
+            more = receipt.more
+        if taken:
+            await self._on_taken(taken, self._cluster.name_of(node))
+        # Sent even if nothing was taken: a keeper of an earlier release does not take over again without it.
+        await self._while_there(node, stream.write(pb.Part(number=1, taken_noted=True)))
+        await self._while_there(node, stream.read())
+        self._owner.note_answer(node, asked_at)
+        return stream
+
+    async def _while_there(self, node: NodeId, call: Coroutine[Any, Any, T]) -> T:
+        """Await a call to a relay. Raises ConnectionError if the relay becomes unreachable, or after `OPEN_S`."""
+        task, deadline = asyncio.create_task(call), self._now() + OPEN_S
+        try:
+            while not (await asyncio.wait({task}, timeout=TICK_S))[0]:
+                if node not in self._cluster.standing().heard_at or self._now() >= deadline:
+                    raise ConnectionError("the relay does not answer")
+        finally:
+            task.cancel()
+        return task.result()
+
+    async def _hold_session(self, node: NodeId, connection: Connection) -> None:
+        """Send changes to a keeper until the session fails, or a relay in the preferred zone can replace it."""
+        self._owner.name_keeper(node)
+        stream = await self._open(node, connection)
+        self._owner.open(node)
+        self._outbox, self._awaits = deque(self._owner.groups), False
+        self._news.set()
+        self._failure.pop(node, None)
+        log.info("copies.session", keeper=self._cluster.name_of(node))
+        # Not a TaskGroup: in Python 3.11 a failed one leaves its parent task marked as cancelled, and the next time-out
+        # in that task then raises CancelledError.
+        works = self._send(stream), self._receive(node, stream), self._settle_in(node), self._watch(node)
+        tasks = [asyncio.create_task(work) for work in works]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            next(task for task in tasks if task in done).result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            stream.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _send(self, stream: Stream) -> None:
+        while True:
+            while self._outbox and not self._awaits:
+                groups, self._outbox = self._outbox, deque()
+                changes = replace(merge(group.changes for group in groups), mark=self._mark)
+                for group in groups:
+                    group.sent_at = self._now()
+                    if changes.missed:
+                        group.changes = replace(group.changes, missed=False)  # the next session copies all mail
+                if changes.missed:
+                    raise StoreError("changes of the queue could not be read")
+                self._awaits = True
+                async for part in build_parts(groups[-1].number, changes, self._directory / "spool"):
+                    await stream.write(part)
+            self._news.clear()
+            await self._news.wait()
+
+    async def _receive(self, node: NodeId, stream: Stream) -> None:
+        while True:
+            receipt = await stream.read()
+            self._owner.confirm(node, receipt.number, self._now())
+            self._awaits = False
+            self._confirmed.set()
+            self._news.set()
+
+    async def _settle_in(self, node: NodeId) -> None:
+        """Copy all waiting mail to `node`, and return when a relay in the preferred zone should replace `node`."""
+        await self._copy_waiting()
+        if self._is_preferred(node):
+            self._move_pause_s = CHECK_S
+        await asyncio.sleep(self._move_pause_s)
+        while self._is_preferred(node) or (best := self._choose()) is None or not self._is_preferred(best):  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_S)
+        self._move_pause_s = min(2 * self._move_pause_s, MOVE_PAUSE_MAX_S)
+
+    async def _copy_waiting(self) -> None:
+        """Send all waiting mail to the current keeper in batches, making the copies at earlier keepers obsolete."""
+        after = await self._store.copy_again("", PAGE_COUNT)
+        while after:
+            await self.wait_room()
+            after = await self._store.copy_again(after, PAGE_COUNT)
+        self.add(QueueChanges(whole=True))
+        await self.wait_kept()
+        self._owner.note_whole()
+        log.info("copies.whole", keeper=self.keeper)
+
+    async def _watch(self, node: NodeId) -> None:
+        """Monitor the keeper of the copies, and raise KeeperError when it should be replaced.
+
+        That is when it stops confirming changes, or when it is away, draining or overloaded and another relay is
+        available.
+        """
+        check_at = self._now() + CHECK_S
+        while True:
+            await asyncio.sleep(TICK_S)
+            if self._owner.is_silent(self._now()):
+                raise KeeperError("it confirms nothing")
+            if self._now() >= check_at:
+                check_at, candidates = self._now() + CHECK_S, self._cluster.find_candidates()
+                if candidates and node not in candidates:
+                    raise KeeperError("it takes no mail now")
+
+    @property
+    def _mark(self) -> Mark | None:
+        return self._lineage[-1] if self._lineage else None
+
+    async def _save(self) -> None:
+        self.record.keepers = tuple(self._owner.keepers)
+        await asyncio.get_running_loop().run_in_executor(self._saving, replace(self.record).save, self._directory)

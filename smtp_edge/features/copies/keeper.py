@@ -1,0 +1,558 @@
+"""Stores second copies of other relays' queued mail, and delivers that mail if its relay dies or loses its disk.
+
+Every relay runs such a *keeper*, whatever its own `queue.copies` setting. The copies of each other relay's queue have
+their own file (kept_queue.py) and thread. `health` reports copies that should be taken over but cannot be. This module
+does the I/O; the rules are in states.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sqlite3
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import structlog
+
+from gossip.linkstate import NodeId
+from gossip.status import Standing
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers
+from smtp_edge.features.copies.cluster import Cluster, Connection, RefusedError, ask, ask_transfers, connect_all
+from smtp_edge.features.copies.kept_queue import (
+    DAMAGED_SUFFIX,
+    KeptMessage,
+    KeptQueue,
+    KeptState,
+    SessionOverError,
+    find_kept,
+    is_damage,
+    set_aside,
+)
+from smtp_edge.features.copies.parts import decode_mark, encode_mark
+from smtp_edge.features.copies.states import (
+    AWAY_S,
+    KeeperState,
+    Orphans,
+    Verdict,
+    Vote,
+    find_sure_until,
+    is_dead,
+    judge_orphans,
+)
+from smtpmesh.copies.v1 import copies_pb2 as pb
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+LOOK_S = 0.5
+"""The time between two checks whether the relays whose mail is copied here are still alive."""
+PAUSE_MAX_S = 10.0
+"""The longest pause between two rounds of asking other relays what to do with the copies of a queue."""
+QUIET_S = 30.0
+"""When a relay has sent no changes for this long, it is asked whether it still has the queue that was copied.
+
+Its disk may have been replaced.
+"""
+IDS_MAX = 50_000
+"""The most queue ids in one gRPC message that tells a relay which of its mail was taken over."""
+RETIRED_COUNT_MAX = 64
+"""The most files that are kept after their copies were taken over or dropped, to answer other relays.
+
+While there are more, each periodic check deletes one.
+"""
+
+_QUEUE = re.compile(r"[0-9a-f]{32}")
+_DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
+_WAITS_FOR = {
+    Verdict.AWAIT_MAJORITY: "too few relays confirm that it is dead",
+    Verdict.AWAIT_WITNESSES: "they may be out of date, and the relays that would know do not answer",
+}
+
+
+class Heir(Protocol):
+    """The local relay as a `Keeper` of copies uses it: mainly its queue, which receives the mail of dead relays.
+
+    Methods that use the queue raise StoreError.
+    """
+
+    def may_take_alone(self) -> bool:
+        """Return True if this relay may take over mail without a majority agreeing that its owner is dead."""
+
+    def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+        """Tell the relay `keeper` which queue this relay has now, and whether the copies at `keeper` are needed."""
+
+    async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
+        """Add messages that are taken over from another relay to this relay's queue.
+
+        `received` identifies the deliveries that the other relay had already passed on, and that must not be sent
+        again.
+        """
+
+    async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
+        """Return those of the given messages that this relay has already taken over, even if they have ended since.
+
+        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+        """
+
+    async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
+        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
+
+    async def wait_copied(self) -> None:
+        """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
+
+    def note_takeover(self, state: KeptState, count: int) -> None:
+        """Handle the news that this relay has finished taking over `count` messages of the relay named in `state`."""
+
+    def note_heir(self, owner: NodeId, heir: NodeId) -> None:
+        """Handle the news that the relay `heir`, which may be this one, has taken over the mail of `owner`."""
+
+
+class _Shelf:
+    """The open file with the copies of one other relay's queue, its I/O thread, and related state in memory."""
+
+    def __init__(self, kept: KeptQueue) -> None:
+        self.kept = kept
+        self._thread = ThreadPoolExecutor(1, "kept-queue")
+        self.lock = asyncio.Lock()
+        """Held while the copies are taken over or dropped, and while their owner begins a session."""
+        self.opening: pb.Opening | None = None
+        """The request with which the owner of the copies began its current session, or None."""
+        self.openings = 0
+        """How many sessions the owner of the copies has begun.
+
+        A decision about the copies is discarded if this number changes while the decision is being made.
+        """
+        self.current = False
+        """True if the copies are known to be up to date.
+
+        They were complete, and this relay has been in contact with the cluster ever since, so their owner cannot have
+        switched to another keeper unnoticed.
+        """
+        self.pause_s = self.ask_at = 0.0
+        """`ask_at` is when other relays are next asked about these copies; `pause_s` is the last pause."""
+
+    async def run(self, function: Callable[..., T], *values: Any) -> T:
+        """Call a blocking method of the `KeptQueue` in the thread that is reserved for it."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *values)
+
+    async def close(self, *, remove: bool = False) -> None:
+        """Close the file of copies, and delete it if `remove` is set. The thread ends when this object is freed."""
+        self.opening = None
+        await self.run(self.kept.remove if remove else self.kept.close)
+
+
+class Keeper:
+    """Stores copies of other relays' mail in `folder`, and takes the mail over when its owner dies or loses it.
+
+    `name` is the name of this relay.
+    """
+
+    def __init__(self, folder: Path, cluster: Cluster, heir: Heir, problems: Problems, *, name: str) -> None:
+        self._folder, self._cluster, self._heir, self._problems, self._name = folder, cluster, heir, problems, name
+        self._shelves: dict[str, _Shelf] = {}
+        self._files = asyncio.Lock()
+        """Held while a file is opened, deleted or set aside."""
+        self._unopened = set(find_kept(folder))
+        """Queues whose files exist, but have not been opened since the start."""
+        self._damaged = set(find_kept(folder, DAMAGED_SUFFIX))
+        self.taken: dict[str, dict[str, int]] = {}
+        """For the name of each dead relay, which relays have taken over how many of its messages."""
+        self._dead = set[NodeId]()
+        """The ids of the relays in `taken`."""
+
+    def owners(self) -> list[str]:
+        """Return the names of the relays whose mail this relay has copies of."""
+        states = (shelf.kept.state for shelf in self._shelves.values())
+        return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
+
+    async def close(self) -> None:
+        """Close all files."""
+        for shelf in list(self._shelves.values()):
+            await shelf.close()
+
+    # -- calls of other relays -----------------------------------------------------------------------------------------
+
+    async def keep(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt, None]:
+        """Receive and store the changes of the queue of the relay `owner`, and yield a confirmation for each batch.
+
+        The first receipts tell the owner which of its messages were taken over. Raises RefusedError.
+        """
+        opening = (await anext(parts, pb.Part())).opening
+        if not _QUEUE.fullmatch(opening.queue):
+            raise RefusedError("the first part has to name a queue")
+        try:
+            try:
+                shelf, taken = await self._open(owner, opening)
+            except _DISK_ERRORS:  # there can be no session, but the owner must not send what was taken over
+                if taken := await self._read_taken(owner, opening.queue):
+                    for receipt in await self._report_taken(taken):
+                        yield receipt
+                raise
+            for receipt in await self._report_taken(taken):
+                yield receipt
+            async for part in parts:
+                if number := await shelf.run(shelf.kept.add, opening, part):
+                    shelf.current = shelf.current or shelf.kept.state.session == opening.session
+                    shelf.ask_at = _now() + QUIET_S
+                    yield pb.Receipt(number=number)
+        except ConnectionError:
+            raise
+        except SessionOverError as error:
+            raise RefusedError(str(error)) from error
+        except _DISK_ERRORS as error:
+            log.error("copies.not_kept", owner=opening.owner_name, reason=str(error))
+            await self._set_aside_if_damaged(opening.queue, error)
+            raise RefusedError(f"the copies cannot be stored: {error}") from error
+        finally:
+            if (found := self._shelves.get(opening.queue)) is not None and found.opening is opening:
+                found.opening, found.pause_s, found.ask_at = None, 0.0, 0.0
+
+    async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_Shelf, list[tuple[str, int]]]:
+        """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
+
+        Returns the open file, and for each message that was taken over its queue id and its number of takeovers.
+        """
+        deadline = _now() + AWAY_S
+        while is_dead(self._cluster.standing(), owner):  # the new copies would be taken over at once
+            if _now() >= deadline:
+                raise RefusedError("the keeper considers this relay dead")
+            await asyncio.sleep(LOOK_S / 5)
+        while True:
+            shelf = await self._find_shelf(opening.queue)
+            async with shelf.lock:
+                kept = shelf.kept
+                if self._shelves.get(opening.queue) is not shelf:  # it was removed meanwhile
+                    continue
+                if kept.state.owner not in ("", owner):
+                    raise RefusedError("the queue is another relay's")
+                shelf.openings += 1
+                await shelf.run(kept.end_session)
+                if kept.is_ahead_of(opening) and await shelf.run(kept.count_copies) > 0:
+                    await self._rescue(shelf)
+                    continue
+                if kept.state.phase is KeeperState.TAKING:  # the last step may have reached the queue, but not the file
+                    step = _count_adoptions(await shelf.run(kept.read))
+                    await shelf.run(kept.finish_step, await self._heir.find_adopted(step))
+                taken = await shelf.run(kept.open, owner, opening)
+                shelf.opening, shelf.ask_at = opening, _now() + QUIET_S
+                self._problems.clear(f"copies:{kept.queue}")
+                await self._remember(shelf, self._cluster.standing())
+                return shelf, list(taken.items())
+
+    async def _read_taken(self, owner: NodeId, queue: str) -> list[tuple[str, int]]:
+        """Return the queue id and number of takeovers of each message taken over from `owner`.
+
+        Writes nothing to disk.
+        """
+        shelf = self._shelves.get(queue)
+        if shelf is None or shelf.kept.state.owner != owner:
+            return []
+        return list((await shelf.run(shelf.kept.read_taken)).items())
+
+    async def _report_taken(self, taken: Sequence[tuple[str, int]]) -> list[pb.Receipt]:
+        """Build the gRPC messages that tell a returning relay which of its messages this relay has taken over."""
+        if taken:  # once the owner has given this mail up, it would be on one disk only
+            await self._heir.wait_copied()
+        pages = (dict(taken[start : start + IDS_MAX]) for start in range(0, len(taken), IDS_MAX))
+        return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt()]
+
+    async def _rescue(self, shelf: _Shelf) -> None:
+        """Take over the copies of a relay that was restored from a backup, before its older queue overwrites them.
+
+        Raises RefusedError if the takeover has to wait for answers of other relays.
+        """
+        verdict = await self._judge_orphans(shelf, abandoned=True)
+        await self._carry_out(shelf, verdict)
+        if verdict in _WAITS_FOR:
+            raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
+
+    def answer(self, asking: NodeId, question: pb.Question) -> pb.Answer:
+        """Tell another relay whether this one has copies of a given queue, and whether it considers the owner dead.
+
+        The owner of that queue may be this relay.
+        """
+        owner = NodeId(question.owner)
+        if question.taken:
+            self._note_heir(owner, self._cluster.name_of(asking), question.taken)
+            self._heir.note_heir(owner, asking)
+        answer = self._heir.describe_queue(asking, question)
+        answer.away = is_dead(self._cluster.standing(), owner)
+        if question.queue in self._unopened:
+            raise RefusedError("the copies of this queue have not been read yet")
+        if (shelf := self._shelves.get(question.queue)) is not None:
+            answer.has_file, answer.session = True, shelf.kept.state.find_whole(decode_mark(question.mark))
+        return answer
+
+    async def find_transfers(self, request: pb.Transfers) -> pb.Received:
+        """Tell a relay that is taking over mail which of the messages it need not deliver. Raises RefusedError.
+
+        These are the ones that this relay has received, has taken over itself, or has newer copies of.
+        """
+        shelf, mark = self._shelves.get(request.queue), decode_mark(request.mark)
+        try:
+            newer = await shelf.run(shelf.kept.find_newer, request.sessions, mark) if shelf is not None else []
+            newer += await self._heir.find_adopted(request.adoptions)
+            return pb.Received(queue_ids=await self._heir.find_received(request.relays), newer=newer)
+        except _DISK_ERRORS as error:
+            raise RefusedError(str(error)) from error
+
+    # -- watching the owners -------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Check periodically whether copies have to be taken over or dropped. Runs until cancelled.
+
+        An error with the copies of one queue does not affect the others.
+        """
+        heard = set[NodeId]()
+        while True:
+            if heard != (heard := set(self._cluster.standing().heard_at)):
+                self._note_presence(heard)
+            for queue in sorted({*self._shelves, *self._unopened}):
+                try:
+                    await self._look(await self._find_shelf(queue, create=False))
+                except _RemovedError:
+                    continue
+                except Exception as error:  # a malformed copy can cause any error
+                    await self._note_failure(queue, error)
+            await self._tidy_up()
+            await asyncio.sleep(LOOK_S)
+
+    def _note_presence(self, heard: set[NodeId]) -> None:
+        """Update the state after relays have joined or left, so that the next check asks about their copies at once."""
+        for owner in self._dead & heard:
+            self._dead.discard(owner)
+            self.taken.pop(self._cluster.name_of(owner), None)
+        for shelf in self._shelves.values():
+            if shelf.opening is None or shelf.kept.state.owner not in heard:
+                shelf.pause_s = shelf.ask_at = 0.0
+
+    async def _look(self, shelf: _Shelf) -> None:
+        standing, owner = self._cluster.standing(), shelf.kept.state.owner
+        if _now() >= find_sure_until(standing, alone=False):  # the owner may have replaced this keeper unnoticed
+            shelf.current = False
+        if not owner or shelf.lock.locked():
+            return
+        with suppress(sqlite3.OperationalError):  # a full disk must not prevent the verdict
+            await self._remember(shelf, standing)
+        present = owner in standing.heard_at
+        if _now() < shelf.ask_at or not (present or is_dead(standing, owner)):
+            return
+        openings = shelf.openings
+        shelf.pause_s = min(PAUSE_MAX_S, shelf.pause_s * 1.2 + LOOK_S / 10)
+        shelf.ask_at = _now() + (QUIET_S if present and shelf.opening is not None else shelf.pause_s)
+        if present:
+            verdict = await self._judge_present(shelf)
+        else:
+            verdict = await self._judge_orphans(shelf, abandoned=owner not in shelf.kept.state.members)
+        async with shelf.lock:
+            if shelf.openings == openings and (present or is_dead(self._cluster.standing(), owner)):
+                await self._carry_out(shelf, verdict)
+
+    async def _remember(self, shelf: _Shelf, standing: Standing) -> None:
+        """Save the current members of the cluster in the file of copies, so that a later majority counts them all."""
+        state = shelf.kept.state
+        members = set(state.members) - standing.forgotten
+        if state.owner in standing.heard_at:
+            running = {*standing.heard_at, *standing.away_s} - standing.stopped
+            members = running if shelf.opening is not None else {*members, state.owner}
+        held = state.held and state.phase is KeeperState.TAKING
+        if members != set(state.members) or held != state.held:
+            await shelf.run(shelf.kept.remember, tuple(sorted(members)), held)
+
+    async def _judge_present(self, shelf: _Shelf) -> Verdict:
+        """Decide what to do with copies whose owner is reachable, by asking whether it has the mail and needs them."""
+        kept, question = shelf.kept, _build_question(shelf.kept)
+        question.unreported = kept.state.phase is KeeperState.TAKING or bool(await shelf.run(kept.count_taken))
+        answer = await ask(self._cluster, kept.state.owner, question)
+        if answer is not None and (answer.own_queue != kept.queue or answer.restored):
+            return await self._judge_orphans(shelf, abandoned=True)
+        if answer is not None and shelf.opening is None:
+            shelf.current = False
+        return Verdict.KEEP if answer is None or answer.kept_by_you or question.unreported else Verdict.DROP
+
+    async def _judge_orphans(self, shelf: _Shelf, *, abandoned: bool) -> Verdict:
+        """Ask the other relays, and decide whether to take over copies whose owner is dead or has lost the mail."""
+        state = shelf.kept.state
+        if state.phase is not KeeperState.KEEPING:
+            return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
+        orphans = Orphans(state.owner, shelf.kept.latest, frozenset(state.members), shelf.current, abandoned)
+        others = [node for node in self._cluster.standing().heard_at if node != state.owner]
+        answers = await asyncio.gather(*(ask(self._cluster, node, _build_question(shelf.kept)) for node in others))
+        votes = {
+            node: Vote(answer.away, answer.session)
+            for node, answer in zip(others, answers, strict=True)
+            if answer is not None
+        }
+        return judge_orphans(orphans, votes, self._cluster.standing(), alone=self._heir.may_take_alone())
+
+    async def _carry_out(self, shelf: _Shelf, verdict: Verdict) -> None:
+        """Take over, drop or keep the copies as `verdict` says, or report why they wait.
+
+        The caller holds `shelf.lock`.
+        """
+        kept = shelf.kept
+        if verdict in _WAITS_FOR and (count := await shelf.run(kept.count_copies)):
+            text = (
+                f"copies of {count} messages of {kept.state.owner_name} are not delivered: {_WAITS_FOR[verdict]}; start"
+                ' the missing relays, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
+            )
+            self._problems.report(f"copies:{kept.queue}", text)
+            return
+        if verdict in (Verdict.TAKE_OVER, Verdict.HOLD):
+            await self._take_over(shelf, hold=verdict is Verdict.HOLD)
+        elif verdict is Verdict.DROP:
+            if len(kept.state.wholes) > 1 or await shelf.run(kept.count_taken) > 0:
+                await shelf.run(kept.retire)
+            else:
+                await self._remove(shelf)
+        self._problems.clear(f"copies:{kept.queue}")
+
+    # -- taking over ---------------------------------------------------------------------------------------------------
+
+    async def _take_over(self, shelf: _Shelf, *, hold: bool) -> None:
+        """Move the copies into this relay's queue in batches; as held mail if `hold` is set.
+
+        A call after an error or a restart continues where the last one stopped.
+        """
+        kept, began, count = shelf.kept, _now(), 0
+        shelf.opening = None
+        if kept.state.phase is KeeperState.KEEPING:
+            await shelf.run(kept.begin_takeover, hold)
+        state = kept.state
+        log.warning("copies.takeover", owner=state.owner_name, held=state.held)
+        async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
+            after = ""
+            while messages := await shelf.run(kept.read, after):
+                received, newer = await self._find_elsewhere(kept, messages, others)
+                wanted = [item for item in messages if item.queue_id not in newer]
+                await self._heir.adopt(state, wanted, received)
+                await shelf.run(kept.finish_step, _count_adoptions(wanted), sorted(newer))
+                after, count = messages[-1].queue_id, count + len(wanted)
+        await shelf.run(kept.retire)
+        shelf.current = False
+        log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
+        if count:
+            total = await shelf.run(kept.count_taken)
+            self._note_heir(state.owner, self._name, total)
+            self._heir.note_takeover(state, count)
+            self._heir.note_heir(state.owner, self._cluster.node_id)
+            news = pb.Question(owner=state.owner, queue=kept.queue, taken=total)
+            await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
+        with suppress(sqlite3.OperationalError):  # it needs some free space, and only saves space
+            await shelf.run(kept.shrink)
+
+    async def _find_elsewhere(
+        self, kept: KeptQueue, messages: Sequence[KeptMessage], others: dict[NodeId, Connection]
+    ) -> tuple[dict[str, str], set[str]]:
+        """Ask the other relays about these messages, and remove the relays that do not answer from `others`.
+
+        Returns the transfers that they accepted before the owner died, and the ids of the messages that they have
+        taken over already, or of which they have newer copies because the owner was changing its keeper.
+        """
+        question = pb.Transfers(
+            relays={key: count for item in messages for key, count in list_transfers(item.message).items()},
+            queue=kept.queue,
+            sessions={item.queue_id: item.session for item in messages},
+            mark=encode_mark(kept.state.mark),
+            adoptions=_count_adoptions(messages),
+        )
+        answers = await asyncio.gather(*(ask_transfers(connection, question) for connection in others.values()))
+        received, newer = dict[str, str](), set[str]()
+        for node, answer in zip(list(others), answers, strict=True):
+            if answer is None:
+                del others[node]
+                continue
+            name = self._cluster.name_of(node)
+            received.update({key: f"{queue_id} by {name}" for key, queue_id in answer.queue_ids.items()})
+            newer.update(answer.newer)
+        return received, newer
+
+    def _note_heir(self, owner: NodeId, heir: str, count: int) -> None:
+        if owner not in self._cluster.standing().heard_at and owner != self._cluster.node_id:
+            self._dead.add(owner)
+            self.taken.setdefault(self._cluster.name_of(owner), {})[heir] = count
+
+    # -- the files -----------------------------------------------------------------------------------------------------
+
+    async def _find_shelf(self, queue: str, *, create: bool = True) -> _Shelf:
+        """Return the open file with the copies of a queue, and open it first if necessary.
+
+        If there is no such file, create it if `create` is set, and otherwise raise _RemovedError.
+        """
+        async with self._files:
+            if queue not in self._shelves:
+                if not create and queue not in self._unopened:
+                    raise _RemovedError
+                shelf = self._shelves[queue] = _Shelf(await asyncio.to_thread(KeptQueue, self._folder, queue))
+                self._unopened.discard(queue)
+                self._problems.clear(f"copies:{queue}")
+                if count := await shelf.run(shelf.kept.count_taken):
+                    self._note_heir(shelf.kept.state.owner, self._name, count)
+            return self._shelves[queue]
+
+    async def _remove(self, shelf: _Shelf) -> None:
+        async with self._files:
+            if self._shelves.get(shelf.kept.queue) is shelf:
+                del self._shelves[shelf.kept.queue]
+                await shelf.close(remove=True)
+
+    async def _note_failure(self, queue: str, error: Exception) -> None:
+        """Log and report to `health` that the copies of a queue cannot be read or taken over."""
+        shelf = self._shelves.get(queue)
+        owner = shelf.kept.state.owner_name if shelf is not None else f"queue {queue}"
+        log.error(
+            "copies.takeover_failed", owner=owner, reason=str(error), exc_info=not isinstance(error, _DISK_ERRORS)
+        )
+        self._problems.report(f"copies:{queue}", f"the mail of {owner} cannot be taken over: {error}")
+        await self._set_aside_if_damaged(queue, error)
+
+    async def _set_aside_if_damaged(self, queue: str, error: Exception) -> None:
+        if not is_damage(error):
+            return
+        async with self._files:
+            if (shelf := self._shelves.pop(queue, None)) is not None:
+                await shelf.close()
+            self._unopened.add(queue)  # if it cannot be renamed, the next look finds it again
+            with suppress(OSError):
+                await asyncio.to_thread(set_aside, self._folder, queue)
+                self._unopened.discard(queue)
+                self._damaged.add(queue)
+                self._problems.clear(f"copies:{queue}")
+
+    async def _tidy_up(self) -> None:
+        """Report damaged files until an operator removes them, and bound the number of files without copies."""
+        for queue in sorted(self._damaged):
+            path = self._folder / f"{queue}{DAMAGED_SUFFIX}"
+            if await asyncio.to_thread(path.exists):
+                text = f"{path} is damaged, and the copies in it cannot be delivered; delete it if their owner has them"
+                self._problems.report(f"damaged:{queue}", text)
+            else:
+                self._damaged.discard(queue)
+                self._problems.clear(f"damaged:{queue}")
+        retired = [shelf for shelf in self._shelves.values() if shelf.kept.state.phase is KeeperState.TAKEN]
+        if len(retired) > RETIRED_COUNT_MAX and not retired[0].lock.locked():
+            async with retired[0].lock:
+                await self._remove(retired[0])
+
+
+class _RemovedError(Exception):
+    """The file with the copies of a queue was deleted before the periodic check reached it."""
+
+
+def _build_question(kept: KeptQueue) -> pb.Question:
+    return pb.Question(owner=kept.state.owner, queue=kept.queue, mark=encode_mark(kept.state.mark))
+
+
+def _count_adoptions(messages: Sequence[KeptMessage]) -> dict[str, int]:
+    """Return for each queue id how often the message will have been taken over or imported, including this takeover."""
+    return {item.queue_id: count_adoptions(item.message) + 1 for item in messages}
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

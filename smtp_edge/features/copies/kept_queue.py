@@ -1,0 +1,414 @@
+"""The SQLite file in which this relay keeps second copies of one other relay's waiting mail. Its tables are:
+
+    state       whose queue it is, the session of its latest whole copy, and the `KeeperState`
+    fact        the other fields of `KeptState`, as JSON; earlier releases expect four columns in `state`
+    message     the entry; once it is taken over its columns are empty, and its id remains for the returning owner
+    taken       the number of adoptions that a message got when it was taken over
+    piece       the mail data, in pieces
+    delivery    the deliveries
+    history     the history
+    ended       messages that have ended since the session began, until the copy is whole: a former keeper may have them
+
+Each group of changes is one transaction, which is on disk when `add` returns its number. Methods block, must be called
+on one thread at a time, and raise sqlite3.Error or OSError. Any thread may read `state`, which is always committed.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from gossip.linkstate import NodeId
+from smtp_edge.core.queue.sql.insert import insert_all
+from smtp_edge.core.queue.sql.rows import Row, split_rows
+from smtp_edge.core.queue.sql.transfer import Message
+from smtp_edge.features.copies.capture import Mark
+from smtp_edge.features.copies.parts import decode_lineage, decode_mark
+from smtp_edge.features.copies.states import KEEPER_TRANSITIONS, Event, KeeperState, descends_from
+from smtpmesh.copies.v1 import copies_pb2 as pb
+
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS state (owner TEXT NOT NULL, name TEXT NOT NULL, session INTEGER NOT NULL,
+    taken TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS fact (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS message (queue_id TEXT PRIMARY KEY, session INTEGER NOT NULL, header_bytes INTEGER NOT NULL,
+    columns TEXT NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS taken (queue_id TEXT PRIMARY KEY, adoptions INTEGER NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS piece (queue_id TEXT NOT NULL, number INTEGER NOT NULL, content BLOB NOT NULL,
+    PRIMARY KEY (queue_id, number));
+CREATE TABLE IF NOT EXISTS delivery (queue_id TEXT NOT NULL, copy INTEGER NOT NULL, columns TEXT NOT NULL,
+    PRIMARY KEY (queue_id, copy)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS history (queue_id TEXT PRIMARY KEY, notes TEXT NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS ended (queue_id TEXT PRIMARY KEY, session INTEGER NOT NULL) WITHOUT ROWID
+"""
+SUFFIX, DAMAGED_SUFFIX = ".copies", ".damaged"
+STEP_COUNT, STEP_BYTES = 250, 8 * 1024 * 1024
+"""A takeover moves mail in batches, which end after `STEP_COUNT` messages or `STEP_BYTES` of mail data."""
+BRANCHES_MAX = 4
+"""The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
+
+_FACTS = ("mark", "wholes", "members", "held")
+_CONTENT = ("piece", "delivery", "history")
+_FILE_SUFFIXES = ("", "-wal", "-shm")
+
+
+@dataclass(frozen=True, slots=True)
+class KeptState:
+    """The stored facts about the copies of another relay's queue: who owns the queue, and what became of the copies."""
+
+    owner: NodeId
+    owner_name: str
+    session: int = 0
+    """The number of the latest session in which the owner finished copying all its waiting mail; 0 if none."""
+    phase: KeeperState = KeeperState.KEEPING
+    mark: Mark | None = None
+    """The point in the history of the owner's queue that the copies have reached; None if its release does not say."""
+    wholes: tuple[tuple[int, tuple[Mark, ...]], ...] = ()
+    """The latest complete copy for each history of the owner's queue; restoring a backup starts a new history.
+
+    Each item has the number of the session that made the copy, and the owner's list of its starts at that time.
+    """
+    members: tuple[NodeId, ...] = ()
+    """The ids of the other relays at the time of the last session, sorted, except those removed by `node forget`."""
+    held: bool = False
+    """True if mail from possibly outdated copies was put on hold, and the operator has not dealt with it yet."""
+
+    def find_whole(self, mark: Mark | None) -> int:
+        """Return the number of the latest session that made a complete copy of the owner's queue, or 0.
+
+        Only copies count whose history includes the point `mark`. That of a queue restored from a backup may not.
+        """
+        if mark is None or not self.wholes:
+            return self.session
+        return max((session for session, lineage in self.wholes if descends_from(lineage, mark)), default=0)
+
+
+@dataclass(frozen=True, slots=True)
+class KeptMessage:
+    """The copy of another relay's message, read for a takeover, in the form that `DatabaseStore.adopt` takes."""
+
+    message: Message
+    header_bytes: int
+    content: bytes
+    session: int = 0
+    """The number of the replication session in which this copy arrived. A higher number means a newer copy."""
+
+    @property
+    def queue_id(self) -> str:
+        """The queue id that the message had at its original relay. It keeps this id when it is taken over."""
+        return str(self.message["entry"]["queue_id"])
+
+
+class SessionOverError(Exception):
+    """Changes arrived in a session that was ended by a newer session of the same relay, or by a takeover."""
+
+
+class KeptQueue:
+    """The SQLite file in `folder` with the copies of one other relay's queue. It is created if it does not exist."""
+
+    def __init__(self, folder: Path, queue: str) -> None:
+        self.queue, self._folder = queue, folder
+        folder.mkdir(mode=0o700, exist_ok=True)
+        self._connection = sqlite3.connect(folder / f"{queue}{SUFFIX}", isolation_level=None, check_same_thread=False)
+        self._opening: pb.Opening | None = None
+        """The request that began the current session. Only that session may change the copies."""
+        try:
+            self._connection.execute("PRAGMA journal_mode = WAL")
+            self._connection.execute("PRAGMA synchronous = FULL")
+            self._connection.executescript(f"BEGIN; {SCHEMA}; COMMIT")
+            self.state = self._load()
+            self.latest = self._find_latest()
+            """The number of the latest session that stored a copy, even if it did not copy all waiting mail."""
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _load(self) -> KeptState:
+        row = self._connection.execute("SELECT * FROM state").fetchone()
+        if row is None:
+            return KeptState(NodeId(""), "")
+        owner, name, session, phase = row[0], row[1], row[2], KeeperState(row[3])
+        if phase is KeeperState.TAKEN and self.count_copies():  # earlier releases stayed there after an empty takeover
+            phase = KeeperState.KEEPING
+        facts = {key: json.loads(value) for key, value in self._connection.execute("SELECT * FROM fact")}
+        mark = Mark(*facts["mark"]) if facts.get("mark") else None
+        wholes = tuple((number, tuple(Mark(*item) for item in marks)) for number, marks in facts.get("wholes", ()))
+        members = tuple(facts.get("members", [owner]))
+        return KeptState(owner, name, session, phase, mark, wholes, members, facts.get("held", False))
+
+    def _find_latest(self) -> int:
+        (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
+        return max(latest or 0, self.state.session)
+
+    def count_copies(self) -> int:
+        """Count the copies in this file that have not yet been moved into this relay's own queue."""
+        return int(self._connection.execute("SELECT count(*) FROM message WHERE columns != ''").fetchone()[0])
+
+    def read_taken(self) -> dict[str, int]:
+        """Return the messages that this relay has taken over and whose owner has not yet acknowledged that.
+
+        The result maps each queue id to the number of times that the message has been taken over.
+        """
+        query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
+        return dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+
+    def count_taken(self) -> int:
+        """Count the messages that this relay has taken over and whose owner has not yet acknowledged that."""
+        return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
+
+    # -- sessions ------------------------------------------------------------------------------------------------------
+
+    def is_ahead_of(self, opening: pb.Opening) -> bool:
+        """Return True if the owner's queue is older than these copies, because it was restored from a backup."""
+        mark, lineage = self.state.mark, decode_lineage(opening.lineage)
+        return opening.session <= self.latest or bool(mark and lineage and not descends_from(lineage, mark))
+
+    def open(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
+        """Begin a session in which `owner` sends changes to the copies.
+
+        Returns the messages that this relay has taken over from it, as a map from queue id to number of takeovers.
+        """
+        self.end_session()
+        state = self._advance(Event.SESSION_OPENED)
+        session = state.session if state.session < opening.session else 0
+        members = tuple(sorted({*state.members, owner}))
+        with self._transaction(
+            replace(state, owner=owner, owner_name=opening.owner_name, session=session, members=members)
+        ):
+            taken = self.read_taken()
+        self._opening, self.latest = opening, self._find_latest()
+        return taken
+
+    def add(self, opening: pb.Opening, part: pb.Part) -> int:
+        """Apply one gRPC message of changes from the owner. Several of them can form one numbered transaction.
+
+        Returns the number of the transaction if this part completed and committed it, else 0. Raises SessionOverError
+        unless `opening` is the very object that began the current session.
+        """
+        if opening is not self._opening:
+            raise SessionOverError("another session, or a takeover, has ended this one")
+        try:
+            if not self._connection.in_transaction:
+                self._connection.execute("BEGIN IMMEDIATE")
+            if part.taken_noted:
+                self._connection.execute("DELETE FROM message WHERE columns = ''")
+                self._connection.execute("DELETE FROM taken")
+                self._commit(self.state)
+                self.latest = self._find_latest()
+            else:
+                self._add_changes(opening, part)
+        except BaseException:
+            self.end_session()
+            raise
+        return part.number
+
+    def _add_changes(self, opening: pb.Opening, part: pb.Part) -> None:
+        session, state = opening.session, self.state
+        self._replace("piece", [(piece.queue_id, piece.number, piece.content) for piece in part.pieces])
+        self._replace("message", [(item.queue_id, session, item.header_bytes, item.columns) for item in part.messages])
+        self._delete([item.queue_id for item in part.messages], ["delivery"])  # all of them follow their message
+        self._replace("delivery", [(item.queue_id, item.copy, item.columns) for item in part.deliveries])
+        self._replace("history", [(item.queue_id, item.notes) for item in part.histories])
+        self._delete(part.ended)
+        if part.whole:
+            old = self._connection.execute("SELECT queue_id FROM message WHERE session != ?", (session,)).fetchall()
+            self._delete([queue_id for (queue_id,) in old])
+            self._connection.execute("DELETE FROM ended")
+            lineage = decode_lineage(opening.lineage)
+            branches = [whole for whole in state.wholes if not descends_from(lineage, whole[1][-1])]
+            wholes = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
+            state = replace(state, session=session, wholes=wholes)
+        elif state.session != session:
+            self._replace("ended", [(queue_id, session) for queue_id in part.ended])
+        if part.number:
+            self._commit(replace(state, mark=decode_mark(part.mark)))
+        if part.messages or part.whole:
+            self.latest = session
+
+    def end_session(self) -> None:
+        """Refuse further changes from the owner's current session, and roll back an incomplete transaction."""
+        self._opening = None
+        if self._connection.in_transaction:
+            self._connection.execute("ROLLBACK")
+
+    def remember(self, members: tuple[NodeId, ...], held: bool) -> None:
+        """Store new values for `state.members` and `state.held`.
+
+        Does nothing while a transaction of the owner's changes is open. The caller tries again later.
+        """
+        if not self._connection.in_transaction:
+            with self._transaction(replace(self.state, members=members, held=held)):
+                pass
+
+    # -- taking over ---------------------------------------------------------------------------------------------------
+
+    def begin_takeover(self, held: bool) -> None:
+        """Record that the mail is being taken over, and whether it is to be held."""
+        self.end_session()
+        with self._transaction(replace(self._advance(Event.TAKEOVER_BEGUN), held=held)):
+            pass
+
+    def read(self, after: str = "") -> list[KeptMessage]:
+        """Return the next batch of copies to take over: those whose queue ids follow `after`, sorted by id.
+
+        Text is fetched as one row for all messages, because each row makes the thread wait for the interpreter's lock.
+        """
+        rows = self._ask(
+            "SELECT json_group_array(json_array(queue_id, header_bytes, json(columns), session)) FROM (SELECT * FROM"
+            " message WHERE columns != '' AND queue_id > ? ORDER BY queue_id LIMIT ?)",
+            (after, STEP_COUNT),
+        )
+        if not rows:
+            return []
+        ends = rows[0][0], rows[-1][0]
+        within = "WHERE queue_id BETWEEN ? AND ? ORDER BY queue_id"
+        deliveries = defaultdict[str, list[Any]](list)
+        for queue_id, columns in self._ask(
+            "SELECT json_group_array(json_array(queue_id, json(columns)))"
+            f" FROM (SELECT * FROM delivery {within}, copy)",
+            ends,
+        ):
+            deliveries[queue_id].append(columns)
+        notes = dict(
+            self._ask(
+                f"SELECT json_group_array(json_array(queue_id, json(notes))) FROM (SELECT * FROM history {within})",
+                ends,
+            )
+        )
+        contents, size_bytes = dict[str, list[bytes]](), 0
+        for queue_id, content in self._connection.execute(
+            f"SELECT queue_id, content FROM piece {within}, number", ends
+        ):
+            if size_bytes > STEP_BYTES and queue_id not in contents:
+                rows = [row for row in rows if row[0] < queue_id]
+                break
+            contents.setdefault(queue_id, []).append(content)
+            size_bytes += len(content)
+        return [
+            KeptMessage(
+                {"entry": columns, "delivery": deliveries[queue_id], "note": notes.get(queue_id, [])},
+                header_bytes,
+                b"".join(contents.get(queue_id, ())),
+                session,
+            )
+            for queue_id, header_bytes, columns, session in rows
+        ]
+
+    def _ask(self, query: str, values: Sequence[Any]) -> list[Any]:
+        """Run a query whose only result is a JSON list, and return the decoded list."""
+        found: list[Any] = json.loads(self._connection.execute(query, values).fetchone()[0])
+        return found
+
+    def find_newer(self, sessions: Mapping[str, int], mark: Mark | None) -> list[str]:
+        """Return the ids of the messages for which this file is more recent than another keeper's copies.
+
+        `sessions` maps each queue id to the session in which the other keeper got its copy. `mark` is the last point in
+        the history of the owner's queue that the other keeper has seen.
+        """
+        if self._connection.in_transaction:  # the other keeper must not rely on a group that may never be complete
+            self.end_session()
+        known = dict[str, int]()
+        for table in ("message", "ended"):
+            for some in split_rows(list(sessions)):
+                query = f"SELECT queue_id, session FROM {table} WHERE queue_id IN ({', '.join('?' * len(some))})"
+                known.update(self._connection.execute(query, some))
+        whole = self.state.find_whole(mark)
+        return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
+
+    def finish_step(self, taken: Mapping[str, int], left: Sequence[str] = ()) -> None:
+        """Record that a batch of copies was moved into this relay's queue, and delete their content from this file.
+
+        `taken` maps their queue ids to their numbers of takeovers. The messages in `left` were not moved, because
+        another relay has a newer version, and are deleted entirely.
+        """
+        with self._transaction(self.state):
+            self._delete(left)
+            self._delete(list(taken), _CONTENT)
+            self._replace("taken", list(taken.items()))
+            for some in split_rows(list(taken)):
+                marks = ", ".join("?" * len(some))
+                self._connection.execute(f"UPDATE message SET columns = '' WHERE queue_id IN ({marks})", some)
+
+    def retire(self) -> None:
+        """Delete all remaining copies, but keep the records of takeovers and sessions for other relays' questions."""
+        self.end_session()
+        with self._transaction(self._advance(Event.COPIES_GONE)):
+            self._connection.execute("DELETE FROM message WHERE columns != ''")
+            for table in _CONTENT:
+                self._connection.execute(f"DELETE FROM {table}")
+
+    # -- the file ------------------------------------------------------------------------------------------------------
+
+    def shrink(self) -> None:
+        """Give the space of deleted copies back to the file system."""
+        self._connection.execute("VACUUM")
+        self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def close(self) -> None:
+        """Close the file, and roll back an incomplete transaction."""
+        self._opening = None
+        self._connection.close()
+
+    def remove(self) -> None:
+        """Close and delete the file."""
+        self.close()
+        for suffix in _FILE_SUFFIXES:
+            (self._folder / f"{self.queue}{SUFFIX}{suffix}").unlink(missing_ok=True)
+
+    def _advance(self, event: Event) -> KeptState:
+        return replace(self.state, phase=KEEPER_TRANSITIONS[self.state.phase, event])
+
+    @contextmanager
+    def _transaction(self, state: KeptState) -> Iterator[None]:
+        """Commit the statements of the block together with a new state."""
+        self._connection.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+            self._commit(state)
+        except BaseException:
+            self.end_session()
+            raise
+
+    def _commit(self, state: KeptState) -> None:
+        old, new = ((item.owner, item.owner_name, item.session, item.phase.value) for item in (self.state, state))
+        if new != old:
+            self._connection.execute("DELETE FROM state")
+            self._replace("state", [new])
+        changed = [name for name in _FACTS if getattr(state, name) != getattr(self.state, name)]
+        self._replace("fact", [(name, json.dumps(getattr(state, name))) for name in changed])
+        self._connection.execute("COMMIT")
+        self.state = state
+
+    def _replace(self, table: str, rows: Sequence[Row]) -> None:
+        if rows:
+            marks = ", ".join("?" * len(rows[0]))
+            insert_all(self._connection, f"INSERT OR REPLACE INTO {table} VALUES ({marks})", rows)
+
+    def _delete(self, queue_ids: Sequence[str], tables: Sequence[str] = ("message", *_CONTENT)) -> None:
+        for some in split_rows(queue_ids):
+            marks = ", ".join("?" * len(some))
+            for table in tables:
+                self._connection.execute(f"DELETE FROM {table} WHERE queue_id IN ({marks})", some)
+
+
+def find_kept(folder: Path, suffix: str = SUFFIX) -> list[str]:
+    """Return the ids of the other relays' queues whose copies are in `folder`, in files with the given suffix."""
+    return sorted(path.name.removesuffix(suffix) for path in folder.glob(f"*{suffix}"))
+
+
+def is_damage(error: BaseException) -> bool:
+    """Return True if an error means that the file is damaged, so that trying again cannot help."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+def set_aside(folder: Path, queue: str) -> None:
+    """Rename a damaged file that is closed, so that its owner can make new copies and an operator can inspect it."""
+    for suffix in _FILE_SUFFIXES:
+        if (path := folder / f"{queue}{SUFFIX}{suffix}").exists():
+            path.replace(folder / f"{queue}{DAMAGED_SUFFIX}{suffix}")

@@ -1,0 +1,252 @@
+"""The state of a relay whose queue is replicated to another relay (its keeper). This module does no I/O.
+
+It tracks which changes the keeper has confirmed, which clients wait for a confirmation, and whether the relay may send
+its mail. The states and their transitions are in states.py. Unconfirmed changes are sent again to the next keeper.
+Changes made while there is no keeper are not collected, because every new session copies all waiting mail.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, replace
+
+from gossip.linkstate import NodeId
+from smtp_edge.features.copies.capture import QueueChanges
+from smtp_edge.features.copies.states import OWNER_TRANSITIONS, Event, OwnerState
+
+PATIENCE_S = 5.0
+"""How long SMTP clients are kept waiting while no relay can be found to keep a second copy of their mail."""
+SILENT_S = 5.0
+"""If the relay that keeps the copies confirms no change for this long, another relay is chosen."""
+AVOID_S = 30.0
+"""After a relay has failed as the keeper of copies, other relays are preferred for this long."""
+ENDS_MAX = 16
+"""A relay stops sending when this many of its messages have ended and the keeper of its copies has not confirmed that.
+
+After a takeover, the keeper would deliver these messages a second time.
+"""
+FRESH_S = 0.5
+"""For this long after each confirmation by the relay that keeps the copies, `ENDS_MAX` does not apply.
+
+Otherwise that bound would limit the delivery rate even when replication works well.
+"""
+
+
+@dataclass(slots=True)
+class Group:
+    """The changes of one commit to the queue, numbered and held until the keeper of the copies confirms them."""
+
+    number: int
+    changes: QueueChanges
+    ends: int
+    sent_at: float = math.inf
+
+
+class Owner:
+    """The state of a relay whose mail is copied to a keeper.
+
+    `keepers` are the relays that may have copies, newest first. The owner waits up to `hold_s` for an absent keeper to
+    say what it has taken over.
+    """
+
+    def __init__(self, keepers: Sequence[NodeId], hold_s: float, now: float) -> None:
+        self.keepers, self._hold_s = list(keepers), hold_s
+        self.state = OwnerState.SEEKING
+        self.current: NodeId | None = None
+        """The relay to which copies are being sent; None while there is no session."""
+        self.groups: deque[Group] = deque()
+        """The commits that the keeper has not confirmed yet, oldest first."""
+        self.surveying = False
+        """True after a start, until the other relays have said whether they have copies.
+
+        They are asked because a list of keepers that was restored from a backup may be incomplete.
+        """
+        self.unasked = dict.fromkeys(keepers, math.inf)
+        """The relays that may have taken over this relay's mail and have yet to say so, each with a deadline.
+
+        The deadline is infinite until this relay is in contact with the cluster again.
+        """
+        self._suspected = set[NodeId]()
+        self._number = self._ends = 0
+        self._waiting: deque[tuple[int, Callable[[bool], None]]] = deque()
+        self._lost_at = self._unsure_at = now
+        self._confirmed_at = self._sure_until = -math.inf
+        self._avoided: dict[NodeId, float] = {}
+
+    @property
+    def alone(self) -> bool:
+        """True if no keeper was found in time, so that clients no longer wait for a second copy."""
+        return self.state is OwnerState.ALONE
+
+    @property
+    def whole(self) -> bool:
+        """True if the relay that now keeps the copies has a copy of all waiting mail."""
+        return self.state is OwnerState.WHOLE
+
+    # -- may mail be sent? ---------------------------------------------------------------------------------------------
+
+    def may_send(self, now: float) -> bool:
+        """Return True if this relay may attempt deliveries without risking many duplicates.
+
+        That requires that no other relay can have taken over the mail, and that the keeper of the copies is not far
+        behind in learning which messages have ended.
+        """
+        return not self.is_unsure(now) and (self._ends < ENDS_MAX or now - self._confirmed_at < FRESH_S)
+
+    def is_unsure(self, now: float) -> bool:
+        """Return True if another relay may have taken over this relay's mail and has not yet said whether it did."""
+        return self.surveying or bool(self.unasked) or (now >= self._sure_until and bool(self.keepers))
+
+    def judge(self, sure_until: float, now: float) -> None:
+        """Record `sure_until`, the time until which no majority can consider this relay dead.
+
+        Once that time has passed, all relays with copies have to be asked whether they took over the mail. Call this
+        several times a second.
+        """
+        if now >= sure_until or now >= self._sure_until > -math.inf:
+            self._unsure_at = now
+            self.unasked = dict.fromkeys(self.keepers, math.inf)
+        self._sure_until = sure_until
+        if now >= sure_until:
+            return
+        for node, until in list(self.unasked.items()):
+            if until == math.inf:
+                self.unasked[node] = now + self._hold_s
+            elif now >= until:
+                del self.unasked[node]
+        self._release_former()
+
+    def suspect(self, node: NodeId) -> None:
+        """Record that a relay may have taken over mail and must be asked.
+
+        Sending pauses until the relay answers or the wait for it ends. Repeated calls do not pause it again.
+        """
+        if node not in self._suspected:
+            self._suspected.add(node)
+            self.unasked.setdefault(node, math.inf)
+            if node not in self.keepers:
+                self.keepers.append(node)
+
+    def forget(self, gone: Container[NodeId]) -> None:
+        """Stop waiting for former keepers that an operator has removed from the cluster. They will never answer."""
+        for node in [node for node in self.keepers if node in gone and node != self.current]:
+            self.keepers.remove(node)
+            self.unasked.pop(node, None)
+            self._suspected.discard(node)
+
+    def is_suspected(self, node: NodeId) -> bool:
+        """Return True if `node` has yet to say whether it took over mail, even if sending no longer waits for it."""
+        return node in self.unasked or node in self._suspected
+
+    def note_answer(self, node: NodeId, asked_at: float) -> None:
+        """Record that `node` has said which mail it took over, and that this relay has ended those messages.
+
+        The answer is ignored if a takeover was still possible after `asked_at`, when the question was sent.
+        """
+        if asked_at >= self._unsure_at:
+            self.unasked.pop(node, None)
+            self._suspected.discard(node)
+
+    # -- the keeper ----------------------------------------------------------------------------------------------------
+
+    def choose(self, ranked: Sequence[NodeId], preferred: Container[NodeId], now: float) -> NodeId | None:
+        """Choose the relay that is to keep the copies from `ranked`. Returns None if `ranked` is empty.
+
+        The criteria are, in this order: it has not failed lately, it is in `preferred`, it already has copies, and it
+        comes early in `ranked`.
+        """
+        order = [*(node for node in self.keepers if node in ranked), *ranked]
+        return min(
+            order, key=lambda node: (max(now, self._avoided.get(node, now)), node not in preferred), default=None
+        )
+
+    def name_keeper(self, node: NodeId) -> None:
+        """Record that a relay may have copies from now on."""
+        self.keepers = [node, *(other for other in self.keepers if other != node)]
+
+    def open(self, node: NodeId) -> None:
+        """Record that a session with the keeper `node` has begun.
+
+        The caller must first resend the unconfirmed commits.
+        """
+        self._advance(Event.SESSION_OPENED)
+        self.current = node
+        for group in self.groups:  # "whole" was true of the last session, and would make this keeper drop its copies
+            group.changes, group.sent_at = replace(group.changes, whole=False), math.inf
+
+    def note_whole(self) -> None:
+        """Record that the relay that now keeps the copies has a copy of all waiting mail."""
+        if self.current is not None:
+            self._advance(Event.ALL_COPIED)
+            self._release_former()
+
+    def _release_former(self) -> None:
+        if self.whole:
+            self.keepers = [node for node in self.keepers if node == self.current or node in self.unasked]
+
+    def avoid(self, node: NodeId, now: float) -> None:
+        """Record that `node` has failed as the keeper of copies, so that `choose` prefers other relays for a while."""
+        self._avoided[node] = now + AVOID_S
+
+    def lose(self, now: float) -> None:
+        """Record that the session with the keeper of the copies has ended. Does nothing if there was none."""
+        if self.current is not None:
+            self._advance(Event.SESSION_LOST)
+            self.current, self._lost_at = None, now
+
+    def is_silent(self, now: float) -> bool:
+        """Return True if the keeper of the copies has left a change unconfirmed for more than `SILENT_S`."""
+        return bool(self.current and self.groups) and now - self.groups[0].sent_at > SILENT_S
+
+    # -- changes -------------------------------------------------------------------------------------------------------
+
+    def add(self, changes: QueueChanges) -> Group | None:
+        """Assign a number to the changes of a commit, and return them for sending to the keeper.
+
+        Returns None while this relay works without a keeper.
+        """
+        if self.alone:
+            return None
+        self._number += 1
+        self._ends += len(changes.ended)
+        self.groups.append(Group(self._number, changes, len(changes.ended)))
+        return self.groups[-1]
+
+    def when_kept(self, then: Callable[[bool], None]) -> None:
+        """Call `then` with True when all changes so far are confirmed, or with False when they never will be."""
+        if self.alone or not self.groups:
+            then(not self.alone)
+        else:
+            self._waiting.append((self._number, then))
+
+    def confirm(self, node: NodeId, number: int, now: float) -> None:
+        """Record that the keeper `node` has the commit `number`, and all earlier ones, on disk."""
+        self._confirmed_at = now
+        while self.groups and self.groups[0].number <= number:
+            group = self.groups.popleft()
+            self._ends -= group.ends
+            self.note_answer(node, group.sent_at)
+        while self._waiting and self._waiting[0][0] <= number:
+            self._waiting.popleft()[1](True)
+
+    def check_patience(self, now: float) -> None:
+        """Stop waiting for a relay to keep the copies if none has been found for `PATIENCE_S`."""
+        if now - self._lost_at >= PATIENCE_S:
+            self.go_alone()
+
+    def go_alone(self) -> None:
+        """Continue without second copies: drop the unconfirmed changes, and tell their waiters that no copy was made.
+
+        Does nothing while there is a session with a keeper.
+        """
+        if self.state is OwnerState.SEEKING:
+            self._advance(Event.PATIENCE_ENDED)
+            self._ends = 0
+            self.groups.clear()
+            while self._waiting:
+                self._waiting.popleft()[1](False)
+
+    def _advance(self, event: Event) -> None:
+        self.state = OWNER_TRANSITIONS[self.state, event]

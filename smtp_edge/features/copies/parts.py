@@ -1,0 +1,82 @@
+"""Encodes the changes of a queue as size-limited gRPC messages (parts) for the relay that keeps its second copies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
+
+from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges
+from smtpmesh.copies.v1 import copies_pb2 as pb
+
+PART_BYTES = 1024 * 1024
+
+
+async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncIterator[pb.Part]:
+    """Encode the changes of a transaction as gRPC messages of about `PART_BYTES`. Only the last carries `number`.
+
+    `spool` is the folder with the files of large messages.
+    """
+    part, size_bytes = pb.Part(), 0
+    for message in changes.messages:
+        count = 0
+        async for piece in _read_pieces(message, spool):
+            if size_bytes + len(piece) > PART_BYTES and size_bytes:
+                yield part
+                part, size_bytes = pb.Part(), 0
+            part.pieces.add(queue_id=message.queue_id, number=count, content=piece)
+            size_bytes += len(piece)
+            count += 1
+        if count or not message.spool:
+            part.messages.add(queue_id=message.queue_id, columns=message.columns, header_bytes=message.header_bytes)
+            size_bytes += len(message.columns)
+    for queue_id, copy, columns in changes.deliveries:
+        if size_bytes > PART_BYTES:
+            yield part
+            part, size_bytes = pb.Part(), 0
+        part.deliveries.add(queue_id=queue_id, copy=copy, columns=columns)
+        size_bytes += len(columns)
+    for queue_id, notes in changes.histories:
+        if size_bytes > PART_BYTES:
+            yield part
+            part, size_bytes = pb.Part(), 0
+        part.histories.add(queue_id=queue_id, notes=notes)
+        size_bytes += len(notes)
+    part.ended.extend(changes.ended)
+    part.number, part.whole = number, changes.whole
+    if changes.mark is not None:
+        part.mark.CopyFrom(encode_mark(changes.mark))
+    yield part
+
+
+def encode_mark(mark: Mark | None) -> pb.Mark:
+    """Convert a point in the history of a queue to protobuf. None becomes a message whose `start` is 0."""
+    return pb.Mark(start=mark.start, stored=mark.stored) if mark is not None else pb.Mark()
+
+
+def decode_mark(mark: pb.Mark) -> Mark | None:
+    """Convert a point in the history of a queue from protobuf. Returns None if it is unset, as by earlier releases."""
+    return Mark(mark.start, mark.stored) if mark.start else None
+
+
+def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[Mark, ...]:
+    """Convert the history of a queue, which has one item for each start of its relay, from protobuf."""
+    return tuple(Mark(mark.start, mark.stored) for mark in marks)
+
+
+async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:
+    """Yield the mail data of a message in pieces of at most `PART_BYTES`.
+
+    Yields nothing if the spool file is gone. The message has then ended, and a later commit tells the keeper so.
+    """
+    if not message.spool:
+        for start in range(0, len(message.content), PART_BYTES):
+            yield message.content[start : start + PART_BYTES]
+        return
+    try:
+        file = await asyncio.to_thread((spool / message.spool).open, "rb")
+    except FileNotFoundError:
+        return
+    with file:
+        while piece := await asyncio.to_thread(file.read, PART_BYTES):
+            yield piece

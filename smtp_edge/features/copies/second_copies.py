@@ -1,0 +1,216 @@
+"""Assembles queue replication for one relay: sending copies of its own mail, and keeping copies for other relays.
+
+Real nodes and simulated relays both use `SecondCopies`. For that reason the package takes its time from the running
+event loop, blocks only in the loop's executors, and reaches other relays only through `Cluster`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Protocol
+
+from gossip.linkstate import NodeId
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import FROM_OLD_COPY, Claim, DeliveryState, HistoryNote
+from smtp_edge.core.queue.sql.moved import TAKEN_OVER
+from smtp_edge.core.queue.sql.rows import CORRUPT, FINAL_STATES
+from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
+from smtp_edge.core.queue.sql.transfer import Message
+from smtp_edge.envelope import MailData
+from smtp_edge.features.copies.cluster import Cluster, ask_transfers, connect_all
+from smtp_edge.features.copies.feed import CopySource, Feed
+from smtp_edge.features.copies.keeper import Keeper
+from smtp_edge.features.copies.kept_queue import KeptMessage, KeptState
+from smtp_edge.features.copies.record import CopiesRecord
+from smtp_edge.features.copies.status import CopiesStatus
+from smtpmesh.copies.v1 import copies_pb2 as pb
+
+FOLDER = "copies"
+"""The folder in `node.data_dir` that holds the second copies of other relays' mail."""
+
+
+class CopiesObserver(Protocol):
+    """The callbacks by which a relay learns that it has taken over another relay's mail, or has lost mail to one."""
+
+    def taken_over(self, relay: str, count: int, *, done: bool) -> None:
+        """Start delivering `count` messages that were just taken over from the dead relay named `relay`.
+
+        A final call has `done` set, and its `count` is the total of the takeover.
+        """
+
+    def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
+        """Abandon the deliveries for which `lost` returns True, because another relay has taken over their messages.
+
+        `left` is the number of messages that remain in the queue.
+        """
+
+    def resume_sending(self) -> None:
+        """Resume deliveries, which were paused while another relay might have taken over the mail."""
+
+    def resolve_doubts(
+        self, relay: NodeId, find_received: Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
+    ) -> None:
+        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
+
+        `find_received` asks the relay that has taken over its mail.
+        """
+
+
+class SecondCopies:
+    """Keeps copies of other relays' mail, and has this relay's mail copied. Build it before the store is opened.
+
+    `source` is the same object as `store` if this relay's mail has or had copies, and then `record` is required.
+    Otherwise it is None. `settings` returns the current settings, and `clock` the time for lines of history. This class
+    implements `Heir` for its `Keeper`.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        store: DatabaseStore,
+        observer: CopiesObserver,
+        *,
+        name: str,
+        data_dir: Path,
+        source: CopySource | None,
+        record: CopiesRecord | None,
+        settings: Callable[[], QueueSettings],
+        clock: Callable[[], datetime],
+        problems: Problems | None = None,
+    ) -> None:
+        self._cluster, self._store, self._observer = cluster, store, observer
+        self._record, self._settings, self._clock = record, settings, clock
+        self.problems = problems or Problems()
+        self.keeper = Keeper(data_dir / FOLDER, cluster, self, self.problems, name=name)
+        if not settings().store:
+            store.adopted = self.keeper.taken
+        self.feed: Feed | None = None
+        if source is not None:
+            assert record is not None
+            self.feed = source.feed = Feed(
+                source,
+                data_dir / "queue",
+                record,
+                cluster,
+                name=name,
+                settings=settings,
+                on_taken=self._give_up,
+                on_sure=observer.resume_sending,
+            )
+        self._tasks = BackgroundTasks()
+        self._handover = asyncio.Lock()
+        """Serializes taking over and giving up messages.
+
+        A message that comes back to this relay must not be added before its earlier delivery attempts are abandoned.
+        """
+
+    def start(self) -> None:
+        """Start the background tasks. Gossip must have started."""
+        self._tasks.start("copies.keeper", self.keeper.run)
+        if self.feed is not None:
+            self._tasks.start("copies.judge", self.feed.judge)
+            self._tasks.start("copies.former_keepers", self.feed.ask_former)
+            if self.feed.wanted:
+                self._tasks.start("copies.feed", self.feed.serve)
+
+    async def stop(self) -> None:
+        """Let the keeper of this relay confirm the last changes, and stop the background tasks."""
+        if self.feed is not None:
+            await self.feed.drain()
+        await self._tasks.stop()
+        if self.feed is not None:
+            self.feed.close()
+
+    def status(self) -> CopiesStatus:
+        """Return which relay has copies of this relay's mail, and whose copies this relay has."""
+        owners, feed = tuple(self.keeper.owners()), self.feed
+        if feed is None:
+            return CopiesStatus(owners=owners)
+        return CopiesStatus(feed.wanted, feed.keeper, feed.asks, owners)
+
+    async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
+        """End the messages that another relay has taken over, except those that have come back here since."""
+        note = HistoryNote(self._clock(), "moved", detail=f"{TAKEN_OVER}{relay}")
+        items, lost = list(adoptions.items()), set[str]()
+        async with self._handover:
+            try:
+                for start in range(0, len(items), STEP_COUNT_MAX):
+                    lost |= await self._store.give_up(dict(items[start : start + STEP_COUNT_MAX]), note)
+            finally:
+                self._observer.regained(self._store.entries_count, lambda claim: claim.entry.queue_id in lost)
+
+    # -- for the keeper ------------------------------------------------------------------------------------------------
+
+    def may_take_alone(self) -> bool:
+        """Return True if this relay may take over mail without a majority agreeing that its owner is dead."""
+        return self._settings().copies_takeover == "alone"
+
+    def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+        """Tell the relay `keeper` which queue this relay has now, and whether the copies at `keeper` are needed."""
+        if self.feed is not None:
+            return self.feed.answer(keeper, question)
+        return pb.Answer(own_queue=self._record.queue if self._record is not None else "")
+
+    async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
+        """Add messages of another relay to the queue, and have them delivered unless `state.held` is set."""
+        detail = f"from {state.owner_name}{', and held: the copy may be out of date' if state.held else ''}"
+        found = [
+            (
+                _hold(item.message) if state.held else item.message,
+                MailData(len(item.content), item.content, header=item.content[: item.header_bytes]),
+            )
+            for item in messages
+        ]
+        async with self._handover:
+            added = await self._store.adopt(found, HistoryNote(self._clock(), "adopted", detail=detail), received)
+        self._observer.taken_over(state.owner_name, added, done=False)
+        if self.feed is not None:
+            await self.feed.wait_room()
+
+    async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
+        """Return those of the given messages that this relay has already taken over, even if they have ended since.
+
+        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
+        """
+        return await self._store.find_adopted(adoptions)
+
+    async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
+        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
+        return await self._store.find_received(transfers)
+
+    async def wait_copied(self) -> None:
+        """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
+        if self.feed is not None and self._store.entries_count:
+            await self.feed.wait_copied()
+
+    def note_takeover(self, state: KeptState, count: int) -> None:
+        """Tell the observer that a takeover by this relay has ended."""
+        self._observer.taken_over(state.owner_name, count, done=True)
+
+    def note_heir(self, owner: NodeId, heir: NodeId) -> None:
+        """Handle the news that the relay `heir` has taken over the mail of the dead relay `owner`.
+
+        The observer can now ask `heir` whether messages that were sent to `owner` without an answer had arrived.
+        """
+
+        async def find_received(transfers: Mapping[str, int]) -> Mapping[str, str]:
+            if heir == self._cluster.node_id:
+                return await self._store.find_received(transfers)
+            async with connect_all(self._cluster, [heir]) as there:
+                answer = await ask_transfers(there[heir], pb.Transfers(relays=transfers)) if there else None
+            name = self._cluster.name_of(heir)
+            return {key: f"{queue_id} by {name}" for key, queue_id in answer.queue_ids.items()} if answer else {}
+
+        self._observer.resolve_doubts(owner, find_received)
+
+
+def _hold(message: Message) -> Message:
+    """Return a message with all its open deliveries held."""
+    held = {"state": DeliveryState.HELD.value, "due_at": None, "last_reply": FROM_OLD_COPY}
+    deliveries = [item if item["state"] in (*FINAL_STATES, CORRUPT) else item | held for item in message["delivery"]]
+    return {**message, "delivery": deliveries}

@@ -1,0 +1,215 @@
+"""The state machines and takeover rules of queue replication. This module does no I/O.
+
+The *owner* is the relay whose queue is replicated, and the *keeper* is the relay that stores the copies.
+
+A keeper takes over when a majority of the relays considers the owner dead. The owner stops sending as soon as there
+could be such a majority: when the last message that enough other relays have acknowledged is `SURE_S` old. Each relay
+measures time on its own monotonic clock, and `SURE_S` is shorter than the silence that precedes a death.
+
+Two counters order what different relays know about a queue. The *session* counts how often the owner has opened a
+stream to any keeper. A restored backup repeats old session numbers, so the *lineage* says whether one state of the
+queue descends from another: it lists the owner's starts, each with the number of messages stored during that start.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import math
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass
+
+from gossip.linkstate import NodeId
+from gossip.status import Standing
+from smtp_edge.features.copies.capture import Mark
+
+SURE_S = 3.0
+"""For this long after another relay last heard from this one, it cannot consider this one dead.
+
+Gossip sends a hello every second, and needs at least 3 seconds of silence to declare a relay unreachable.
+"""
+AWAY_S = 3.0
+"""A relay is considered dead when it has been away for this long. A quick restart takes less."""
+STOPPED_S = 30.0
+"""A relay that shut down in an orderly way is considered dead only after this long.
+
+The wait is longer than after a crash, because such a relay will be back or has no mail.
+"""
+
+
+class OwnerState(enum.Enum):
+    """The progress of a relay in copying its waiting mail to another relay (its keeper)."""
+
+    SEEKING = enum.auto()
+    """No relay is receiving copies. Changes are collected for the next one that does, and SMTP clients wait."""
+    COPYING = enum.auto()
+    """New changes go to the keeper, and between them all mail that was already waiting."""
+    WHOLE = enum.auto()
+    """The keeper has all waiting mail, so the copies at former keepers are obsolete."""
+    ALONE = enum.auto()
+    """No keeper was found in time. Changes are not collected, and clients do not wait."""
+
+
+class KeeperState(enum.Enum):
+    """The stage of the copies that a relay keeps of another relay's queue. The values are stored on disk."""
+
+    KEEPING = ""
+    TAKING = "begun"
+    """The copies are being moved into the keeper's own queue. No session can change them."""
+    TAKEN = "done"
+    """No copies are left, because they were taken over or dropped.
+
+    The file is kept to tell the owner which messages were taken over, and to tell earlier keepers that their copies are
+    obsolete.
+    """
+
+
+class Event(enum.Enum):
+    """An event that changes the `OwnerState` of a relay, or the `KeeperState` of the copies of its queue."""
+
+    SESSION_OPENED = enum.auto()
+    ALL_COPIED = enum.auto()
+    SESSION_LOST = enum.auto()
+    PATIENCE_ENDED = enum.auto()
+    TAKEOVER_BEGUN = enum.auto()
+    COPIES_GONE = enum.auto()
+    """The last copy was taken over, or the copies turned out to be obsolete."""
+
+
+OWNER_TRANSITIONS: Mapping[tuple[OwnerState, Event], OwnerState] = {
+    (OwnerState.SEEKING, Event.SESSION_OPENED): OwnerState.COPYING,
+    (OwnerState.SEEKING, Event.PATIENCE_ENDED): OwnerState.ALONE,
+    (OwnerState.COPYING, Event.ALL_COPIED): OwnerState.WHOLE,
+    (OwnerState.COPYING, Event.SESSION_LOST): OwnerState.SEEKING,
+    (OwnerState.WHOLE, Event.SESSION_LOST): OwnerState.SEEKING,
+    (OwnerState.ALONE, Event.SESSION_OPENED): OwnerState.COPYING,
+}
+KEEPER_TRANSITIONS: Mapping[tuple[KeeperState, Event], KeeperState] = {
+    (KeeperState.KEEPING, Event.SESSION_OPENED): KeeperState.KEEPING,
+    (KeeperState.KEEPING, Event.TAKEOVER_BEGUN): KeeperState.TAKING,
+    (KeeperState.KEEPING, Event.COPIES_GONE): KeeperState.TAKEN,
+    (KeeperState.TAKING, Event.SESSION_OPENED): KeeperState.KEEPING,  # the owner keeps what was not taken yet
+    (KeeperState.TAKING, Event.COPIES_GONE): KeeperState.TAKEN,
+    (KeeperState.TAKEN, Event.SESSION_OPENED): KeeperState.KEEPING,
+    (KeeperState.TAKEN, Event.COPIES_GONE): KeeperState.TAKEN,
+}
+
+
+# -- the owner ---------------------------------------------------------------------------------------------------------
+
+
+def find_sure_until(standing: Standing, *, alone: bool) -> float:
+    """Return the time until which no majority can consider this relay dead and let another take over its mail.
+
+    `alone` means that the keeper of the copies may take over without a majority.
+    """
+    needed = (standing.members - 1) // 2
+    if alone and standing.heard_at:
+        needed = max(needed, 1)
+    if not needed:
+        return math.inf
+    times = sorted(standing.heard_at.values(), reverse=True)
+    return times[needed - 1] + SURE_S if len(times) >= needed else -math.inf
+
+
+def rank_keepers(owner: NodeId, candidates: Iterable[NodeId]) -> list[NodeId]:
+    """Sort the relays that could keep copies of the mail of `owner` by a hash of both ids (rendezvous hashing).
+
+    The owner tries them in this order. It is stable, and differs between owners, which spreads the copies over the
+    cluster.
+    """
+    return sorted(candidates, key=lambda node: hashlib.sha256(f"{owner} {node}".encode()).digest())
+
+
+def descends_from(lineage: Sequence[Mark], mark: Mark) -> bool:
+    """Return True if the history of a queue includes the point `mark`. A queue restored from an older backup fails.
+
+    `lineage` is that history: one item for each start of the relay, with the number of messages stored since that
+    start.
+    """
+    return any(known.start == mark.start and known.stored >= mark.stored for known in lineage)
+
+
+# -- the keeper --------------------------------------------------------------------------------------------------------
+
+
+class Verdict(enum.Enum):
+    """The decision of a relay about the copies that it keeps of another relay's mail: keep, drop, take over or wait."""
+
+    KEEP = enum.auto()
+    DROP = enum.auto()
+    TAKE_OVER = enum.auto()
+    HOLD = enum.auto()
+    """Take over, but hold the mail for the operator: it may have been delivered or removed."""
+    AWAIT_MAJORITY = enum.auto()
+    AWAIT_WITNESSES = enum.auto()
+    """The copies may be obsolete, and the relays that would know do not answer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    """The answer of another relay to a keeper that asks whether it should take over the mail of an absent relay."""
+
+    away: bool = False
+    """True if the answering relay also considers the owner of the mail dead."""
+    session: int = 0
+    """The number of the session in which the answering relay last got a complete copy of the queue; 0 if never.
+
+    A copy of a queue that was restored from a backup older than the asking keeper's copies does not count.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Orphans:
+    """The facts from which a relay decides whether to deliver its copies of mail whose own relay is dead or has lost
+    it.
+    """
+
+    owner: NodeId
+    session: int
+    """The number of the latest session in which the owner sent copies to this keeper."""
+    members: Set[NodeId]
+    """The other relays of the cluster at the time of the owner's last session.
+
+    They still count towards the size of a majority after gossip has forgotten them, which takes an hour at most.
+    """
+    current: bool
+    """True if the copies are known to be up to date.
+
+    They were complete, and the keeper has been in contact with the cluster ever since, so the owner cannot have
+    switched to another keeper unnoticed.
+    """
+    abandoned: bool
+    """True if the owner will never send this mail: its disk is new or restored, or an operator has removed the relay.
+    """
+
+
+def is_dead(standing: Standing, node: NodeId) -> bool:
+    """Return True if `node` has been unreachable for long enough that its mail may be taken over.
+
+    A relay that gossip does not know gets the longer wait of one that shut down in an orderly way.
+    """
+    if node in standing.heard_at:
+        return False
+    stopped = node in standing.stopped or node not in standing.away_s
+    return standing.away_s.get(node, standing.age_s) >= (STOPPED_S if stopped else AWAY_S)
+
+
+def judge_orphans(orphans: Orphans, votes: Mapping[NodeId, Vote], standing: Standing, *, alone: bool) -> Verdict:
+    """Decide what to do with copies whose owner is dead or has lost the mail, given the other relays' `votes`.
+
+    While copies move from one keeper to the next, each has a part of the mail, and both take over. A keeper that was
+    out of touch relies on the others: if all of them answer and none has a newer copy, the owner had no later keeper.
+    """
+    if any(vote.session > orphans.session for vote in votes.values()):
+        return Verdict.DROP
+    known = {*standing.heard_at, *standing.away_s}
+    members = standing.members + len(orphans.members - known)
+    if not (orphans.abandoned or alone or 2 * (1 + sum(vote.away for vote in votes.values())) > members):
+        return Verdict.AWAIT_MAJORITY
+    silent = known.union(orphans.members).difference(votes, [orphans.owner])
+    if orphans.current or alone or (votes and not silent):
+        return Verdict.TAKE_OVER
+    if orphans.abandoned and all(is_dead(standing, node) for node in silent):
+        return Verdict.HOLD
+    return Verdict.AWAIT_WITNESSES

@@ -1,0 +1,205 @@
+"""An SQLite queue that is replicated to another relay. A client gets 250 when both relays have its message on disk."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Protocol
+
+import structlog
+
+from smtp_edge.base.storage.errors import StoreDoubt, StoreError
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, KnownRequest, NewEntry, Settlement, Stored
+from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.group_commit import Job, JobResult
+from smtp_edge.core.queue.sql.maintain import forget
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.transfer import GiveUp
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.queue.sqlite.writer import SQLiteWriter
+from smtp_edge.features.copies.capture import (
+    CopyAgain,
+    Mark,
+    QueueChanges,
+    begin_capture,
+    begin_lineage,
+    read_changes,
+    read_mark,
+)
+
+log = structlog.get_logger()
+
+NO_COPY = "no other relay has a copy (queue.copies_missing)"
+
+
+class CopyFeed(Protocol):
+    """Sends the changes of the queue to the keeper, the relay that has second copies of its mail.
+
+    Its methods are called on the event loop.
+    """
+
+    def begin(self, lineage: Sequence[Mark]) -> None:
+        """Remember the history of the queue, by which the keeper of the copies detects a restore from a backup.
+
+        `lineage` has one item for each start of this relay, with the number of messages stored since that start. It is
+        empty if the current start could not be recorded.
+        """
+
+    def add(self, changes: QueueChanges) -> None:
+        """Send the changes of one commit to the relay that keeps the copies. Calls are in the order of the commits."""
+
+    def wait_kept(self) -> Awaitable[bool]:
+        """Wait until another relay has a copy of all changes so far. The result is False if none was found in time."""
+
+    @property
+    def defers(self) -> bool:
+        """True if mail may be accepted only with a second copy."""
+
+    def refuses(self) -> bool:
+        """Return True if new mail must be refused, because it needs a second copy and no relay can keep one."""
+
+    @property
+    def asks(self) -> bool:
+        """True while another relay may have taken over this relay's mail and has not yet said whether it did."""
+
+    def may_send(self) -> bool:
+        """Return True if no other relay can have taken over the stored mail, and its copies are nearly up to date."""
+
+    async def confirm(self) -> bool:
+        """Wait a few seconds for the keeper of the copies to confirm all changes so far.
+
+        Return True if no other relay could deliver mail from outdated copies.
+        """
+
+
+class CopyingWriter(SQLiteWriter):
+    """A writer that also passes the changes of each commit to a `CopyFeed`, to be copied to another relay.
+
+    It does so in the order of the commits, and before their callers are answered.
+    """
+
+    feed: CopyFeed
+    _has_lineage = False
+
+    def begin(self, connection: sqlite3.Connection, feed: CopyFeed) -> None:
+        """Set up the capture of changes. Call it before `start`."""
+        self.feed = feed
+        begin_capture(connection)
+        try:
+            lineage = begin_lineage(connection)
+        except sqlite3.Error as error:  # a relay that starts on a full disk still delivers its mail
+            log.warning("copies.no_lineage", reason=str(error))
+            lineage = []
+        self._has_lineage = bool(lineage)
+        feed.begin(lineage)
+
+    def commit(self, batch: Sequence[Job[Any]]) -> list[JobResult]:
+        results = super().commit(batch)
+        try:
+            changes = read_changes(self._connection)
+            if changes.messages and self._has_lineage:
+                changes = replace(changes, mark=read_mark(self._connection))
+        except sqlite3.Error as error:
+            self.note_error(error)
+            changes = QueueChanges(missed=True)
+        if changes:
+            self._call(partial(self.feed.add, changes))
+        return results
+
+
+class CopiedStore(SQLiteStore):
+    """An SQLite queue whose changes are copied to another relay through `feed`, which must be set before `open`."""
+
+    feed: CopyFeed
+    _writer_type = CopyingWriter
+
+    def _create_writer(self, connection: sqlite3.Connection) -> SQLiteWriter:
+        writer = super()._create_writer(connection)
+        assert isinstance(writer, CopyingWriter)
+        writer.begin(connection, self.feed)
+        return writer
+
+    async def _keep(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
+        """Store a message and wait for its second copy. If a required copy cannot be made, raise StoreError.
+
+        A client's message is then deleted again. A peer's message stays, because a relay that has taken over that
+        peer's mail may already rely on it; when the peer sends it again, it is recognised as a repeat.
+        """
+        if self.feed.refuses():
+            raise StoreError("no other relay is there to keep a copy (queue.copies_missing)")
+        revocable = self.feed.defers and not accept_token
+        # A claim keeps the dispatcher from sending a message that may yet be refused.
+        reserved = revocable and not claim and all(item.state is DeliveryState.QUEUED for item in new.deliveries)
+        stored = await super()._keep(new, accept_token=accept_token, claim=claim or reserved)
+        try:
+            if not await self.feed.wait_kept() and self.feed.defers:
+                if not (revocable and await self._withdraw(new.entry.queue_id)):
+                    raise StoreDoubt(NO_COPY)
+                raise StoreError(NO_COPY)
+        except (StoreDoubt, asyncio.CancelledError):
+            if stored.claims:
+                self._give_back(stored.claims)
+            raise
+        if not reserved:
+            return stored
+        await self._settle_quietly(
+            [
+                Settlement(new.entry.queue_id, item.delivery.copy, item.token, DeliveryState.QUEUED, attempted=False)
+                for item in stored.claims
+            ]
+        )
+        return Stored()
+
+    async def find_request(self, key_digest: str) -> KnownRequest | None:
+        """Return an earlier HTTP request. Its message may have stayed without a required copy, so wait for the copy."""
+        known = await super().find_request(key_digest)
+        if known is not None and not await self.feed.wait_kept() and self.feed.defers:
+            raise StoreError(NO_COPY)
+        return known
+
+    async def _withdraw(self, queue_id: str) -> bool:
+        try:
+            return await self._commit(Withdraw(queue_id, HistoryNote(self._clock(), "removed", detail=NO_COPY)))
+        except StoreError:
+            return False
+
+    def owns(self, queue_id: str) -> bool:
+        return not self.feed.asks or self._is_passing(queue_id)
+
+    def may_attempt(self, queue_id: str) -> bool:
+        return self.feed.may_send() or self._is_passing(queue_id)
+
+    async def confirm_changes(self) -> None:
+        if not await self.feed.confirm() or self.feed.asks:
+            raise StoreError(
+                "the order was carried out here, but the relay that has copies of this mail has not confirmed it and"
+                " may still deliver them: see `smtpmesh queue` on the other relays"
+            )
+
+    async def copy_again(self, after: str, limit: int) -> str:
+        """Pass up to `limit` waiting messages whose queue ids follow `after` to `feed`, to be copied.
+
+        Returns the last queue id, or an empty string if there are no more messages.
+        """
+        return await self._commit(CopyAgain(after, limit))
+
+
+@dataclass(frozen=True, slots=True)
+class Withdraw(Change[bool]):
+    """Delete a stored message that got no second copy, before its client gets 451. False means it had already ended.
+
+    No history is left: a cut-through attempt may still succeed, and then records the message under the same id.
+    """
+
+    queue_id: str
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> bool:
+        if not GiveUp({self.queue_id: 1}, self.note).apply(connection, totals):
+            return False
+        forget(connection, totals, [self.queue_id])
+        return True

@@ -1,0 +1,1 @@
+"""Reports what becomes of each recipient to an HTTP endpoint (docs/delivery-events.md)."""

@@ -1,0 +1,155 @@
+"""Turns what has happened to the recipients of a message into delivery events, and builds the queue entries for them.
+
+The entries are stored in the same transaction as the outcome that they describe, like bounces. Each has one line of
+JSON for each event, and one recipient for each line, so that the queue knows which events the endpoint has accepted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+import structlog
+
+from router.decision import PEER
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.smtp.missing_fields import find_message_id
+from smtp_edge.config.sections.events import CLIENT, DOMAIN, NAME, EventSettings, EventType
+from smtp_edge.core.dispatch.dsn import Reporter, is_report
+from smtp_edge.core.dispatch.refusal_note import remove_note
+from smtp_edge.core.queue.entry import (
+    Claim,
+    DeliveryState,
+    NewEntry,
+    QueuedDelivery,
+    QueueEntry,
+    RecipientFate,
+    Settlement,
+)
+from smtp_edge.envelope import Envelope, MailData, Notify, Recipient
+
+log = structlog.get_logger()
+
+EVENTS_PER_ENTRY = 50
+HEADER = b"Content-Type: application/jsonl\r\n\r\n"
+LOW_DISK_WAITING_MAX = 1000
+"""Most entries that may wait while disk space is low, so that events do not take the last room for mail."""
+DROPPED_SHOWN_S = 900.0
+"""How long `smtpmesh health` reports that events were dropped."""
+_PROVIDER_ID = re.compile(r"2\d\d\b.*?(?:\bqueued as |\bid=)<?([^\s<>;,]+)|250 Ok ([0-9a-f-]{36,})$", re.IGNORECASE)
+"""Finds the id of a message in the reply of an API exit, Postfix or Exim, or else in that of SES by SMTP."""
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """What has become of one recipient. `exit` is the name of the smart host, or `mx:DOMAIN`."""
+
+    type: EventType
+    recipient: str
+    reply: str
+    exit: str = ""
+
+
+def list_events(claim: Claim, settlement: Settlement, *, delivered: bool = False) -> Iterator[Event]:
+    """Yield the events of an outcome. `delivered` is True if the next hop is a mail store, such as an LMTP server.
+
+    A transfer to another relay has no event, because that relay reports how the mail ends. Only the first deferral of a
+    delivery has one.
+    """
+    delivery, to_peer = claim.delivery, settlement.hop.startswith(f"{PEER}:")
+    exit_name = "" if to_peer else settlement.hop.removeprefix("host:")
+    whole = RecipientFate(settlement.state, remove_note(settlement.reply), delivery.recipients)
+    # A delivery that is passed from one exit to the next has a last reply before it has ever been deferred.
+    has_waited = delivery.attempts or (delivery.last_reply and delivery.next_attempt_at)
+    for fate in settlement.fates or (whole,):
+        kind: EventType
+        recipients: Iterable[Recipient] = fate.recipients
+        if fate.state is DeliveryState.RELAYED and not settlement.hop:  # aliases or lists have replaced recipients
+            kept = {item.address for new in settlement.reports for item in new.entry.envelope.recipients}
+            kind, recipients = "delivered", [item for item in recipients if item.address not in kept]
+        elif fate.state is DeliveryState.RELAYED and not to_peer:
+            kind = "delivered" if delivered else "relayed"
+        elif fate.state in (DeliveryState.FAILED, DeliveryState.EXPIRED):
+            kind = "failed"
+        elif fate.state is DeliveryState.HELD and delivery.state is not DeliveryState.HELD:
+            kind = "held"
+        elif fate.state is DeliveryState.DEFERRED and not has_waited:
+            kind = "deferred"
+        else:
+            continue
+        reply = f"expired in the queue; last: {fate.reply}" if fate.state is DeliveryState.EXPIRED else fate.reply
+        yield from (Event(kind, item.address, reply, exit_name) for item in recipients)
+
+
+def encode_event(event: Event, entry: QueueEntry, message_id: str, at: datetime) -> bytes:
+    """Return the JSON text of an event about a message. Its `id` is the same on all relays and for all repeats."""
+    key = entry.origin or entry.queue_id
+    digest = hashlib.sha256(f"{key}\0{event.recipient}\0{event.type}".encode("utf-8", "replace")).hexdigest()
+    found = _PROVIDER_ID.match(event.reply)
+    data = {
+        "key": key,
+        "queue_id": key.rpartition("/")[2],
+        "message_id": message_id,
+        "sender": entry.envelope.sender,
+        "recipient": event.recipient,
+        "exit": event.exit,
+        "reply": event.reply.encode("utf-8", "replace").decode(),
+        "provider_id": found[1] or found[2] if found else "",
+    }
+    timestamp = at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return json.dumps({"id": f"msg_{digest[:40]}", "type": event.type, "timestamp": timestamp, "data": data}).encode()
+
+
+@dataclass(frozen=True, slots=True)
+class EventWriter:
+    """Builds queue entries for the events that `settings` selects, unless too many such entries wait.
+
+    Bounces and events cause no events.
+    """
+
+    settings: EventSettings
+    count_waiting: Callable[[], int]
+    is_disk_low: Callable[[], bool]
+    reporter: Reporter
+    problems: Problems
+
+    def add_to(self, settlement: Settlement, claim: Claim, at: datetime, *, delivered: bool = False) -> Settlement:
+        """Return a settlement that also stores its events. See `list_events` for `delivered`."""
+        entries = self._build(claim.entry, list_events(claim, settlement, delivered=delivered), at)
+        return replace(settlement, reports=(*settlement.reports, *entries)) if entries else settlement
+
+    def build_for_held(self, new: NewEntry, at: datetime) -> list[NewEntry]:
+        """Build the entries with the events of a message that is held as it arrives."""
+        held = [delivery for delivery in new.deliveries if delivery.state is DeliveryState.HELD]
+        events = (Event("held", item.address, delivery.last_reply) for delivery in held for item in delivery.recipients)
+        return self._build(new.entry, events, at)
+
+    def _build(self, entry: QueueEntry, events: Iterable[Event], at: datetime) -> list[NewEntry]:
+        if entry.has_events or is_report(entry):
+            return []
+        wanted = [event for event in events if event.type in self.settings.types]
+        if not wanted:
+            return []
+        waiting = self.count_waiting()
+        if waiting >= self.settings.waiting_max or (waiting >= LOW_DISK_WAITING_MAX and self.is_disk_low()):
+            log.warning("events.dropped", queue_id=entry.queue_id, count=len(wanted))
+            text = f"delivery events are dropped, because those of {waiting} attempts wait for the endpoint"
+            self.problems.report("events dropped", text, critical=True, lasts_s=DROPPED_SHOWN_S)
+            return []
+        message_id = find_message_id(entry.received_field + entry.data.header)
+        lines = [encode_event(event, entry, message_id, at) for event in wanted]
+        starts = range(0, len(lines), EVENTS_PER_ENTRY)
+        return [self._enclose(lines[start : start + EVENTS_PER_ENTRY], at) for start in starts]
+
+    def _enclose(self, lines: Sequence[bytes], at: datetime) -> NewEntry:
+        queue_id = self.reporter.new_queue_id(at)
+        origin, content = f"{self.reporter.node_id}/{queue_id}", HEADER + b"".join(line + b"\r\n" for line in lines)
+        recipients = tuple(Recipient(f"{number}@{DOMAIN}", notify=Notify.NEVER) for number in range(len(lines)))
+        data, expires_at = MailData(len(content), inline=content, header=HEADER), at + self.reporter.lifetime
+        envelope = Envelope("", recipients)
+        entry = QueueEntry(queue_id, at, expires_at, envelope, data, origin=origin, client=CLIENT, has_events=True)
+        return NewEntry(entry, (QueuedDelivery(queue_id, 0, NAME, recipients, transfer_token=f"{origin}/0"),))

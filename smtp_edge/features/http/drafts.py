@@ -1,0 +1,288 @@
+"""Turns the body of a request, a raw message or JSON, into an envelope and a message without Bcc fields.
+
+Nothing here decides who may send what. Addresses are only taken apart; the SMTP command parser checks them later.
+Line ends in the body are left to the code that receives mail data, which turns LF into CRLF.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import codecs
+import re
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from email.utils import format_datetime
+from typing import IO, Annotated
+from urllib.parse import quote
+
+import msgspec
+
+from smtp_edge.base.smtp.address_list import find_addresses
+from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field, encode_words
+from smtp_edge.base.smtp.transfer_encoding import encode_base64
+from smtp_edge.core.receive.session.completion import BLIND_FIELDS
+from smtp_edge.features.http.problems import Problem
+from smtp_edge.sinks.message.fields import Field, join_header, make_field, split_header
+
+ATTACHMENTS_MAX = 1000
+BASE64_BLOCK_BYTES = 1000 * 57
+"""A multiple of the 57 bytes that make one line of base64."""
+BASE64_GROWTH = 1.4
+"""Text that grows by more than this factor as quoted-printable is sent in base64, which is then shorter."""
+_RESERVED = re.compile(r"from|to|cc|bcc|subject|mime-version|resent-.*|content-(?!language$).*", re.IGNORECASE)
+"""Matches the names that `headers` may not have, because they would contradict the envelope or the MIME structure."""
+_FIELD_NAME = re.compile(r"[!-9;-~]{1,76}")
+_MEDIA_TYPE = re.compile(r'(?!multipart/)[\w.+-]+/[\w.+-]+( *; *[\w-]+=([\w.+-]+|"[ !#-\[\]-~]*"))*', re.A | re.I)
+_NAMED = re.compile(r'(?:"((?:[^"\\]|\\.)*+)"\s*+|([^<>]*+))<([^<>]*+)>')
+_PLAIN_DOMAIN = re.compile(r"[A-Za-z0-9.-]+")
+_EMPTY_LINE = re.compile(rb"\n\r?\n")
+_MBOX_LINE = re.compile(rb"From (?![ \t]*:)[^\n]*\n")
+
+ShortText = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+
+
+class Attachment(msgspec.Struct, forbid_unknown_fields=True):
+    """A file in a JSON request. `content` is in base64."""
+
+    name: ShortText
+    type: ShortText
+    content: str
+
+
+class JsonMessage(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a JSON request. `openapi.yaml` describes the keys."""
+
+    sender: str = msgspec.field(name="from")
+    subject: str
+    to: tuple[str, ...] = ()
+    cc: tuple[str, ...] = ()
+    bcc: tuple[str, ...] = ()
+    text: str | msgspec.UnsetType = msgspec.UNSET
+    html: str | msgspec.UnsetType = msgspec.UNSET
+    headers: dict[str, str] = {}
+    attachments: Annotated[tuple[Attachment, ...], msgspec.Meta(max_length=ATTACHMENTS_MAX)] = ()
+
+
+class _HeaderKeys(msgspec.Struct, rename={"sender": "from"}):
+    """The undecoded header keys of a JSON request. Their size is checked first, since decoding can multiply it."""
+
+    sender: msgspec.Raw = msgspec.Raw()
+    subject: msgspec.Raw = msgspec.Raw()
+    to: msgspec.Raw = msgspec.Raw()
+    cc: msgspec.Raw = msgspec.Raw()
+    bcc: msgspec.Raw = msgspec.Raw()
+    headers: msgspec.Raw = msgspec.Raw()
+
+
+@dataclass(slots=True)
+class Draft:
+    """The envelope and header of a submitted message. The body is in a file."""
+
+    sender: str
+    recipients: Sequence[str]
+    fields: list[Field]
+
+    def complete(self, unique: str, hostname: str, at: datetime) -> str:
+        """Add Date and Message-ID if they are missing, and return the Message-ID. `unique` begins a new one."""
+        if not any(field.is_named("date") for field in self.fields):
+            self.fields.append(make_field("Date", format_datetime(at)))
+        for field in self.fields:
+            if field.is_named("message-id") and field.value.strip("<> \t"):
+                return field.value.encode("utf-8", "replace").decode()
+        domain = self.sender.partition("@")[2].removesuffix(".")[:255]
+        message_id = f"<{unique}@{domain if _PLAIN_DOMAIN.fullmatch(domain) else hostname}>"
+        self.fields = [field for field in self.fields if not field.is_named("message-id")]
+        self.fields.append(make_field("Message-ID", message_id))
+        return message_id
+
+
+def parse_raw(file: IO[bytes], sender: str | None, recipients: Sequence[str], header_bytes_max: int) -> Draft:
+    """Read the header of a raw message, and leave `file` at the start of the body. Raises Problem.
+
+    Without `sender` or `recipients`, they are taken from the header.
+    """
+    start = file.read(header_bytes_max + 1)
+    text = _remove_bom(start)
+    if separator := _MBOX_LINE.match(text):
+        text = text[separator.end() :]
+    if end := _EMPTY_LINE.search(text):
+        file.seek(len(start) - len(text) + end.end())
+        text = text[: end.end()]
+    elif len(start) > header_bytes_max:
+        raise Problem(413, f"the header is larger than {header_bytes_max} bytes")
+    text = text.replace(b"\r\n", b"\n")
+    if b"\r" in text:
+        raise Problem(400, "the header has a CR without LF; lines must end in LF or CRLF")
+    text = text.replace(b"\n", b"\r\n")
+    header = split_header(text)
+    if not header.fields or header.length < len(text):  # a Bcc field after such a line would become body text
+        raise Problem(400, "the message must begin with header fields, followed by an empty line")
+
+    def find(*names: str) -> list[str]:
+        values = (field.value for field in header.fields if field.name.lower() in names)
+        return [found.address for value in values for found in find_addresses(value)]
+
+    if sender is None:
+        sender = next(iter(find("from")), None)
+    if sender is None:
+        raise Problem(400, "there is no sender; add a From field or the parameter `from`")
+    if not recipients:
+        recipients = find("resent-to", "resent-cc", "resent-bcc") or find("to", "cc", "bcc")
+    fields = [field for field in header.fields if field.name.lower() not in BLIND_FIELDS]
+    return Draft(_split_mailbox(sender)[1], _list_addresses(recipients), fields)
+
+
+def parse_json(file: IO[bytes], header_bytes_max: int) -> Draft:
+    """Read a JSON request from `file`, replace it there with the MIME body, and rewind the file. Raises Problem."""
+    message = _decode(_remove_bom(file.read()), header_bytes_max)
+    fields = [_build_field("From", _format_mailbox(message.sender))]
+    for name, mailboxes in (("To", message.to), ("Cc", message.cc)):
+        if mailboxes:
+            fields.append(_build_field(name, ", ".join(map(_format_mailbox, mailboxes))))
+    if len(fields) == 1:
+        fields.append(make_field("To", "undisclosed-recipients:;"))
+    subject = _demand_line(message.subject)
+    fields.append(_build_field("Subject", " ".join(encode_words(subject)) if "=?" in subject else subject))
+    for name, value in message.headers.items():
+        if not _FIELD_NAME.fullmatch(name) or _RESERVED.fullmatch(name):
+            raise Problem(400, f"`headers` cannot set a field named {name[:80]!r}")
+        fields.append(_build_field(name, value))
+    sender, recipients = _split_mailbox(message.sender)[1], _list_addresses((*message.to, *message.cc, *message.bcc))
+    if not sender:
+        raise Problem(400, "`from` has no address")
+    content_fields, pieces = _build_content(message)
+    file.seek(0)
+    file.truncate()
+    for piece in pieces:
+        file.write(piece)
+    file.seek(0)
+    return Draft(sender, recipients, [*fields, make_field("MIME-Version", "1.0"), *content_fields])
+
+
+def _decode(text: bytes, header_bytes_max: int) -> JsonMessage:
+    try:
+        if sum(map(len, msgspec.structs.astuple(msgspec.json.decode(text, type=_HeaderKeys)))) > header_bytes_max:
+            raise Problem(413, f"the addresses, subject and headers are larger than {header_bytes_max} bytes")
+        return msgspec.json.decode(text, type=JsonMessage)
+    except UnicodeError:
+        raise Problem(400, "the JSON text is not in UTF-8") from None
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Problem(400, str(error)[:200]) from None
+
+
+def _remove_bom(text: bytes) -> bytes:
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise Problem(400, "the request is in UTF-16; save the file as UTF-8")
+    return text.removeprefix(codecs.BOM_UTF8)
+
+
+# -- header fields -----------------------------------------------------------------------------------------------------
+
+
+def _demand_line(text: str) -> str:
+    if "\r" in text or "\n" in text or "\0" in text:
+        raise Problem(400, "an address, name, subject or header field has a line break or NUL")
+    return text
+
+
+def _split_mailbox(text: str) -> tuple[str, str]:
+    """Split `Name <address>` or a bare address into name and address. Raises Problem."""
+    name, address = "", _demand_line(text).strip()
+    if named := _NAMED.fullmatch(address):
+        name = named[2].strip() if named[1] is None else re.sub(r"\\(.)", r"\1", named[1])
+        address = named[3].strip()
+    if "<" in address or ">" in address or address.startswith("@"):  # these would be syntax in an SMTP command
+        raise Problem(400, "each address must be given separately, as `ann@example.org` or `Ann <ann@example.org>`")
+    return name, address
+
+
+def _list_addresses(mailboxes: Sequence[str]) -> list[str]:
+    if not mailboxes:
+        raise Problem(400, "there are no recipients")
+    return list(dict.fromkeys(_split_mailbox(mailbox)[1] for mailbox in mailboxes))
+
+
+def _format_mailbox(text: str) -> str:
+    """Write a mailbox so that no part of its name can be read as an address or as an encoded word."""
+    name, address = _split_mailbox(text)
+    if not name:
+        return address
+    return f"{' '.join(encode_words(name)) if '=?' in name else _quote(name)} <{address}>"
+
+
+def _quote(text: str) -> str:
+    return '"' + re.sub(r'["\\]', r"\\\g<0>", text) + '"'
+
+
+def _build_field(name: str, value: str) -> Field:
+    """Build a folded field in ASCII, or in UTF-8 (RFC 6532) if one of its addresses has no form in ASCII."""
+    try:
+        return Field(encode_field(name, _demand_line(value).encode()))
+    except CannotConvert:
+        try:
+            return make_field(name, value.replace(", ", ",\r\n "))
+        except ValueError as error:
+            raise Problem(400, f"a name or address in {name} is too long") from error
+
+
+# -- the MIME body -----------------------------------------------------------------------------------------------------
+
+Part = tuple[Sequence[Field], Sequence[bytes]]
+"""The header fields of a MIME part, and the pieces of its body."""
+
+
+def _build_content(message: JsonMessage) -> Part:
+    given = (("plain", message.text), ("html", message.html))
+    texts = [_build_text(subtype, text) for subtype, text in given if isinstance(text, str)]
+    if not texts:
+        raise Problem(400, "`text` or `html` is required")
+    return _combine("mixed", [_combine("alternative", texts), *map(_build_attachment, message.attachments)])
+
+
+def _build_text(subtype: str, text: str) -> Part:
+    content = text.encode().replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    encoding, pieces = "quoted-printable", [binascii.b2a_qp(content)]
+    if len(pieces[0]) > len(content) * BASE64_GROWTH:
+        encoding, pieces = "base64", _encode_base64(content.replace(b"\n", b"\r\n"))
+    return _describe_content(f"text/{subtype}; charset=utf-8", encoding), pieces
+
+
+def _build_attachment(attachment: Attachment) -> Part:
+    if not _MEDIA_TYPE.fullmatch(attachment.type):
+        raise Problem(400, "the `type` of an attachment must be a media type such as application/pdf, not multipart")
+    try:
+        content = base64.b64decode(attachment.content.encode().translate(None, b"\r\n"), validate=True)
+    except binascii.Error:
+        raise Problem(400, "the `content` of an attachment is not in base64") from None
+    name = _demand_line(attachment.name)
+    parameter = f"filename*=utf-8''{quote(name, safe='')}" if "=?" in name else f"filename={_quote(name)}"
+    disposition = _build_field("Content-Disposition", f"attachment; {parameter}")
+    if attachment.type.lower().startswith("message/rfc822"):  # RFC 2046 section 5.2.1 forbids base64 for this type
+        return [*_describe_content(attachment.type, "7bit" if content.isascii() else "8bit"), disposition], [content]
+    return [*_describe_content(attachment.type, "base64"), disposition], _encode_base64(content)
+
+
+def _encode_base64(content: bytes) -> list[bytes]:
+    """Return lines of base64 in blocks. Encoding everything at once would take several times as much memory."""
+    blocks = (content[at : at + BASE64_BLOCK_BYTES] for at in range(0, len(content), BASE64_BLOCK_BYTES))
+    return list(encode_base64(blocks))
+
+
+def _describe_content(media_type: str, encoding: str) -> list[Field]:
+    return [make_field("Content-Type", media_type), make_field("Content-Transfer-Encoding", encoding)]
+
+
+def _combine(subtype: str, parts: Sequence[Part]) -> Part:
+    """Return a multipart of the given parts, or the part itself if there is only one."""
+    if len(parts) == 1:
+        return parts[0]
+    boundary = f"=_{secrets.token_hex(16)}"
+    pieces: list[bytes] = []
+    for fields, body in parts:
+        pieces += [f"--{boundary}\r\n".encode(), join_header(tuple(fields)), *body, b"\r\n"]
+    pieces.append(f"--{boundary}--\r\n".encode())
+    encoding = "7bit" if all(piece.isascii() for piece in pieces) else "8bit"
+    return _describe_content(f'multipart/{subtype};\r\n boundary="{boundary}"', encoding), pieces

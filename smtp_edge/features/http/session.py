@@ -1,0 +1,235 @@
+"""Runs one connection of an HTTP listener. aiohttp speaks the protocol.
+
+The listener accepts, counts, times out and drains this connection like an SMTP session. A session does not end while
+its message is being stored, even if the client is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from importlib.resources import files
+from typing import Any, cast
+
+import structlog
+from aiohttp import HttpVersion11, web
+from aiohttp.http import HttpProcessingError
+
+from smtp_edge.core.receive.session.options import Acceptor, HttpOptions, Login, SessionOptions
+from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient
+from smtp_edge.core.receive.session.session import SessionRegistry, describe_client
+from smtp_edge.core.receive.session.timeouts import SlowClientWatch
+from smtp_edge.envelope import Client, RefusedMail
+from smtp_edge.features.http.dialogue import Dialogue
+from smtp_edge.features.http.problems import Problem
+from smtp_edge.features.http.submission import KEY_HEADER, SMALL_BYTES, Submission
+from smtp_edge.reply import LOCAL_ERROR, Reply
+
+log = structlog.get_logger()
+
+MESSAGES_PATH, OPENAPI_PATH = "/v1/messages", "/v1/openapi.yaml"
+METHODS = {MESSAGES_PATH: ("POST",), OPENAPI_PATH: ("GET", "HEAD")}
+URL_BYTES_MAX, FIELD_BYTES_MAX, FIELDS_MAX = 32 * 1024, 4096, 64
+LINGER_S = 2.0
+"""For how long a refused client's input is discarded. Closing at once would reset the connection and lose the reply."""
+LINGERING_MAX = 50
+"""Most connections beyond a limit that are kept open for `LINGER_S`. Further ones are closed without a reply."""
+LOGIN_KEPT_S = 60.0
+
+
+class RememberedLogin:
+    """Remembers a connection's last right password for `LOGIN_KEPT_S`, since checking a hash takes some 50 ms."""
+
+    def __init__(self, login: Login) -> None:
+        self._login, self._given, self._until = login, b"", 0.0
+
+    async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
+        """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
+        given = f"{user}:{password}".encode()
+        if time.monotonic() >= self._until or not hmac.compare_digest(given, self._given):
+            self._result = await self._login.check(user, password, client)
+            self._given, self._until = given, time.monotonic() + LOGIN_KEPT_S if self._result[0].positive else 0.0
+        return self._result
+
+
+class HttpSession(web.RequestHandler):
+    """An inbound HTTP connection. `connection` is the listener's record of it."""
+
+    read_buffer = b""
+    """Always empty. aiohttp stops reading when about twice `SMALL_BYTES` are unprocessed."""
+
+    def __init__(
+        self,
+        options: SessionOptions,
+        acceptor: Acceptor,
+        registry: SessionRegistry,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        proxied: ProxiedClient | None,
+        connection: Any,
+        shared: HttpOptions,
+        open_to_strangers: bool,
+    ) -> None:
+        super().__init__(
+            web.Server(self._respond, loop=loop),
+            loop=loop,
+            access_log=None,  # type: ignore[arg-type]  # aiohttp documents None as "no log"
+            keepalive_timeout=options.timeouts.idle_s,
+            lingering_time=LINGER_S,
+            max_line_size=URL_BYTES_MAX,
+            max_field_size=FIELD_BYTES_MAX,
+            max_headers=FIELDS_MAX,
+            read_bufsize=SMALL_BYTES,
+            auto_decompress=False,
+        )
+        self.options, self.connection = options, connection
+        self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
+        self._shared, self._open_to_strangers = shared, open_to_strangers
+        login = options.login and RememberedLogin(options.login)
+        self._own_options = replace(
+            options, login=login, mail_data=replace(options.mail_data, bare_newlines="normalise")
+        )
+        self._watch = SlowClientWatch(options.timeouts, time.monotonic())
+        self._serving: web.BaseRequest | None = None
+        self._refusal: Reply | None = None
+        self._used = self._draining = self._lost = False
+
+    # -- called by the transport and by aiohttp ------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin the session, or refuse it with 503 if the listener is full or drained."""
+        self._wire = cast("asyncio.Transport", transport)
+        self._client = describe_client(transport, self.options, self._proxied)
+        self._watch.await_client(time.monotonic())
+        super().connection_made(transport)
+        self._refusal = self._registry.enter(self)
+        if self._refusal is None:
+            return
+        self.options.on_refusal(RefusedMail(self._client, "connect", None, (), self._refusal))
+        if len(self._shared.lingering) < LINGERING_MAX:
+            self._shared.lingering.add(self)
+            asyncio.get_running_loop().call_later(LINGER_S, self._end_lingering)
+        else:
+            self.abort()
+
+    def _end_lingering(self) -> None:
+        """Close a refused connection. If a repeated request is being handled, its response closes the connection."""
+        if self._serving is None:
+            self.abort()
+
+    def data_received(self, data: bytes) -> None:
+        """Count the bytes for the check of slow clients, and parse them."""
+        self._watch.received_count += len(data)
+        super().data_received(data)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """End the session, unless a request is still being handled."""
+        super().connection_lost(exc)
+        self._lost = True
+        self._shared.lingering.discard(self)
+        if self._serving is None:
+            self._registry.leave(self)
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        """Answer what aiohttp cannot parse. Its own answer would repeat the input and log a traceback."""
+        response = self._refuse(Problem(400, "the request is not valid HTTP, or its URL or header is too large"))
+        response.force_close()
+        return response
+
+    # -- called by the listener ----------------------------------------------------------------------------------------
+
+    def check_timeout(self, now: float) -> None:
+        """End the session if the client has been silent or slow for too long, or if the settings have changed."""
+        self._watch.between_transactions = self._serving is None
+        reply = self._watch.find_timeout(now)
+        if reply is not None and self._serving is not None:
+            self._serving.content.set_exception(Problem(408, reply.line))
+        elif reply is not None:
+            self.abort()
+        elif self._used and self.options is not self._registry.session_options:
+            self.drain()
+
+    def drain(self, draining: bool = True) -> None:
+        """End the session as soon as no request is being handled. With False, cancel an earlier order to do so."""
+        self._draining = draining
+        if draining and self._serving is None:
+            self.force_close()
+
+    close_soon = drain
+
+    def abort(self) -> None:
+        """Close the connection at once, without a response."""
+        if not self._lost:
+            self._wire.abort()
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
+        self._serving, self._used = request, True
+        self._watch.stop()
+        try:
+            response = await self._route(request)
+        except Problem as problem:
+            response = self._refuse(problem)
+        except (ConnectionError, web.RequestPayloadError, HttpProcessingError):
+            response = self._refuse(Problem(400, "the body is incomplete or malformed"))
+        except Exception:
+            log.exception("session.bug", client=self._client.address)
+            response = self._refuse(Problem(503, LOCAL_ERROR.line))
+        finally:
+            self._serving = None
+            self._watch.await_client(time.monotonic())
+            if self._lost:
+                self._registry.leave(self)
+        if self._draining or self._refusal is not None or not request.content.is_eof():
+            response.force_close()
+        if request.content.exception() is not None and not self._lost:
+            self.close()
+            request.content.feed_eof()  # otherwise aiohttp would try to read the rest, and log the exception as a bug
+        return response
+
+    async def _route(self, request: web.BaseRequest) -> web.Response:
+        # A client that gets 503 for the repeat of an accepted request would send a duplicate through another relay.
+        may_be_repeat = request.path == MESSAGES_PATH and KEY_HEADER in request.headers
+        if self._refusal is not None and not may_be_repeat:
+            raise Problem(503, self._refusal.line)
+        if request.path not in METHODS:
+            raise Problem(404, f"messages go to POST {MESSAGES_PATH}, which {OPENAPI_PATH} describes")
+        if request.method not in METHODS[request.path]:
+            problem = Problem(405, f"use {METHODS[request.path][0]}")
+            problem.headers["Allow"] = ", ".join(METHODS[request.path])
+            raise problem
+        if request.path == OPENAPI_PATH:
+            return web.Response(
+                body=(files(__package__) / "openapi.yaml").read_bytes(), content_type="application/yaml"
+            )
+        dialogue = Dialogue(self._own_options, self._acceptor, self._registry.memory, self._client)
+        try:
+            submission = Submission(request, lambda: self._read_body(request), dialogue, self._shared)
+            answer = await submission.run(open_to_strangers=self._open_to_strangers, refusal=self._refusal)
+            return web.json_response(answer, status=202)
+        finally:
+            await dialogue.close()
+
+    async def _read_body(self, request: web.BaseRequest) -> AsyncIterator[bytes]:
+        """Yield the pieces of a body. A client that has asked is told to send it only now (RFC 9110 section 10.1.1)."""
+        if self._lost or self._wire.is_closing():
+            raise ConnectionResetError("the client has left")
+        if request.version >= HttpVersion11 and request.headers.get("Expect", "").lower() == "100-continue":
+            self._wire.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self._watch.await_client(time.monotonic(), data=True)
+        async for piece in request.content.iter_any():
+            yield piece
+        self._watch.stop()
+
+    def _refuse(self, problem: Problem) -> web.Response:
+        if self._refusal is None:  # the listener logs refused connections, at a limited rate
+            client, status = self._client, int(problem.status)
+            log.info("request.refused", client=client.address, status=status, listener=client.listener,
+                     reason=problem.detail)  # fmt: skip
+        return web.Response(status=problem.status, body=problem.encode(), headers=problem.headers)

@@ -1,0 +1,204 @@
+"""Handles `POST /v1/messages`: checks the request, receives its body, and queues its message at most once for each key.
+
+A body is received completely before it is parsed. A large one waits in a file without a name, and only one large JSON
+body at a time is in memory, so that memory does not grow with the number or the slowness of clients.
+
+The token of a request with an Idempotency-Key is stored in the transaction that stores its message
+(`smtp_edge.core.queue.sql.requests`). So after a crash at any instant, either both exist or neither does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import secrets
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from itertools import chain
+from typing import IO
+
+import structlog
+from aiohttp import web
+
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.sql.requests import build_token
+from smtp_edge.core.receive.data.writer import TOO_LARGE
+from smtp_edge.core.receive.session.auth import WRONG, Credentials
+from smtp_edge.core.receive.session.options import HttpOptions
+from smtp_edge.envelope import Client
+from smtp_edge.features.http.dialogue import Dialogue
+from smtp_edge.features.http.drafts import Draft, parse_json, parse_raw
+from smtp_edge.features.http.problems import Problem
+from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
+from smtp_edge.sinks.message.fields import join_header
+
+log = structlog.get_logger()
+
+RAW, JSON = "message/rfc822", "application/json"
+SMALL_BYTES = 64 * 1024
+"""A body up to this size stays in memory and is parsed on the event loop. It is also the size of a chunk."""
+KEY_HEADER, KEY_CHARACTERS_MAX = "Idempotency-Key", 255
+BROWSER_HEADERS = ("Origin", "Sec-Fetch-Site")
+"""A browser adds Origin to every POST, and a page can neither remove it nor send our media types from a form."""
+
+
+class Submission:
+    """One request to send a message. `read_body` yields the pieces of its body."""
+
+    def __init__(
+        self,
+        request: web.BaseRequest,
+        read_body: Callable[[], AsyncIterator[bytes]],
+        dialogue: Dialogue,
+        shared: HttpOptions,
+    ) -> None:
+        self._request, self._read_body, self._dialogue, self._shared = request, read_body, dialogue, shared
+        self._options = dialogue.state.options
+
+    async def run(self, *, open_to_strangers: bool, refusal: Reply | None) -> dict[str, str]:
+        """Queue the message unless it is a repeat, and return the body of the 202 response. Raises Problem.
+
+        With a `refusal`, only the repeat of an accepted request is answered, and a new message gets 503.
+        """
+        request, dialogue = self._request, self._dialogue
+        try:
+            _check_form(request)
+            await dialogue.greet()
+            if "Authorization" in request.headers:
+                await dialogue.log_in(self._parse_login(request.headers["Authorization"]))
+        except Problem as problem:
+            if KEY_HEADER in request.headers:
+                problem.detail += f"; an earlier request with this {KEY_HEADER} may have been accepted"
+            raise
+        key = _digest_key(request.headers.get(KEY_HEADER), dialogue.state.client)
+        with self._reserve(key), tempfile.SpooledTemporaryFile(SMALL_BYTES, dir=str(self._shared.folder)) as file:
+            try:
+                earlier = await self._shared.find_request(key) if key else None
+            except StoreError as error:
+                log.error("request.lookup_failed", reason=str(error))
+                dialogue.refuse(b"DATA", LOCAL_ERROR)
+            size_bytes = request.content_length
+            if earlier is None and refusal is not None:
+                raise Problem(503, refusal.line)
+            try:
+                if (size_bytes or 0) > self._options.mail_data.size_bytes_max:
+                    dialogue.refuse(b"DATA", TOO_LARGE)
+                # A small body is read in any case, so that the log of a refusal has the sender and the recipients.
+                if earlier is None and (size_bytes is None or size_bytes > SMALL_BYTES):
+                    dialogue.screen(size_bytes or 0, open_to_strangers=open_to_strangers)
+                token = build_token(key, await self._receive(file))
+                if earlier is not None and earlier.token != token:
+                    raise Problem(422, "the request is different")
+                draft, body_bytes, is_ascii = await self._parse(file)
+            except Problem as problem:
+                if earlier is None or problem.status in (408, 503):
+                    raise
+                accepted = f"a request with this {KEY_HEADER} was accepted as {earlier.queue_id}"
+                raise Problem(422, f"{accepted}; now: {problem.detail}") from problem  # a limit may have been lowered
+            except ConnectionError:
+                raise
+            except OSError as error:
+                log.error("spool.failed", reason=str(error))
+                dialogue.refuse(b"DATA", NO_SPACE)
+            # With a key the Message-ID is the same at every relay, so that a recipient can recognise a second copy.
+            unique = hashlib.sha256(token.encode()).hexdigest()[:32] if key else secrets.token_hex(16)
+            message_id = draft.complete(unique, self._options.hostname, datetime.now(UTC))
+            if earlier is not None:
+                queue_id = earlier.queue_id
+                log.info("request.repeated", queue_id=queue_id, client=dialogue.state.client.address)
+            else:
+                header = join_header(tuple(draft.fields))
+                is_ascii = is_ascii and header.isascii()
+                await dialogue.address(draft.sender, draft.recipients, len(header) + body_bytes, is_ascii=is_ascii)
+                queue_id = await dialogue.send_data(chain([header], _read_chunks(file)), token if key else "")
+        return {"id": queue_id, "message_id": message_id, "node": self._shared.node_name}
+
+    def _parse_login(self, authorization: str) -> Credentials:
+        """Decode the Basic scheme (RFC 7617). Raises Problem."""
+        scheme, _, encoded = authorization.partition(" ")
+        try:
+            user, _, password = base64.b64decode(encoded.strip(), validate=True).partition(b":")
+        except ValueError:
+            self._dialogue.refuse(b"AUTH", WRONG)
+        if scheme.lower() != "basic":
+            self._dialogue.refuse(b"AUTH", WRONG)
+        return Credentials(user.decode("utf-8", "replace"), password.decode("utf-8", "replace"))
+
+    @contextmanager
+    def _reserve(self, key: str) -> Iterator[None]:
+        """Refuse other requests with this key until the block ends. An empty key reserves nothing."""
+        under_way = self._shared.keys_under_way
+        if key in under_way:
+            raise Problem(409, "a request with this Idempotency-Key is under way")
+        if key:
+            under_way.add(key)
+        try:
+            yield
+        finally:
+            under_way.discard(key)
+
+    async def _receive(self, file: IO[bytes]) -> str:
+        """Write the body to `file`, and return a digest of all that determines the message."""
+        query = self._request.query
+        digest = hashlib.sha256(ascii((self._request.content_type, query.get("from"), query.getall("to", []))).encode())
+        async for piece in self._read_body():
+            if file.tell() + len(piece) > self._options.mail_data.size_bytes_max:
+                self._dialogue.refuse(b"DATA", TOO_LARGE)
+            digest.update(piece)
+            file.write(piece)
+        return digest.hexdigest()[:32]
+
+    async def _parse(self, file: IO[bytes]) -> tuple[Draft, int, bool]:
+        """Return the draft, the size of its body with CRLF line ends, and whether the body is ASCII."""
+        query, header_bytes_max = self._request.query, self._options.mail_data.header_bytes_max
+        is_json = self._request.content_type == JSON
+
+        def parse() -> tuple[Draft, int, bool]:
+            file.seek(0)
+            if is_json:
+                draft = parse_json(file, header_bytes_max)
+            else:
+                draft = parse_raw(file, query.get("from"), query.getall("to", []), header_bytes_max)
+            start, size_bytes, is_ascii = file.tell(), 0, True
+            for chunk in _read_chunks(file):
+                size_bytes += len(chunk) + chunk.count(b"\n") - chunk.count(b"\r\n")
+                is_ascii = is_ascii and chunk.isascii()
+            file.seek(start)
+            return draft, size_bytes, is_ascii
+
+        if file.tell() <= SMALL_BYTES:
+            return parse()
+        async with self._shared.parsing:
+            return await asyncio.to_thread(parse)
+
+
+def _check_form(request: web.BaseRequest) -> None:
+    """Raise Problem if a request comes from a web page, or has a media type or parameters that are not known."""
+    if any(name in request.headers for name in BROWSER_HEADERS):
+        raise Problem(403, "requests from web pages are refused")
+    if request.content_type not in (RAW, JSON):
+        raise Problem(415, f"Content-Type must be {RAW} or {JSON}")
+    if request.headers.get("Content-Encoding", "identity").lower() != "identity":
+        raise Problem(415, "compressed requests are not supported")
+    if request.query and request.content_type == JSON:
+        raise Problem(400, f"parameters are for {RAW} only; a JSON request has its addresses in the body")
+    if set(request.query) - {"from", "to"} or len(request.query.getall("from", [])) > 1:
+        raise Problem(400, "the only parameters are `from`, once, and `to`, once for each recipient")
+
+
+def _digest_key(key: str | None, client: Client) -> str:
+    """Return a digest of an Idempotency-Key and its owner, or an empty string if there is no key. Raises Problem."""
+    if key is None:
+        return ""
+    if not 0 < len(key) <= KEY_CHARACTERS_MAX:
+        raise Problem(400, f"Idempotency-Key must have 1 to {KEY_CHARACTERS_MAX} characters")
+    owner = ("user", client.user) if client.user else ("client", client.address)
+    return hashlib.sha256(ascii((owner, key)).encode()).hexdigest()[:32]
+
+
+def _read_chunks(file: IO[bytes]) -> Iterator[bytes]:
+    return iter(partial(file.read, SMALL_BYTES), b"")

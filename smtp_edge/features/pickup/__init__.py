@@ -1,0 +1,1 @@
+"""Takes the mail that `sendmail` has left in the drop folder (docs/sendmail.md)."""

@@ -1,0 +1,214 @@
+"""Keeps a relay's heartbeat going in a shared PostgreSQL database, and declares relays dead whose heartbeat stops.
+
+    _smtpmesh.relay          the counter of each relay (heartbeats.py)
+    _smtpmesh.body, chunk    the mail data of all relays; large mail data is in chunks
+    _smtpmesh.takeover       how many messages of a relay others have taken over since it stopped
+    NAME.writer              `ended_by` names who declared the relay dead; its next commit is refused
+
+A relay is declared dead when its counter has stood still for `DEAD_S`; or at once if gossip has lost it and its session
+with the database is over, too. Neither alone is enough for haste: after a failover of the database every session is
+over, and a broken network between two relays says nothing about their mail.
+
+If the declaration was wrong, nothing is lost: the relay notices at its next commit, and goes on with what is left.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+
+import structlog
+
+from smtp_edge.features.postgres.connection import PostgresConnection, find_sessions, is_away, quote
+from smtp_edge.features.postgres.heartbeats import BEAT_S, DEAD_S, SURE_S, Heartbeats
+
+log = structlog.get_logger()
+
+SUSPECT_LOOK_S = 0.1
+"""The shortened pause between readings of the heartbeat counters while gossip reports a relay as unreachable."""
+AGAIN_S = 10.0
+"""The time after which a dead relay's queue is checked for mail again, in case a takeover was left unfinished."""
+STOP_S = 2.0
+"""How long a stopping process waits for the heartbeat thread to finish its current query."""
+SHARED_TABLES = """
+CREATE SCHEMA IF NOT EXISTS _smtpmesh;
+CREATE TABLE IF NOT EXISTS _smtpmesh.body (queue_id TEXT COLLATE "C" PRIMARY KEY, header_bytes BIGINT NOT NULL,
+    content BYTEA NOT NULL) WITH (toast_tuple_target = 8160);
+CREATE TABLE IF NOT EXISTS _smtpmesh.chunk (spool TEXT NOT NULL, number BIGINT NOT NULL, content BYTEA NOT NULL,
+    PRIMARY KEY (spool, number));
+ALTER TABLE _smtpmesh.body ALTER content SET STORAGE EXTERNAL;
+ALTER TABLE _smtpmesh.chunk ALTER content SET STORAGE EXTERNAL;
+CREATE TABLE IF NOT EXISTS _smtpmesh.relay (name TEXT PRIMARY KEY, counter BIGINT NOT NULL);
+CREATE TABLE IF NOT EXISTS _smtpmesh.takeover (
+    name TEXT NOT NULL, heir TEXT NOT NULL, messages BIGINT NOT NULL, PRIMARY KEY (name, heir)
+)
+"""
+RAISE = """UPDATE _smtpmesh.relay SET counter = counter + 1 WHERE name = ?
+ AND EXISTS (SELECT 1 FROM writer WHERE incarnation = ? AND ended_by = '')"""
+READ = """SELECT r.name, r.counter, t.heir, t.messages FROM _smtpmesh.relay r
+ LEFT JOIN _smtpmesh.takeover t ON t.name = r.name ORDER BY r.name, t.heir"""
+
+
+class PostgresLease:
+    """A thread that increments this relay's heartbeat counter in the database, and watches those of the others.
+
+    `on_dead` is called on that thread with the name of a dead relay, and `on_error` after each failed round. The thread
+    ends when `has_failed` returns True, so that other relays take over the mail of a broken queue.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], PostgresConnection],
+        *,
+        name: str,
+        incarnation: str,
+        on_dead: Callable[[str], None],
+        on_error: Callable[[str], None],
+        has_failed: Callable[[], bool],
+    ) -> None:
+        self._on_error, self._has_failed = on_error, has_failed
+        self._connect, self._name, self._incarnation, self._on_dead = connect, name, incarnation, on_dead
+        self._connection: PostgresConnection | None = None
+        self._heartbeats = Heartbeats()
+        self._confirmed_at = time.monotonic()
+        """The time at which the last successful update of the heartbeat counter was sent to the server."""
+        self._suspects: dict[str, float] = {}
+        """The relays that gossip reports as unreachable, each with the time until which it is checked more often."""
+        self._told: dict[str, float] = {}
+        """The dead relays, each with the time at which `on_dead` was last called for it."""
+        self._wake, self._stopping = threading.Event(), False
+        self._thread = threading.Thread(target=self._run, name="queue-lease", daemon=True)
+        self.heirs: Mapping[str, Mapping[str, int]] = {}
+        """For each dead relay, how many of its messages each other relay has taken over."""
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread, and wait for it for at most `STOP_S`."""
+        self._stopping = True
+        self._wake.set()
+        self._thread.join(STOP_S)
+
+    def is_sure(self) -> bool:
+        """Return True if no other relay can have declared this relay dead yet."""
+        return time.monotonic() - self._confirmed_at < SURE_S
+
+    def suspect(self, name: str) -> None:
+        """Note that gossip reports a relay as unreachable, and check at once whether its database session has ended."""
+        self._suspects[name] = time.monotonic() + DEAD_S
+        self._wake.set()
+
+    # -- on the thread -------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        failure = ""
+        while not (self._stopping or self._has_failed()):
+            try:
+                self._look()
+                failure = ""
+            except Exception as error:  # also a bug: without this thread no stored mail would be sent again
+                if not is_away(error):  # the writer reports a database that is away
+                    self._on_error(str(error))
+                    if str(error) != failure:
+                        failure = str(error)
+                        log.error("queue.lease_failed", reason=failure)
+                self._close()
+            self._wake.wait(SUSPECT_LOOK_S if self._suspects else BEAT_S)
+            self._wake.clear()
+        self._close()
+
+    def _close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _open(self) -> PostgresConnection:
+        """Open a connection with asynchronous commits. The counters need not be durable; they only have to change."""
+        connection = self._connect()
+        connection.execute("SET synchronous_commit = off")
+        connection.execute("SET lock_timeout = 1000")
+        return connection
+
+    def _look(self) -> None:
+        if self._connection is None:
+            self._connection = self._open()
+        connection, asked_at = self._connection, time.monotonic()
+        if connection.execute(RAISE, (self._name, self._incarnation)).rowcount == 1:
+            self._confirmed_at = asked_at
+        asked_at = time.monotonic()
+        rows = connection.execute(READ).fetchall()
+        now = time.monotonic()
+        heirs: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        for name, _, heir, messages in rows:
+            if heir is not None:
+                heirs[name][heir] = messages
+        self.heirs = dict(heirs)
+        still = self._heartbeats.look({row[0]: row[1] for row in rows}, asked_at, now)
+        for name, until in list(self._suspects.items()):
+            if now >= until:
+                del self._suspects[name]
+        for name, still_s in still.items():
+            if name != self._name:
+                self._judge(connection, name, still_s, now)
+
+    def _judge(self, connection: PostgresConnection, name: str, still_s: float, now: float) -> None:
+        """Declare a relay dead, and call `on_dead`, if its heartbeat has been unchanged for too long (`still_s`).
+
+        A relay that gossip cannot reach is declared dead at once if it has no database session either.
+        """
+        if still_s < SUSPECT_LOOK_S:
+            self._told.pop(name, None)
+            return
+        if now - self._told.get(name, -AGAIN_S) < AGAIN_S:
+            return
+        if still_s >= DEAD_S or (name in self._suspects and not find_sessions(connection, name)):
+            self._told[name] = now
+            self._suspects.pop(name, None)
+            if self._declare_dead(connection, name):
+                self._on_dead(name)
+
+    def _declare_dead(self, connection: PostgresConnection, name: str) -> bool:
+        """Forbid all further commits of a relay. Return False if the relay has no queue any more.
+
+        Nothing changes if the relay has just raised its counter. A frozen process may be in the middle of a transaction
+        that locks its row, so its session is ended first.
+        """
+        if connection.execute("SELECT to_regclass(?)", (f"{quote(name)}.writer",)).fetchone()[0] is None:
+            connection.execute("DELETE FROM _smtpmesh.relay WHERE name = ?", (name,))
+            return False
+        same = "SELECT 1 FROM _smtpmesh.relay WHERE name = ? AND counter = ?"  # otherwise it has just restarted
+        counted = name, self._heartbeats.counter(name)
+        for pid in find_sessions(connection, name):
+            connection.execute(f"SELECT pg_terminate_backend(?) WHERE EXISTS ({same})", (pid, *counted))
+        connection.execute("BEGIN")
+        connection.execute("SET LOCAL synchronous_commit TO DEFAULT")
+        ended = connection.execute(
+            f"UPDATE {quote(name)}.writer SET ended_by = ? WHERE ended_by = '' AND EXISTS ({same})",
+            (self._name, *counted),
+        ).rowcount
+        connection.execute("COMMIT")
+        if ended:
+            log.warning("queue.relay_dead", relay=name)
+        return True
+
+
+def create_shared_tables(connection: PostgresConnection) -> None:
+    """Create the tables that all relays share. Several may start at once, so each waits for its turn."""
+    connection.execute("BEGIN")
+    connection.execute("SELECT pg_advisory_xact_lock(hashtext('_smtpmesh.relay'))")
+    if connection.execute("SELECT to_regclass('_smtpmesh.takeover')").fetchone()[0] is None:
+        for statement in SHARED_TABLES.split(";"):
+            connection.execute(statement)
+    connection.execute("COMMIT")
+
+
+def register(connection: PostgresConnection, name: str) -> None:
+    """Record that a relay has started or has come back, and reset the count of its messages that others took over."""
+    connection.execute(
+        "INSERT INTO _smtpmesh.relay AS r VALUES (?, 1) ON CONFLICT (name) DO UPDATE SET counter = r.counter + 1",
+        (name,),
+    )
+    connection.execute("DELETE FROM _smtpmesh.takeover WHERE name = ?", (name,))

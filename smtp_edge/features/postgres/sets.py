@@ -1,0 +1,149 @@
+"""Bulk SQL for PostgreSQL, which stores many messages or outcomes of attempts with few statements (see `sql.sets`).
+
+Rows are sent as one JSON array, so that the statements never change and are planned once. This module also copies the
+spool files of large messages into the database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from psycopg.types.json import Jsonb
+
+from smtp_edge.core.queue.sql import history
+from smtp_edge.core.queue.sql.changes import RecordHistory
+from smtp_edge.core.queue.sql.connection import Result
+from smtp_edge.core.queue.sql.group_commit import Job, JobResult
+from smtp_edge.core.queue.sql.insert import (
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    NOTE_COLUMNS,
+)
+from smtp_edge.core.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
+from smtp_edge.core.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.features.postgres.connection import PostgresConnection
+
+CHUNK_BYTES = 256 * 1024
+"""Large mail data is stored in rows of this size, so that neither side needs memory for all of it."""
+NUMBERS = ("at", "attempts", "copy", "token", "size_bytes", "priority", "lane")
+"""The integer columns, apart from the times whose names end in `_at`."""
+_FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+
+
+def _select(columns: str, rows: str) -> str:
+    """Build a query that returns the rows of the JSON parameter `rows` with the given columns."""
+
+    def type_of(name: str) -> str:
+        return "bool" if name == "delay_notified" else "int8" if name in NUMBERS or name.endswith("_at") else "text"
+
+    fields = (f"(r->>{index})::{type_of(name)} AS {name}" for index, name in enumerate(columns.split(", ")))
+    return f"SELECT {', '.join(fields)} FROM jsonb_array_elements(%({rows})s) r"
+
+
+_ENTRIES = f"INSERT INTO entry ({ENTRY_COLUMNS}) {_select(ENTRY_COLUMNS, 'entries')}"
+_DELIVERIES = f"INSERT INTO delivery ({DELIVERY_COLUMNS}) {_select(DELIVERY_COLUMNS, 'deliveries')}"
+_NOTES = f"INSERT INTO note ({NOTE_COLUMNS}) {_select(NOTE_COLUMNS, 'notes')}"
+_RECORD = f"""WITH e AS (
+  INSERT INTO entry ({history.ENTRY_COLUMNS}) {_select(history.ENTRY_COLUMNS, "entries")}
+ ), d AS (
+  INSERT INTO delivery ({history.FIXED_COLUMNS}, {history.DELIVERY_COLUMNS})
+  SELECT {history.FIXED_VALUES}, * FROM ({_select(history.DELIVERY_COLUMNS, "deliveries")}) s
+ ) {_NOTES}"""
+_PUT = f"""WITH e AS ({_ENTRIES}), d AS ({_DELIVERIES}) INSERT INTO body
+ SELECT r->>0, (r->>1)::int8, substr(%(contents)b, (r->>2)::int, (r->>3)::int)
+ FROM jsonb_array_elements(%(bodies)s) r"""
+_SETTLE = f"""UPDATE delivery d SET state = s.state, claimed_by = '', due_at = s.due_at, in_doubt_hop = s.in_doubt_hop,
+  delay_notified = s.delay_notified, last_reply = s.last_reply, attempts = d.attempts + s.attempts,
+  last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)
+ FROM ({_select(END_COLUMNS, "ends")}) s
+ WHERE d.ctid = (SELECT ctid FROM delivery WHERE queue_id = s.queue_id AND copy = s.copy)
+  AND (d.token = s.token AND d.claimed_by = %(by)s AND d.state = '{CLAIMED}') IS TRUE
+ RETURNING d.queue_id, d.copy, d.class_id, d.received_at"""
+"""SQL that records the outcomes of several attempts and releases their claims.
+
+`IS TRUE` hides a condition from the partial indexes, so that the primary key is used. Those indexes look empty to the
+planner if the queue was empty when it was last analysed.
+"""
+_FINISH = f"""WITH n AS ({_NOTES}),
+ finished AS (UPDATE entry e SET finished_at = %(at)s, spool = NULL
+  WHERE queue_id = ANY(ARRAY(SELECT jsonb_array_elements_text(%(ids)s))) AND (finished_at IS NULL
+   AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.queue_id = e.queue_id AND state NOT IN ({_FINAL}) OFFSET 0)) IS TRUE
+  RETURNING queue_id, size_bytes),
+ b AS (DELETE FROM body WHERE queue_id = ANY(ARRAY(SELECT queue_id FROM finished)))
+ SELECT queue_id, size_bytes, (SELECT spool FROM entry WHERE queue_id = f.queue_id) FROM finished f"""
+"""SQL that adds lines of history and finishes the messages that have no open delivery left.
+
+It is the bulk form of `settle.finish_if_done`. Its last line sees the entries as they were before the update.
+"""
+
+
+class PostgresSets:
+    """Applies a batch of queue changes to PostgreSQL with bulk statements, and copies spool files into the database."""
+
+    def __init__(self, spool: Path) -> None:
+        self._spool = spool
+
+    def apply(self, connection: PostgresConnection, batch: Sequence[Job[Any]]) -> Done:
+        """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
+        puts, ends = find_puts(batch), EndSet(batch)
+        done = _put(connection, puts) if puts else {}
+        for job in batch:
+            if isinstance(job.change, RecordHistory):
+                done[job] = JobResult(job, None, _record(connection, job.change))
+        if ends.rows:
+            done |= _settle(connection, ends)
+        return done
+
+    def store_files(self, connection: PostgresConnection, totals: Iterable[TotalsChanges]) -> None:
+        """Store the spool files that new entries name, and delete those that are no longer needed."""
+        totals = list(totals)
+        if added := [name for item in totals for name in item.spooled]:
+            _copy_chunks(connection, (row for name in added for row in self._read_chunks(name)))
+        if removed := [name for item in totals for name in item.unlinked]:
+            psycopg.Cursor(connection.raw).execute("DELETE FROM chunk WHERE spool = ANY(%s)", [removed])
+
+    def _read_chunks(self, name: str) -> Iterator[Row]:
+        with (self._spool / name).open("rb") as file:
+            number = 0
+            while chunk := file.read(CHUNK_BYTES):
+                yield name, number, chunk
+                number += 1
+
+
+def _copy_chunks(connection: PostgresConnection, rows: Iterable[Row]) -> None:
+    with psycopg.Cursor(connection.raw) as cursor, cursor.copy("COPY chunk FROM STDIN (FORMAT BINARY)") as copy:
+        copy.set_types(("text", "int8", "bytea"))
+        for row in rows:
+            copy.write_row(row)
+
+
+def _execute(connection: PostgresConnection, statement: str, **values: object) -> Result:
+    """Execute a prepared statement. Values that are lists are sent as JSON."""
+    sent = {name: Jsonb(value, to_json) if isinstance(value, list) else value for name, value in values.items()}
+    return psycopg.Cursor(connection.raw).execute(statement, sent, prepare=True)
+
+
+def _record(connection: PostgresConnection, change: RecordHistory) -> TotalsChanges:
+    totals = TotalsChanges()
+    entries, deliveries, notes = history.prepare_history(connection, totals, change.relayed)
+    _execute(connection, _RECORD, entries=entries, deliveries=deliveries, notes=notes)
+    return totals
+
+
+def _put(connection: PostgresConnection, puts: Puts) -> Done:
+    rows = PutSet(connection, puts)
+    bodies, contents = [], bytearray()
+    for queue_id, header_bytes, content in rows.bodies:
+        bodies.append((queue_id, header_bytes, len(contents) + 1, len(content)))
+        contents += content
+    _execute(connection, _PUT, entries=rows.entries, deliveries=rows.deliveries, bodies=bodies, contents=contents)
+    return rows.done
+
+
+def _settle(connection: PostgresConnection, ends: EndSet) -> Done:
+    notes, final = ends.note_current(_execute(connection, _SETTLE, ends=ends.rows, by=ends.incarnation).fetchall())
+    return ends.conclude(_execute(connection, _FINISH, notes=notes, ids=final, at=ends.at_us).fetchall())

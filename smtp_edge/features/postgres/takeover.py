@@ -1,0 +1,294 @@
+"""SQL that moves a dead relay's mail into this relay's PostgreSQL queue, and lets a relay resume if it was not dead.
+
+The relays that are left share the mail: each takes the oldest messages that no other one is taking, some at a time. A
+message moves whole, with its deliveries and history, in one transaction of the relay that takes it. Its mail data stays
+where it is, in tables that all relays share, so that large messages take no longer.
+
+A delivery that the dead relay had claimed may have been sent. If it went to a relay with a queue in this database, that
+one has the token of the transfer, and the delivery ends here. Otherwise it is sent again, and its history says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, TypeAlias
+
+import psycopg
+
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, to_us
+from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql.changes import Change
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.custody import read_custody
+from smtp_edge.core.queue.sql.insert import (
+    DELIVERY_COLUMNS,
+    ENTRY_COLUMNS,
+    NOTE_COLUMNS,
+    accept_key,
+    add_note,
+)
+from smtp_edge.core.queue.sql.maintain import forget
+from smtp_edge.core.queue.sql.rows import (
+    CLAIMED,
+    DEFERRED,
+    HELD,
+    QUEUED,
+    SCHEMA_VERSION,
+    CorruptRow,
+    decode_recipients,
+    split_rows,
+)
+from smtp_edge.core.queue.sql.settle import finish_if_done
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.features.postgres.connection import PostgresConnection, find_lock_key, quote
+from smtp_edge.features.postgres.lease import register
+
+STEP_COUNT = 1000
+"""Most messages of a dead relay that are taken over in one transaction. New mail is committed in between."""
+QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
+ WHERE to_regclass(quote_ident(name) || '.entry') IS NOT NULL ORDER BY name)"""
+"""SQL that lists the names of the relays that have a queue in this database."""
+DOUBTFUL = f"(state = '{CLAIMED}' OR in_doubt_hop != '')"
+"""An SQL condition for the deliveries that their relay may have sent already."""
+Cursor: TypeAlias = "psycopg.Cursor[tuple[Any, ...]]"
+
+
+class QueueTaken(Exception):
+    """Another process with this relay's name has opened the queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class TakenOver:
+    """The result of one transaction that moves a batch of a dead relay's messages into this relay's queue."""
+
+    count: int = 0
+    """The number of messages that were moved."""
+    last: str = ""
+    """The queue id after which the next batch of the takeover begins."""
+
+
+@dataclass(frozen=True, slots=True)
+class TakeOver(Change[TakenOver]):
+    """Move some messages of the dead relay `owner` into the queue of `heir`. Nothing moves if `owner` has come back."""
+
+    owner: str
+    heir: str
+    after: str
+    at: datetime
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> TakenOver:
+        assert isinstance(connection, PostgresConnection)
+        source, cursor = quote(self.owner), psycopg.Cursor(connection.raw)
+        dead = cursor.execute(
+            f"SELECT ({QUEUES}) FROM {source}.writer, {source}.queue_version v"
+            " WHERE ended_by != '' AND v.version = %s FOR SHARE OF writer",
+            (SCHEMA_VERSION,),
+        ).fetchone()
+        sizes = _pick(cursor, source, self.after) if dead is not None else {}
+        if dead is None or not sizes:
+            return TakenOver()
+        doubts = _find_doubts(cursor, source, list(sizes))
+        # The heir has the history of a message that it once exported. Only one relay can have the mail data.
+        history = cursor.execute("SELECT queue_id FROM entry WHERE queue_id = ANY(%s)", (list(sizes),)).fetchall()
+        for some in split_rows([queue_id for (queue_id,) in history]):
+            forget(connection, totals, some)
+        self._move(cursor, source, list(sizes))
+        for class_id, received_us, state in cursor:
+            totals.add(class_id, received_us, "", state)
+        totals.entries += len(sizes)
+        totals.bytes_stored += sum(sizes.values())
+        for key, relay in _find_transferred(cursor, doubts, dead[0]).items():
+            _end(connection, totals, key, relay, self.at)
+        return TakenOver(len(sizes), max(sizes))
+
+    def _move(self, cursor: Cursor, source: str, queue_ids: list[str]) -> None:
+        """Move the messages with one statement, which returns the class, time and state of each delivery.
+
+        Claims are released as at the start of a relay. If this queue already has an entry with the same transfer key,
+        the moved entry loses its key.
+        """
+        known = "EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key)"
+        entry = {"accept_key": f"CASE WHEN NOT {known} THEN accept_key END"}
+        later = f"CASE WHEN due_at > %(at)s THEN '{DEFERRED}' ELSE '{QUEUED}' END"
+        delivery = {
+            "state": f"CASE WHEN state = '{CLAIMED}' THEN {later} ELSE state END",
+            "due_at": f"CASE WHEN state = '{CLAIMED}' AND due_at <= %(at)s THEN NULL ELSE due_at END",
+            "token": "token + 1",
+            "claimed_by": "''",
+        }
+        delivery |= {  # the table of an earlier release lacks these columns
+            name: f"coalesce((to_jsonb(deliveries) ->> '{name}')::int8, 0)" for name in ("priority", "lane")
+        }
+        cursor.execute(
+            f"""WITH entries AS (DELETE FROM {source}.entry WHERE queue_id = ANY(%(ids)s) RETURNING *),
+            notes AS (DELETE FROM {source}.note WHERE queue_id = ANY(%(ids)s) RETURNING *),
+            deliveries AS (DELETE FROM {source}.delivery WHERE queue_id = ANY(%(ids)s) RETURNING *),
+            a AS ({_insert("entry", ENTRY_COLUMNS, "entries m", **entry)}),
+            b AS ({_insert("note", NOTE_COLUMNS, "notes ORDER BY rowid")}),
+            c AS (INSERT INTO note ({NOTE_COLUMNS}) SELECT queue_id, %(at)s, 'adopted', '', '',
+                %(from)s || CASE WHEN queue_id IN (SELECT queue_id FROM deliveries WHERE {DOUBTFUL})
+                    THEN ', which may have sent it' ELSE '' END
+                FROM entries),
+            d AS (INSERT INTO _smtpmesh.takeover AS t SELECT %(owner)s, %(heir)s, count(*) FROM entries
+                ON CONFLICT (name, heir) DO UPDATE SET messages = t.messages + excluded.messages)
+            {_insert("delivery", DELIVERY_COLUMNS, "deliveries", **delivery)} RETURNING class_id, received_at, state""",
+            {
+                "ids": queue_ids,
+                "at": to_us(self.at),
+                "from": f"from {self.owner}",
+                "owner": self.owner,
+                "heir": self.heir,
+            },
+        )
+
+
+def _insert(table: str, columns: str, source: str, **changed: str) -> str:
+    """Build a statement that copies the rows of `source` into a table. `changed` gives SQL for columns that differ."""
+    chosen = ", ".join(changed.get(name, name) for name in columns.split(", "))
+    return f"INSERT INTO {table} ({columns}) SELECT {chosen} FROM {source}"
+
+
+def _pick(cursor: Cursor, source: str, after: str) -> dict[str, int]:
+    """Lock the oldest undelivered messages that no other relay is taking, and return their sizes by queue id."""
+    rows = cursor.execute(
+        f"SELECT queue_id, size_bytes FROM {source}.entry WHERE finished_at IS NULL AND queue_id > %s"
+        " ORDER BY queue_id LIMIT %s FOR UPDATE SKIP LOCKED",
+        (after, STEP_COUNT),
+    )
+    return dict(rows.fetchall())
+
+
+def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str, Key]:
+    """Return the deliveries that may have been sent, by the key under which a peer would have stored them."""
+    rows = cursor.execute(
+        f"SELECT queue_id, copy, transfer_token, recipients FROM {source}.delivery"
+        f" WHERE queue_id = ANY(%s) AND {DOUBTFUL}",
+        (queue_ids,),
+    )
+    found: dict[str, Key] = {}
+    for queue_id, copy, token, recipients in rows:
+        try:
+            found[accept_key(token, decode_recipients(recipients))] = queue_id, copy
+        except CorruptRow:  # counted and logged when it is claimed
+            continue
+    return found
+
+
+def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequence[str]) -> dict[Key, str]:
+    """Return the deliveries in `doubts` that another relay has received, each with a sentence that says where.
+
+    Another relay's entry counts only if it has passed more relays than the dead relay's (see `sql.custody`). Otherwise
+    two relays could each drop the message in favour of the other.
+    """
+    found: dict[Key, str] = {}
+    for name, queue_id, key, document in _find_accepted(cursor, relays, list(doubts)):
+        own = cursor.execute("SELECT document FROM entry WHERE queue_id = %s", (doubts[key][0],)).fetchone()
+        if own is not None and read_custody(document).relays > read_custody(own[0]).relays:
+            found[doubts[key]] = f"{name} has it as {queue_id}"
+    return found
+
+
+def find_received(connection: Connection, transfers: Mapping[str, int]) -> dict[str, str]:
+    """Return those of the given transfers that any relay of this database has received, with their queue ids there.
+
+    All queues are read in one statement, so that a message is not missed while it moves between them.
+    """
+    assert isinstance(connection, PostgresConnection)
+    rows = _find_accepted(psycopg.Cursor(connection.raw), connection.execute(QUEUES).fetchone()[0], list(transfers))
+    return {
+        key: f"{queue_id} by {name}"
+        for name, queue_id, key, document in rows
+        if read_custody(document).relays > transfers[key]
+    }
+
+
+def _find_accepted(cursor: Cursor, relays: Sequence[str], keys: list[str]) -> list[tuple[Any, ...]]:
+    """Return the relay, queue id, key and document of each entry that has one of these transfer keys."""
+    selects = [
+        f"SELECT '{name}', queue_id, accept_key, document FROM {quote(name)}.entry WHERE accept_key = ANY(%(keys)s)"
+        for name in relays
+    ]
+    return cursor.execute(" UNION ALL ".join(selects), {"keys": keys}).fetchall() if keys and relays else []
+
+
+def find_owner(connection: Connection, queue_id: str) -> str:
+    """Return the relay that has a message, given by queue id or origin, or an empty string if no relay has it."""
+    for name in connection.execute(QUEUES).fetchone()[0]:
+        where = f"FROM {quote(name)}.entry WHERE queue_id = ? OR origin = ?"
+        if connection.execute(f"SELECT 1 {where}", (queue_id, queue_id)).fetchone():
+            return str(name)
+    return ""
+
+
+def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, at: datetime) -> None:
+    """End a delivery as relayed, because another relay has received it."""
+    condition = "queue_id = ? AND copy = ?"
+    class_id, received_us, state = connection.execute(
+        f"SELECT class_id, received_at, state FROM delivery WHERE {condition}", key
+    ).fetchone()
+    after = DeliveryState.RELAYED.value
+    connection.execute(
+        f"UPDATE delivery SET state = ?, due_at = NULL, in_doubt_hop = '' WHERE {condition}", (after, *key)
+    )
+    totals.add(class_id, received_us, state, after)
+    add_note(connection, key[0], HistoryNote(at, after, detail=reason))
+    finish_if_done(connection, totals, key[0], at)
+
+
+# -- a restored database -----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class HoldStopped(Change[int]):
+    """Hold the mail of all relays but `name` that are not running. The result is the number of deliveries.
+
+    After a restore, the first relay that starts would otherwise take over the mail of the others and send it again.
+    """
+
+    name: str
+    note: HistoryNote
+
+    def apply(self, connection: Connection, totals: TotalsChanges) -> int:
+        names = connection.execute(QUEUES).fetchone()[0]
+        return sum(self._hold(connection, name) for name in names if name != self.name)
+
+    def _hold(self, connection: Connection, name: str) -> int:
+        if not connection.execute("SELECT pg_try_advisory_xact_lock(?)", (find_lock_key(name),)).fetchone()[0]:
+            return 0
+        schema = quote(name)
+        # If the relay has only lost its connection, this makes it read its queue again when it comes back.
+        connection.execute(f"UPDATE {schema}.writer SET ended_by = ? WHERE ended_by = ''", (self.name,))
+        return connection.execute(
+            f"""WITH held AS (UPDATE {schema}.delivery SET state = '{HELD}', token = token + 1, claimed_by = '',
+                due_at = NULL WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}') RETURNING queue_id)
+            INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
+            (to_us(self.note.at), self.note.event, self.note.detail),
+        ).rowcount
+
+
+# -- the relay that comes back -----------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Remainder:
+    """The mail that a relay still has after others had wrongly declared it dead and begun to take over its queue."""
+
+    claimed: frozenset[Key]
+    """Deliveries that this process had claimed, and still has."""
+    totals: TotalsChanges
+
+
+def regain(connection: PostgresConnection, incarnation: str, name: str) -> Remainder:
+    """Take the queue back after this relay was declared dead. Raises QueueTaken if another process has it now."""
+    connection.execute("BEGIN")
+    if not connection.execute("UPDATE writer SET ended_by = '' WHERE incarnation = ?", (incarnation,)).rowcount:
+        raise QueueTaken("another process has taken over this queue")
+    claimed = connection.execute(
+        f"SELECT queue_id, copy FROM delivery WHERE state = '{CLAIMED}' AND claimed_by = ?", (incarnation,)
+    ).fetchall()
+    totals = sql_read.count_everything(connection)
+    register(connection, name)
+    connection.execute("COMMIT")
+    return Remainder(frozenset(claimed), totals)

@@ -1,0 +1,76 @@
+"""Finds the access keys with which requests to Amazon SES are signed.
+
+aws_credentials   the keys come from
+"file"            `aws_credentials_file`, which is read again when it changes
+"environment"     the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN
+"auto"            botocore, which also knows the roles of instances, containers and pods, and renews their keys
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from smtp_edge.config.settings import SmartHostSettings
+from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.features.provider_apis.provider import Credentials
+
+KEY_ID, SECRET, SESSION_TOKEN = "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"
+_ASSIGNMENT = re.compile(rf"\s*(?:export\s+)?({KEY_ID}|{SECRET}|{SESSION_TOKEN})\s*=(.*)", re.IGNORECASE | re.ASCII)
+
+
+class AwsKeys:
+    """Finds the current keys of SES exits."""
+
+    def __init__(self, hosts: Sequence[SmartHostSettings], files: CredentialFiles) -> None:
+        self._files = files
+        for path in filter(None, (host.aws_credentials_file for host in hosts)):
+            files.watch(read_keys, path)
+        self._role: Any = None
+        """botocore's credentials, which renew themselves; None until they have been found."""
+        self._turn = asyncio.Lock()
+        """Keeps waiting attempts from occupying all threads of the pool that disk writes use, too."""
+
+    async def find(self, host: SmartHostSettings) -> Credentials:
+        """Return the keys of an exit. Raises OSError or ValueError."""
+        if host.aws_credentials == "auto":
+            async with self._turn:
+                return await asyncio.to_thread(self._ask_botocore)
+        if host.aws_credentials_file is None:
+            return _pick_keys(os.environ)
+        return self._files.find(read_keys, host.aws_credentials_file)
+
+    def _ask_botocore(self) -> Credentials:
+        try:
+            self._role = self._role or importlib.import_module("botocore.session").Session().get_credentials()
+            keys = self._role and self._role.get_frozen_credentials()
+        except Exception as error:  # its many sources of keys raise unrelated exceptions
+            raise ValueError(f"botocore finds no keys: {error}") from error
+        if keys is None:
+            raise ValueError("botocore finds no keys")
+        return Credentials(keys.secret_key, keys.access_key, keys.token or "")
+
+
+def read_keys(path: Path) -> Credentials:
+    """Read a credentials file of AWS with one profile, or a file of variables. Raises OSError or TextFileError."""
+    lines = read_text(path).split("\n")
+    pairs = [(found[1].upper(), found[2].strip().strip("\"'")) for found in map(_ASSIGNMENT.match, lines) if found]
+    if len(dict(pairs)) < len(pairs):
+        raise TextFileError("has the keys of several profiles; it must have only one")
+    return _pick_keys(dict(pairs))
+
+
+def _pick_keys(values: Mapping[str, str]) -> Credentials:
+    for name in (KEY_ID, SECRET, SESSION_TOKEN):
+        value = values.get(name, "")
+        if not value and name != SESSION_TOKEN:
+            raise TextFileError(f"does not set {name}")
+        if not re.fullmatch("[!-~]*", value):
+            raise TextFileError(f"has a blank or a character beyond ASCII in {name}")
+    return Credentials(values[SECRET], values[KEY_ID], values.get(SESSION_TOKEN, ""))

@@ -1,0 +1,231 @@
+"""Delivers messages to the exits whose `protocol` is a provider's HTTP API, and probes these exits.
+
+if                                                   then the same attempt continues with
+the provider refuses an access token                 a new token, once
+there are more recipients than a request may have    another request for the rest
+SES or Mailgun may object to one of the recipients   a request for each recipient alone
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import TypeVar
+
+from router.decision import ACCEPTED, Hop, OutcomeKind
+from router.limits.limit import Limit
+from router.reading import About
+from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.base.runtime.content_thread import run_in_content_thread
+from smtp_edge.config.settings import Settings, SmartHostSettings
+from smtp_edge.config.text_files import TextFileError
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.transaction.mail_data import read_content
+from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_REQUIRETLS, NO_UTF8
+from smtp_edge.envelope import BodyType
+from smtp_edge.features.provider_apis import gmail, graph, mailgun, results, ses
+from smtp_edge.features.provider_apis.aws_keys import AwsKeys
+from smtp_edge.features.provider_apis.header_rule import Message, is_plain_address
+from smtp_edge.features.provider_apis.provider import Api, Credentials, Mail, Meaning, Request, Response
+from smtp_edge.features.provider_apis.transport import NoResponse, Transport
+from smtp_edge.reply import Reply, clean_text
+
+T = TypeVar("T")
+
+APIS: dict[str, Api] = {"ses": ses, "mailgun": mailgun, "graph": graph, "gmail": gmail}
+LARGE_BYTES, LARGE_COUNT_MAX = 1024 * 1024, 4
+"""A request is built in memory. So only this many larger messages are sent at once, and the others wait."""
+INLINE_BYTES_MAX = 64 * 1024
+"""A larger message is parsed and encoded in a thread, so that the event loop is not held up."""
+ACCOUNT_S = 600.0
+"""How often the limits of an SES account are read while the exit is too busy to be probed."""
+GATEWAY_FAULTS = (502, 503, 504)
+"""The statuses with which a probe fails. Any other one shows that the service can be reached."""
+HIDDEN = "(sent with To and Cc hidden, which breaks DKIM signatures)"
+ODD_ADDRESS = Reply(553, "the provider's API does not take the address of a recipient", "5.1.3")
+ODD_HEADER = Reply(554, "the provider's API takes the recipients from the header, which is malformed", "5.6.0")
+OTHER_RECIPIENTS = Reply(
+    554,
+    "the provider's API would send to everybody in To and Cc, and these fields name others than the recipients of this "
+    "delivery, or are ambiguous",
+    "5.3.3",
+)
+
+
+class ApiClient:
+    """Makes the attempts and probes of all exits that are reached by an HTTP API.
+
+    `on_limits` is called with the limits that an SES account reports, and with none when they no longer apply.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        tokens: AccessTokens,
+        files: CredentialFiles,
+        on_limits: Callable[[Hop, Sequence[Limit]], None],
+    ) -> None:
+        self.transport = Transport(settings, files)
+        self._tokens, self._files, self._on_limits = tokens, files, on_limits
+        self._aws_keys = AwsKeys(settings.smart_host, files)
+        self._large = asyncio.Semaphore(LARGE_COUNT_MAX)
+        self._account_due_at: dict[Hop, float] = {}
+        """For each SES exit that has been used, when its account is to be read again."""
+
+    def configure(self, settings: Settings) -> None:
+        """Use new settings, and have the keys and the limits of SES accounts looked up again."""
+        self.transport.configure(settings)
+        self._aws_keys = AwsKeys(settings.smart_host, self._files)
+        remaining = {host.name for host in settings.smart_host if host.protocol == "ses"}
+        for hop in self._account_due_at:
+            if hop.name not in remaining:
+                self._on_limits(hop, ())
+        self._account_due_at = {hop: 0.0 for hop in self._account_due_at if hop.name in remaining}
+
+    async def attempt(self, target: DeliveryTarget, host: SmartHostSettings, job: DeliveryJob) -> AttemptResult:
+        """Try to deliver a message to the exit with the settings `host`. Raises MailDataLost."""
+        if obstacle := _find_obstacle(job):
+            return results.build_unable(obstacle, len(job.envelope.recipients))
+        if host.protocol == "ses" and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
+            await self.probe(target, host)
+        async with self._large if job.data.size_bytes > LARGE_BYTES else nullcontext():
+            result = await self._send_message(target, host, job)
+        return replace(result, remote=f"{target.host}:{target.port}", tls="" if target.tls == "none" else "verified")
+
+    async def _send_message(self, target: DeliveryTarget, host: SmartHostSettings, job: DeliveryJob) -> AttemptResult:
+        """Apply the header rule, and send a message in as many requests as its recipients need."""
+        addresses = [recipient.address for recipient in job.envelope.recipients]
+        count, size = len(addresses), target.recipients_max or len(addresses)
+        batches = deque(addresses[start : start + size] for start in range(0, count, size))
+        message = await _compute(job, partial(Message.split, await read_content(job)))
+        from_header, visible = APIS[host.protocol].RECIPIENTS_FROM_HEADER, None
+        if from_header:
+            if not await _compute(job, message.is_well_formed):
+                return results.build_unable(ODD_HEADER, count)
+            visible = await _compute(job, message.find_visible)
+            if visible is not None and not all(visible.issubset(map(str.lower, batch)) for batch in batches):
+                visible = None
+            if visible is None and not (host.other_recipients == "hide" and job.no_able_exit):
+                return results.build_unable(OTHER_RECIPIENTS, count)
+        done: list[AttemptResult] = []
+        while batches:
+            batch = batches.popleft()
+            content = await _compute(job, partial(message.address_to, batch, visible) if from_header else message.join)
+            result = await self._send_mail(target, host, job, Mail(job.envelope.sender, batch, content))
+            if len(batch) > 1 and results.may_blame_recipient(result):
+                if not visible:  # the header allows a request for each recipient
+                    batches.extendleft([address] for address in reversed(batch))
+                    continue
+                if result.reading is not None and result.reading.about is About.RECIPIENT:
+                    return results.build_unable(Reply(554, result.reason, "5.1.3"), count)  # the others may be good
+            done.append(result)
+            if result.kind is not ACCEPTED and not results.may_blame_recipient(result):
+                break
+        return results.combine(done, count, HIDDEN if from_header and visible is None else "")
+
+    async def _send_mail(
+        self, target: DeliveryTarget, host: SmartHostSettings, job: DeliveryJob, mail: Mail, refused_token: str = ""
+    ) -> AttemptResult:
+        """Make the request that sends a message, and repeat it once if the provider refuses the access token."""
+        api = APIS[host.protocol]
+        try:
+            credentials = await self._find_credentials(target, host, refused_token)
+            request = await _compute(job, partial(api.build_request, host, mail, credentials, datetime.now(UTC)))
+            response, took_s = await self.transport.fetch(target, request, job.is_own)
+        except (TokenFault, NoResponse) as error:
+            return _describe_failure(error)
+        answer = api.read_response(response)
+        if answer.meaning is Meaning.LOGIN_REFUSED and target.oauth is not None and not refused_token:
+            return await self._send_mail(target, host, job, mail, credentials.secret)
+        description = results.describe(response, answer, credentials)
+        wait_s = results.find_wait_s(response, description, datetime.now(UTC))
+        result = results.build_result(answer, description, wait_s, mail.recipients, job.reader, host.name)
+        return replace(result, latency_s=took_s if result.kind is ACCEPTED else 0.0)
+
+    async def probe(self, target: DeliveryTarget, host: SmartHostSettings) -> AttemptResult:
+        """Check that an exit has credentials, and that its service responds. For SES, also read the account.
+
+        The other providers have no request that a key which may only send is allowed to make.
+        """
+        try:
+            if host.protocol == "ses":
+                self._account_due_at[target.hop] = time.monotonic() + ACCOUNT_S
+                credentials = await self._find_credentials(target, host)
+                request = ses.build_account_request(host, credentials, datetime.now(UTC))
+            else:
+                if target.oauth is not None or target.password_file is not None:  # most probes come without a login
+                    await self._find_credentials(target, host)
+                request = Request("HEAD", f"{host.url}/")
+            response, took_s = await self.transport.fetch(target, request)
+        except (TokenFault, NoResponse) as error:
+            return _describe_failure(error)
+        if response.status in GATEWAY_FAULTS:
+            return AttemptResult(OutcomeKind.HOP_TEMPFAIL, reason=f"HTTP {response.status}")
+        if host.protocol == "ses" and (fault := self._read_account(target.hop, response, credentials)):
+            return fault
+        return AttemptResult(ACCEPTED, latency_s=took_s)
+
+    def _read_account(self, hop: Hop, response: Response, credentials: Credentials) -> AttemptResult | None:
+        """Pass on the limits of an SES account, and return the failure if the response shows that it cannot send.
+
+        A key that may send but may not read the account is no failure.
+        """
+        if limits := ses.read_limits(response):
+            self._on_limits(hop, limits)
+        if ses.is_paused(response):
+            return AttemptResult(OutcomeKind.HOP_TEMPFAIL, reason="SES has paused sending for this account")
+        answer = ses.read_response(response)
+        if answer.meaning is Meaning.LOGIN_REFUSED:
+            return AttemptResult(OutcomeKind.LOGIN_REFUSED, reason=results.describe(response, answer, credentials))
+        return None
+
+    async def _find_credentials(
+        self, target: DeliveryTarget, host: SmartHostSettings, refused_token: str = ""
+    ) -> Credentials:
+        """Return the current token or keys of an exit. Raises TokenFault."""
+        if target.oauth is not None:
+            return Credentials(await self._tokens.get(target.oauth, refused=refused_token))
+        try:
+            if host.password_file is None:
+                return await self._aws_keys.find(host)
+            return Credentials(self._files.find_password(host.password_file).strip())
+        except TextFileError as error:
+            source = host.password_file or host.aws_credentials_file or "the environment"
+            raise TokenFault(f"{source} {error}") from error
+        except (OSError, ValueError) as error:
+            raise TokenFault(str(error)) from error
+
+
+def _find_obstacle(job: DeliveryJob) -> Reply | None:
+    """Return the reason why no API can carry a message with this envelope, or None."""
+    envelope = job.envelope
+    addresses = [recipient.address for recipient in envelope.recipients]
+    if envelope.requiretls and envelope.sender:
+        return NO_REQUIRETLS
+    if envelope.body_type is BodyType.BINARY_MIME:
+        return NO_BINARY
+    if envelope.smtputf8 and not (all(map(str.isascii, addresses)) and job.data.header.isascii()):
+        return NO_UTF8
+    return None if all(map(is_plain_address, addresses)) else ODD_ADDRESS
+
+
+async def _compute(job: DeliveryJob, work: Callable[[], T]) -> T:
+    """Do some work on the content of a message: at once if the message is small, and otherwise in a thread."""
+    if job.data.size_bytes <= INLINE_BYTES_MAX:
+        return work()
+    return await working_on(job.queue_id, run_in_content_thread(work))
+
+
+def _describe_failure(error: TokenFault | NoResponse) -> AttemptResult:
+    if isinstance(error, NoResponse):
+        return AttemptResult(error.kind, reason=str(error))
+    reason = clean_text(f"no credentials: {error}")
+    return AttemptResult(OutcomeKind.LOGIN_REFUSED, reason=reason, retry_after_s=error.retry_after_s)

@@ -1,0 +1,55 @@
+"""Builds the requests of Mailgun's API (`messages.mime`), and reads the responses."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from datetime import datetime
+
+from smtp_edge.config.settings import SmartHostSettings
+from smtp_edge.features.provider_apis.provider import (
+    Answer,
+    Credentials,
+    Mail,
+    Meaning,
+    Request,
+    Response,
+    read_status,
+    read_text,
+)
+
+RECIPIENTS_FROM_HEADER = False
+THROTTLED = 420
+"""The status that Mailgun uses, besides 429, when a domain has exceeded a limit."""
+TEXTS = {
+    "large batches|recipients per request|too many recipients": Meaning.TOO_MANY_RECIPIENTS,
+    "not allowed to send|domain not found|sandbox subdomains": Meaning.ACCOUNT,
+    "^'?to'? parameter is not a valid address": Meaning.RECIPIENT,
+    "^'?(from|cc)'? parameter is": Meaning.UNSUITABLE,
+}
+
+
+def build_request(host: SmartHostSettings, mail: Mail, credentials: Credentials, at: datetime) -> Request:  # noqa: ARG001
+    """Build a request with a form (RFC 7578) that has a field `to` for each recipient, and the message as a file."""
+    boundary = hashlib.sha256(mail.content).hexdigest()  # no sender can put this into the message to add a field
+    start = f"--{boundary}\r\nContent-Disposition: form-data; name="
+    fields = "".join(f'{start}"to"\r\n\r\n{address}\r\n' for address in mail.recipients)
+    head, tail = f'{fields}{start}"message"; filename="message"\r\n\r\n', f"\r\n--{boundary}--\r\n"
+    headers = {
+        "authorization": "Basic " + base64.b64encode(f"api:{credentials.secret}".encode()).decode(),
+        "content-type": f"multipart/form-data; boundary={boundary}",
+    }
+    body = b"".join([head.encode(), mail.content, tail.encode()])
+    return Request("POST", f"{host.url}/v3/{host.domain}/messages.mime", headers, body)
+
+
+def read_response(response: Response) -> Answer:
+    """Read the response to a request that sends a message. Mailgun's errors have a text, but no name."""
+    if response.status == 200 and (message_id := response.find_text("id").strip("<>")):
+        return Answer(Meaning.ACCEPTED, message_id=message_id)
+    meaning, text = read_status(response.status), response.find_text("message")
+    if response.status == THROTTLED:
+        meaning = Meaning.LIMIT
+    elif meaning in (Meaning.UNCLEAR, Meaning.ACCOUNT):
+        meaning = read_text(text, TEXTS) or meaning
+    return Answer(meaning, text=text)

@@ -1,0 +1,166 @@
+"""Converts the responses of providers into the results of attempts. This module does no I/O.
+
+A response becomes the SMTP reply that says the same, together with its reading (`router.reading`). From there on, the
+limiter, the table for refusals, bounces and the history treat an API like any other smart host.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from router.decision import ACCEPTED, OutcomeKind
+from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
+from smtp_edge.base.replies.reader import DAY_S, ReplyReader
+from smtp_edge.base.runtime.http_client import RETRY_AFTER_MAX_S, parse_retry_after
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.features.provider_apis.provider import Answer, Credentials, Meaning, Response
+from smtp_edge.reply import TEXT_MAX, Reply, clean_text
+
+DESCRIPTION_MAX = 400
+QUEUED_AS = "Ok: queued as "
+"""The words before the provider's id in a positive reply, which carries the id into the log, the history and events."""
+FAULTS = {
+    Meaning.IN_DOUBT: OutcomeKind.IN_DOUBT,
+    Meaning.UNAVAILABLE: OutcomeKind.HOP_TEMPFAIL,
+    Meaning.LOGIN_REFUSED: OutcomeKind.LOGIN_REFUSED,
+}
+OBSTACLES = {Meaning.TOO_LARGE: (552, "5.3.4"), Meaning.UNSUITABLE: (554, "5.6.0")}
+"""The SMTP code and status for each reason why a message needs another exit."""
+REFUSALS = {
+    Meaning.LIMIT: (454, "4.7.0", About.RATE, Stage.MAIL),
+    Meaning.ACCOUNT: (451, "4.7.0", About.ACCOUNT, Stage.MAIL),
+    Meaning.SENDER: (550, "5.7.1", About.SENDER, Stage.MAIL),
+    Meaning.SETUP: (451, "4.7.1", About.SENDER, Stage.MAIL),
+    Meaning.RECIPIENT: (550, "5.1.3", About.RECIPIENT, Stage.RCPT),
+    Meaning.TOO_MANY_RECIPIENTS: (451, "4.5.3", About.UNKNOWN, Stage.RCPT),  # each recipient is then tried alone
+    Meaning.UNCLEAR: (554, "5.0.0", None, Stage.DOT),
+}
+"""For each kind of refusal: the SMTP code and status, what it is about if that is known, and the matching stage."""
+_RETRY_AT = re.compile(
+    r"(?:again|retry) after (?:(?P<iso>\d{4}-[\d-]{5}T[\d:.]{8,18})Z|(?P<date>\w{3}, [\w :]{19,20} (?:UTC|GMT)))", re.I
+)
+_RETRY_IN = re.compile(r"(?:again|retry) (?:in|after) (\d{1,9}) seconds", re.IGNORECASE)
+_TITLE = re.compile(r"<title>([^<]+)", re.IGNORECASE)
+
+
+def describe(response: Response, answer: Answer, credentials: Credentials) -> str:
+    """Describe a response on one line, such as `HTTP 400 MessageRejected: ...`, without any secret that it repeats."""
+    body = "" if answer.error else response.body.decode("utf-8", "replace")
+    text = answer.text or (title[1] if (title := _TITLE.search(body)) else body)
+    line = f"HTTP {response.status} {answer.error}".rstrip() + (f": {text}" if text else "")
+    basic_login = base64.b64encode(f"api:{credentials.secret}".encode()).decode()  # as it is sent to Mailgun
+    for secret in filter(None, (basic_login, credentials.secret, credentials.session_token)):
+        line = line.replace(secret, "(secret)")
+    return _clean(line)[:DESCRIPTION_MAX]
+
+
+def _clean(text: str) -> str:
+    """Make a provider's text fit for one line of a log. JSON can hold lone surrogates, which UTF-8 cannot."""
+    return clean_text(" ".join(text.split())).encode("utf-8", "replace").decode()
+
+
+def find_wait_s(response: Response, description: str, at: datetime) -> float:
+    """Return the seconds from `at` that a response asks to wait, in `Retry-After` or in its text, or else 0."""
+    if wait_s := parse_retry_after(response.headers.get("retry-after", ""), at):
+        return wait_s
+    if found := _RETRY_IN.search(description):
+        return parse_retry_after(found[1], at)
+    if found := _RETRY_AT.search(description):
+        if found["date"]:
+            return parse_retry_after(found["date"], at)
+        with suppress(ValueError):
+            wait_s = (datetime.fromisoformat(found["iso"]).replace(tzinfo=UTC) - at).total_seconds()
+    return min(max(0.0, wait_s), RETRY_AFTER_MAX_S)
+
+
+def build_unable(refusal: Reply, count: int) -> AttemptResult:
+    """Build the result for a message to `count` recipients that this exit cannot carry, although another one may."""
+    replies = (refusal,) * count
+    return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, refusal, str(refusal), own_reply=True, unable=True)
+
+
+def build_result(
+    answer: Answer, description: str, wait_s: float, recipients: Sequence[str], reader: ReplyReader, host: str
+) -> AttemptResult:
+    """Build the result of one request to the smart host named `host`."""
+    meaning, count = answer.meaning, len(recipients)
+    if meaning is Meaning.ACCEPTED:
+        reply = Reply(250, QUEUED_AS + _clean(answer.message_id) if answer.message_id else "Ok", "2.0.0")
+        return AttemptResult(ACCEPTED, (reply,) * count, reply)
+    if meaning in OBSTACLES:
+        code, status = OBSTACLES[meaning]
+        return build_unable(Reply(code, description, status), count)
+    if meaning is Meaning.SENDER and any(address.lower() in answer.text.lower() for address in recipients):
+        meaning = Meaning.SETUP  # an account in the sandbox of SES must verify its recipients, too
+    if meaning is Meaning.UNAVAILABLE and wait_s:  # Graph throttles with 503, too
+        meaning = Meaning.LIMIT
+    if meaning in FAULTS:
+        # `own_reply` makes a message in doubt follow the retry schedule. Otherwise one that always causes a 500 would
+        # be sent again every second.
+        return AttemptResult(FAULTS[meaning], reason=description, own_reply=True, retry_after_s=wait_s)
+    code, status, about, stage = REFUSALS[meaning]
+    if about is None and not (answer.error or answer.text):  # a proxy's words, which must not bounce the message
+        code, status, about = 451, "4.0.0", About.UNKNOWN
+    reply = Reply(code, description, status)
+    echoed = {part for address in recipients for part in address.lower().split("@")}
+    reading = reader.read(reply, stage, host=host, echoed=echoed)
+    if about is not None and not reader.is_operators(reading):
+        period_s = DAY_S if about is About.RATE and "daily" in description.lower() else reading.period_s
+        reading = Reading(about, stage, reply.permanent, "the response of the API", period_s, wait_s)
+    return AttemptResult(
+        OutcomeKind.MESSAGE_REFUSED,
+        (reply,) * count,
+        reply,
+        description,
+        stage=stage,
+        reading=reading,
+        readings=(reading,) * count,
+        after_dot=stage is Stage.DOT,
+        retry_after_s=wait_s if reading.about in ABOUT_A_LIMIT else 0.0,
+    )
+
+
+def _build_acceptance(accepted: Sequence[AttemptResult], remark: str) -> Reply:
+    """Build one reply that names the provider's ids for all these accepted requests."""
+    ids = " ".join(filter(None, (str(result.reply).partition(QUEUED_AS)[2] for result in accepted)))
+    text = (QUEUED_AS + ids)[:TEXT_MAX] if ids else "Ok"
+    return Reply(250, f"{text} {remark}".rstrip(), "2.0.0")
+
+
+def may_blame_recipient(result: AttemptResult) -> bool:
+    """Return True if a request may have been refused because of a single one of its recipients."""
+    return result.reading is not None and result.reading.about in (About.RECIPIENT, About.UNKNOWN)
+
+
+def combine(results: Sequence[AttemptResult], count: int, remark: str) -> AttemptResult:
+    """Combine the results of requests for consecutive parts of `count` recipients. `remark` is added to a success.
+
+    Only the last result may be a failure that concerns more than its own recipients. The recipients that come after it
+    get no reply, and so are tried again later.
+    """
+    last, accepted = results[-1], [result for result in results if result.kind is ACCEPTED]
+    if not accepted and not may_blame_recipient(last):  # this result holds for all recipients
+        return replace(last, replies=last.replies[:1] * count, readings=last.readings[:1] * count)
+    replies: list[Reply | None] = []
+    readings: list[Reading | None] = []
+    for result in results:
+        size = 0 if result.unable else len(result.replies)
+        replies += [_build_acceptance([result], remark) if result.kind is ACCEPTED else result.reply] * size
+        readings += [result.reading] * size
+    rest = count - len(replies)
+    widest = min(filter(None, readings), key=lambda reading: reading.about in ABOUT_THE_MESSAGE, default=None)
+    taken = bool(accepted) and last.kind is not OutcomeKind.IN_DOUBT
+    return replace(
+        accepted[0] if taken else last,
+        reply=_build_acceptance(accepted, remark) if taken else last.reply,
+        reason=last.reason,
+        replies=(*replies, *[None] * rest),
+        reading=widest,
+        readings=(*readings, *[None] * rest) if widest else (),
+        retry_after_s=last.retry_after_s,
+    )

@@ -1,0 +1,129 @@
+"""Builds the requests of Amazon SES (API v2: SendEmail with raw content, and GetAccount), and reads the responses."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import json
+import re
+from dataclasses import replace
+from datetime import datetime
+from urllib.parse import quote, urlsplit
+
+from router.limits.limit import COUNT_MAX, UNITS_S, Limit
+from smtp_edge.config.settings import SmartHostSettings
+from smtp_edge.features.provider_apis.header_rule import is_plain_address
+from smtp_edge.features.provider_apis.provider import (
+    Answer,
+    Credentials,
+    Mail,
+    Meaning,
+    Request,
+    Response,
+    read_status,
+    read_text,
+)
+from smtp_edge.reply import TEXT_MAX
+
+RECIPIENTS_FROM_HEADER = False
+ALGORITHM = "AWS4-HMAC-SHA256"
+ERRORS = {
+    "AccountSuspended": Meaning.ACCOUNT,
+    "SendingPaused": Meaning.ACCOUNT,
+    "NotFound": Meaning.ACCOUNT,
+    "MailFromDomainNotVerified": Meaning.SENDER,
+    "LimitExceeded": Meaning.LIMIT,
+    "Throttling": Meaning.LIMIT,
+    "TooManyRequests": Meaning.LIMIT,
+    "ExpiredToken": Meaning.LOGIN_REFUSED,
+    "IncompleteSignature": Meaning.LOGIN_REFUSED,
+    "InvalidClientTokenId": Meaning.LOGIN_REFUSED,
+    "InvalidSignature": Meaning.LOGIN_REFUSED,
+    "RequestExpired": Meaning.LOGIN_REFUSED,
+    "SignatureDoesNotMatch": Meaning.LOGIN_REFUSED,
+    "UnrecognizedClient": Meaning.LOGIN_REFUSED,
+}
+"""The meanings of errors, by their names without the suffix `Exception`. Many of them share the status 400."""
+TEXTS = {
+    "^(sending is paused for )?configuration set": Meaning.SETUP,  # a message or its sender selects the set
+    "^sending (paused|suspended)": Meaning.ACCOUNT,
+    "not verified|authority to send|not authorized to perform .*:identity/": Meaning.SENDER,
+    "^recipient count exceeds": Meaning.TOO_MANY_RECIPIENTS,
+    "^message length is more than": Meaning.TOO_LARGE,
+    # These faults are in the header, because `is_plain_address` allows none of them in a recipient.
+    "^(duplicate header|empty header|extra route-addr|missing final)|control or whitespace": Meaning.UNSUITABLE,
+    "^(illegal address|invalid email address|missing domain)|contains illegal character": Meaning.RECIPIENT,
+}
+"""The meanings of the texts of errors. Names such as `BadRequest` and `MessageRejected` stand for many faults."""
+_XML_CODE = re.compile(rb"<Code>(\w{1,100})</Code>")
+
+
+def build_request(host: SmartHostSettings, mail: Mail, credentials: Credentials, at: datetime) -> Request:
+    """Build a SendEmail request. It has no FromEmailAddress, because SES would replace the From field with that."""
+    body: dict[str, object] = {
+        "Destination": {"ToAddresses": list(mail.recipients)},
+        "Content": {"Raw": {"Data": base64.b64encode(mail.content).decode()}},
+    }
+    if is_plain_address(mail.sender):
+        body["FeedbackForwardingEmailAddress"] = mail.sender
+    url, headers = f"{host.url}/v2/email/outbound-emails", {"content-type": "application/json"}
+    return sign(Request("POST", url, headers, json.dumps(body).encode()), credentials, host.region, at)
+
+
+def read_response(response: Response) -> Answer:
+    """Read the response to SendEmail, or an error of GetAccount."""
+    if response.status == 200 and (message_id := response.find_text("MessageId")):
+        return Answer(Meaning.ACCEPTED, message_id=message_id)
+    qualified = response.headers.get("x-amzn-errortype") or response.find_text("__type")
+    if not qualified and (code := _XML_CODE.search(response.body)):  # the form of errors in AWS's older protocols
+        qualified = code[1].decode()
+    error = qualified.partition(":")[0].rpartition("#")[2]
+    text = response.find_text("message") or response.find_text("Message")
+    text = text.partition("\n")[0][:TEXT_MAX]  # further lines repeat a wrongly signed request
+    meaning = ERRORS.get(error.removesuffix("Exception")) or read_status(response.status)
+    if meaning in (Meaning.UNCLEAR, Meaning.ACCOUNT):
+        meaning = read_text(text, TEXTS) or meaning
+    return Answer(meaning, error, text)
+
+
+def build_account_request(host: SmartHostSettings, credentials: Credentials, at: datetime) -> Request:
+    """Build a GetAccount request, which asks for the account's limits and whether it may send."""
+    return sign(Request("GET", f"{host.url}/v2/email/account"), credentials, host.region, at)
+
+
+def is_paused(account: Response) -> bool:
+    """Return True if a response to GetAccount says that the account may not send."""
+    return account.find("SendingEnabled") is False
+
+
+def read_limits(account: Response) -> tuple[Limit, ...]:
+    """Return the rate and the daily quota in a response to GetAccount. SES gives -1 for a quota without a limit."""
+    counts = {"second": account.find("SendQuota", "MaxSendRate"), "day": account.find("SendQuota", "Max24HourSend")}
+    return tuple(
+        Limit(max(1, int(count)), UNITS_S[unit], recipients=True)
+        for unit, count in counts.items()
+        if isinstance(count, int | float) and 0 < count <= COUNT_MAX
+    )
+
+
+def sign(request: Request, credentials: Credentials, region: str, at: datetime) -> Request:
+    """Add an AWS Signature Version 4 to a request whose URL has no query. `at` is in UTC."""
+    url, stamp = urlsplit(request.url), at.strftime("%Y%m%dT%H%M%SZ")
+    host = url.netloc.lower().removesuffix(":443" if url.scheme == "https" else ":80")
+    headers = {**request.headers, "host": host, "x-amz-date": stamp}
+    if credentials.session_token:
+        headers["x-amz-security-token"] = credentials.session_token
+    names = sorted(headers)
+    fields = "".join(f"{name}:{headers[name]}\n" for name in names)
+    canonical = "\n".join([request.method, quote(url.path), "", fields, ";".join(names), _hash(request.body)])
+    scope = f"{stamp[:8]}/{region}/ses/aws4_request"
+    digest = f"AWS4{credentials.secret}".encode()
+    for part in (*scope.split("/"), "\n".join([ALGORITHM, stamp, scope, _hash(canonical.encode())])):
+        digest = hmac.digest(digest, part.encode(), "sha256")
+    proof = f"Credential={credentials.key_id}/{scope}, SignedHeaders={';'.join(names)}, Signature={digest.hex()}"
+    return replace(request, headers=headers | {"authorization": f"{ALGORITHM} {proof}"})
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()

@@ -1,0 +1,369 @@
+"""Connects the limits and stops of senders with a node: its acceptor, its queue, the other relays and the operator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import structlog
+
+from gossip.pki.identity import Identity, Member
+from gossip.transport.service import GossipService
+from router.limits.limit import PERIOD_MAX_S, Limit
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.config.sections.senders import SenderLimitSettings
+from smtp_edge.config.values.sender_names import NAME_CHARACTERS_MAX, expand_name, parse_name
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.store import MessageStore, StoreError
+from smtp_edge.features.senders.exchange import OLD, REFUSES_STOPS, START_WAIT_S, Exchange
+from smtp_edge.features.senders.gate import Gate
+from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED, HeldMail, MailCounts
+from smtp_edge.features.senders.journal import Journal
+from smtp_edge.features.senders.ledger import Answer, Demand, Ledger, name_limit
+from smtp_edge.features.senders.stops import Stop, StopError, Stops
+
+log = structlog.get_logger()
+
+NEWS_S = 0.5
+"""The time for which counts are collected before the other relays are told, unless a message waits for them."""
+TIDY_S = 300.0
+JOINED_CHECK_S = 0.05
+REVIEW_S, REVIEW_SOON_S = 10.0, 1.0
+"""The usual time between checks of the held mail, and the shorter one while a new stop has not held everything."""
+REVIEW_WAIT_S = 2.5
+"""How long a count of the held mail waits for a new stop to reach the end of a long queue."""
+ABOVE_SHOWN_S = 600.0
+"""For how long `health` names a sender after its last message above a limit. There is one event for that time."""
+ABOVE_COUNT_MAX = 100
+"""The most senders above a limit that `health` remembers. Further ones cause no event, which prevents a flood."""
+NAMES_SHOWN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class SenderResult:
+    """The result of an operator's order about a sender."""
+
+    name: str
+    changed: bool
+    deliveries: int
+    missing: Sequence[str] = ()
+    """Lines that name the nodes which have not carried out the order, with the reason."""
+    still_held: int = 0
+    """The number of deliveries that are not released, because a stop that is still in force covers them."""
+
+
+class SenderControl:
+    """The limits and stops of one node. Call `start` before mail moves, run both loops, and call `stop` at the end.
+
+    `publish` shows a line in `smtpmesh monitor`. `rights_of` returns what `admin.peers` grants to a member.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        identity: Identity,
+        gossip: GossipService,
+        store: MessageStore,
+        acceptor: QueueAcceptor,
+        dispatcher: Dispatcher,
+        commands: QueueCommands,
+        problems: Problems,
+        counters: Counters,
+        publish: Callable[[str], None],
+        rights_of: Callable[[Member], str],
+    ) -> None:
+        self._gossip, self._store, self._acceptor, self._dispatcher = gossip, store, acceptor, dispatcher
+        self._problems, self._counters, self._publish = problems, counters, publish
+        self._in_use, self._changed, self._reviewed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._above: dict[str, float] = {}
+        """When each sender last sent a message above a limit. The most recent one comes last."""
+        self._ledger = Ledger(secrets.token_urlsafe(6))
+        self._journal = Journal(folder, self._ledger, problems)
+        self._ledger.on_change = self._journal.append
+        self.stops = Stops(folder, problems)
+        self.held = HeldMail(store, commands, self.stops)
+        self.exchange = Exchange(
+            identity,
+            gossip,
+            self._ledger,
+            self.stops,
+            rights_of=rights_of,
+            on_stops=self._apply,
+            on_counts=self._in_use.set,
+            count_mail=self._count_here,
+        )
+        self.gate = Gate(self._ledger, self.stops, self.exchange, self._note_above)
+
+    # -- the life of the node ------------------------------------------------------------------------------------------
+
+    async def start(self, sections: Sequence[SenderLimitSettings]) -> None:
+        """Read the saved counts and stops, and ask the other relays for the stops that this one has missed."""
+        await asyncio.to_thread(self._journal.load)
+        self.stops.load()
+        self.configure(sections)
+        await self.exchange.fetch_stops()
+
+    async def meet_others(self) -> None:
+        """Give gossip a moment to find the other relays, so that a new one does not count as if it were alone."""
+        if self.gate.rules:
+            for _ in range(round(START_WAIT_S / JOINED_CHECK_S)):
+                if self._gossip.joining:
+                    await asyncio.sleep(JOINED_CHECK_S)
+            self.exchange.send_news()
+
+    def configure(self, sections: Sequence[SenderLimitSettings]) -> None:
+        """Use the limits of a new configuration."""
+        self.gate.configure(sections)
+        self._connect()
+
+    def note_takeover(self) -> None:
+        """Apply the stops to the mail that this relay has just taken over, whose former owner may have missed them."""
+        if self.stops.orders:
+            self._review_soon()
+
+    async def run_exchange(self) -> None:
+        """Share counts and stops with the other relays, until cancelled. A node that has neither is not woken."""
+        await self._in_use.wait()
+        tidy_at = 0.0
+        while True:
+            self.exchange.send_news()
+            if time.monotonic() >= tidy_at:
+                await self._journal.tidy()
+                tidy_at = time.monotonic() + TIDY_S
+            await asyncio.sleep(NEWS_S)
+
+    async def run_reviews(self) -> None:
+        """Keep the queue in line with the stops, and `health` with the queue, until cancelled.
+
+        The queue is searched twice after a change, because mail that was being accepted may be stored after the first
+        search.
+        """
+        searches = 1
+        while True:
+            if self._changed.is_set():
+                searches = 2
+                self._changed.clear()
+            try:
+                searches = max(searches - 1, int(await self._review(search=searches > 0)))
+            except StoreError as error:  # `health` shows the store's trouble already
+                log.debug("sender.not_reviewed", reason=str(error))
+            if not self._changed.is_set():
+                self._reviewed.set()
+            await self._in_use.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REVIEW_SOON_S if searches else REVIEW_S):
+                    await self._changed.wait()
+
+    async def stop(self) -> None:
+        """Tell the other relays the last counts, and close connections and files."""
+        await self.exchange.close()
+        self._journal.close()
+
+    # -- for the operator ----------------------------------------------------------------------------------------------
+
+    async def stop_sender(self, text: str, by: str, reason: str, *, dry_run: bool = False) -> SenderResult:
+        """Hold the mail of a sender at all nodes. Raises StopError or StoreError."""
+        name = _parse(text)
+        new = name not in (order.name for order in self.stops.active)
+        if dry_run:
+            counts, missing = await self.count(waiting_of=name)
+            return SenderResult(name, new, counts.waiting, missing)
+        if new:
+            await self._apply([self.stops.build_order(name, time.time(), stopped=True, by=by, reason=reason)])
+        missing = await self.exchange.spread_stops()
+        try:
+            counts, _ = await self.count()
+        except StoreError as error:
+            done = f"{name} is stopped, and its waiting mail will be held as soon as the queue can be read"
+            raise StoreError("; ".join([done, *missing, str(error)])) from error
+        return SenderResult(name, new, counts.stopped[name], missing)
+
+    async def resume_sender(self, text: str, by: str, reason: str, *, dry_run: bool = False) -> SenderResult:
+        """End the stop of a sender at all nodes, and release what it has held. Raises StopError or StoreError."""
+        name = _parse(text)
+        known = [order.name for order in self.stops.active]
+        try:
+            names = _find_overlapping(name, known + self._list_unknown(await self.held.count()))
+            if not names:
+                return SenderResult(name, False, 0)
+            counts, missing = await self.count(resuming=names)
+        except StoreError as error:
+            raise StoreError(f"{name} is not resumed; try again when the queue can be read: {error}") from error
+        if not dry_run:
+            wall = time.time()
+            await self._apply([self.stops.build_order(it, wall, stopped=False, by=by, reason=reason) for it in names])
+            missing = await self.exchange.spread_stops()
+        still_held = sum(counts.stopped[it] for it in names) - counts.freed
+        return SenderResult(", ".join(names), True, counts.freed, missing, still_held)
+
+    async def change_mail(
+        self, action: OrderAction, text: str, by: str, reason: str, *, dry_run: bool = False
+    ) -> SenderResult:
+        """Release the mail of a sender that a limit holds at this node, or remove that and what a stop holds.
+
+        Mail of a stopped sender is not released. Raises StopError or StoreError.
+        """
+        name, releases = _parse(text), action is OrderAction.RELEASE
+        counts, wanted = await self._count_here(), set(expand_name(name))
+        held = {ABOVE_LIMIT.format(it): count for it, count in counts.above_limit.items() if it in wanted}
+        still_held = sum([await self.held.count_stopped(because) for because in held]) if releases else 0
+        if not releases:
+            held |= {STOPPED.format(it): counts.stopped[it] for it in _find_overlapping(name, counts.stopped)}
+        if dry_run:
+            changed = max(0, sum(held.values()) - still_held)
+            return SenderResult(name, bool(changed), changed, still_held=still_held)
+        changed = sum([await self.held.change(action, because, by, reason, skip_stopped=releases) for because in held])
+        await self._store.confirm_changes()
+        self._report(await self.held.count())
+        return SenderResult(name, bool(changed), changed, still_held=still_held)
+
+    async def count(self, waiting_of: str = "", resuming: Sequence[str] = ()) -> tuple[MailCounts, list[str]]:
+        """Count the held mail of all nodes, and name the nodes that gave no answer. Raises StoreError."""
+        total, (others, missing) = await asyncio.gather(
+            self._count_here(waiting_of, resuming), self.exchange.count_elsewhere(waiting_of, resuming)
+        )
+        for counts in others:
+            total.stopped += counts.stopped
+            total.above_limit += counts.above_limit
+            total.waiting += counts.waiting
+            total.freed += counts.freed
+        return total, missing
+
+    # -- for sinks -----------------------------------------------------------------------------------------------------
+
+    async def throttle(self, sink: str, key: str, count_max: int, period_s: float) -> float:
+        """Count one event for a sink, as `smtp_edge.sinks.api.NodeServices.throttle` describes."""
+        limit = Limit(count_max, min(math.ceil(period_s), PERIOD_MAX_S))
+        name, key = name_limit(f"sink {sink}", limit), key[:NAME_CHARACTERS_MAX].encode("utf-8", "replace").decode()
+        if not self._in_use.is_set():
+            self._in_use.set()
+            self.exchange.find_peers()
+        answer = await self.gate.take([Demand((name, key), 1, count_max)])
+        if answer is Answer.TAKEN:
+            return 0.0
+        table = self._ledger.find_table(name)
+        return table.find_wait_s(key, time.time()) if table is not None and answer is Answer.ABOVE else 1.0
+
+    # -- private -------------------------------------------------------------------------------------------------------
+
+    def _connect(self) -> None:
+        """Have messages checked only while there is a limit or a stop, so that other nodes pay nothing."""
+        self._acceptor.sender_check = self.gate if self.gate.rules or self.stops.names else None
+        self._dispatcher.find_stop_reason = self.held.find_reason if self.stops.names else None
+        self._counters.senders_stopped = len(self.stops.active)
+        if self.gate.rules or self.stops.orders or self._ledger.tables:
+            self._in_use.set()
+
+    async def _apply(self, orders: list[Stop]) -> None:
+        """Put the orders that are new into force, and save them."""
+        before = {order.name for order in self.stops.active}
+        news = self.stops.merge(orders)
+        if not news:
+            return
+        self._connect()
+        self._dispatcher.hold_stopped()
+        self._review_soon()
+        for order in news:
+            if order.stopped != (order.name in before):
+                word = "stopped" if order.stopped else "resumed"
+                log.warning(f"sender.{word}", sender=order.name, by=order.by, reason=order.reason)
+                self._publish(f"{order.name} is {word} (by {order.by}){f': {order.reason}' if order.reason else ''}")
+        await self.stops.save()
+
+    def _review_soon(self) -> None:
+        """Have the queue searched, and make counts of the held mail wait for that."""
+        self._changed.set()
+        self._reviewed.clear()
+
+    async def _count_here(self, waiting_of: str = "", resuming: Sequence[str] = ()) -> MailCounts:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REVIEW_WAIT_S):
+                await self._reviewed.wait()
+        return await self.held.count(waiting_of and _parse(waiting_of), resuming)
+
+    async def _review(self, *, search: bool) -> bool:
+        """Release and hold mail, and update `health`. Return True if mail of a stopped sender is still under way."""
+        await self.stops.save()
+        if self.stops.orders:
+            await self.held.release_resumed()
+        under_way = await self.held.hold_stopped() if search and self.stops.names else 0
+        counts = await self.held.count()
+        if counts.above_limit or counts.stopped:
+            self._in_use.set()
+        self._report(counts)
+        return under_way > 0
+
+    def _list_unknown(self, counts: MailCounts) -> list[str]:
+        """Return the stops that hold mail here although this node has no order about them.
+
+        Such mail was taken over or imported from another node, or the file of the stops was lost.
+        """
+        return [name for name in counts.stopped if name not in self.stops.orders]
+
+    def _report(self, counts: MailCounts) -> None:
+        unknown = self._list_unknown(counts)
+        forgotten = sum(counts.stopped[name] for name in unknown)
+        text = f"{forgotten} held here by a stop that this node does not know: {_list_names(unknown)}"
+        self._show("unknown", f"{text} (`smtpmesh sender resume` or `remove`)" if unknown else "")
+        stopped = _list_names(order.name for order in reversed(self.stops.active))
+        text = f"stopped: {stopped}; {counts.stopped.total() - forgotten} held here until `smtpmesh sender resume`"
+        self._show("stopped", stopped and text)
+        above = _list_names(name for name, _ in counts.above_limit.most_common())
+        text = f"{counts.above_limit.total()} held here because {above} was above a limit (`smtpmesh sender list`)"
+        self._show("held", above and text)
+        self._counters.held_above_limit = counts.above_limit.total()
+        lacking = self.exchange.list_faults(OLD) if self.gate.rules or stopped else []
+        lacking += self.exchange.list_faults(REFUSES_STOPS) if stopped else []
+        self._show("nodes", "; ".join(lacking) and f"senders are not held back everywhere: {'; '.join(lacking)}")
+
+    def _show(self, key: str, text: str, lasts_s: float = math.inf) -> None:
+        if text:
+            self._problems.report(f"sender:{key}", text, critical=False, lasts_s=lasts_s)
+        else:
+            self._problems.clear(f"sender:{key}")
+
+    def _note_above(self, name: str, limit: Limit, action: str) -> None:
+        now = time.monotonic()
+        self._counters.above_limit[action] += 1
+        while self._above and now - next(iter(self._above.values())) >= ABOVE_SHOWN_S:
+            del self._above[next(iter(self._above))]
+        if self._above.pop(name, None) is None:
+            if len(self._above) >= ABOVE_COUNT_MAX:
+                return
+            log.warning("sender.above_limit", sender=name, limit=str(limit), action=action)
+            fate = {"defer": "deferred", "refuse": "refused", "hold": "held"}[action]
+            self._publish(f"{name} has reached its limit of {limit}; further mail is {fate}")
+        self._above[name] = now
+        text = f"{_list_names(reversed(self._above))} sent more than a limit allows (`smtpmesh sender list`)"
+        self._show("above", text, ABOVE_SHOWN_S)
+
+
+def _parse(text: str) -> str:
+    try:
+        return parse_name(text)
+    except ValueError as error:
+        raise StopError(f"the name of the sender is not valid: {error}") from None
+
+
+def _find_overlapping(name: str, stopped: Iterable[str]) -> list[str]:
+    """Return the stopped names that mean the sender `name`, which may have been typed with or without a prefix."""
+    wanted = set(expand_name(name))
+    return [other for other in stopped if wanted.intersection(expand_name(other))]
+
+
+def _list_names(names: Iterable[str]) -> str:
+    found = list(names)
+    return ", ".join(found[:NAMES_SHOWN]) + (
+        f" and {len(found) - NAMES_SHOWN} more" if len(found) > NAMES_SHOWN else ""
+    )

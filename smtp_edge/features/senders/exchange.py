@@ -1,0 +1,412 @@
+"""Shares the counts of senders and the operator's stops with the other relays, by gRPC on the port of gossip.
+
+The counts do not travel in gossip's records, which every member stores and repeats as a whole: there may be a hundred
+thousand senders. Each relay calls each other one instead, with only the counts that have changed. After a start or a
+failed call, it sends all counts and stops again, a page at a time. A relay with no counts and no stops calls nobody,
+except once when it starts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import structlog
+
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Identity, IdentityError, Member
+from gossip.transport.client import fetch_certificate, open_channel
+from gossip.transport.service import GossipService
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.features.senders.held_mail import MailCounts
+from smtp_edge.features.senders.ledger import Key, Ledger, OtherRelay, Row
+from smtp_edge.features.senders.stops import Stop, Stops
+from smtpmesh.senders.v1 import senders_pb2 as pb
+from smtpmesh.senders.v1 import senders_pb2_grpc as pb_grpc
+
+if TYPE_CHECKING:
+    Context = grpc.aio.ServicerContext[Any, Any]
+
+log = structlog.get_logger()
+
+CALL_TIMEOUT_S = 3.0
+"""A relay that does not answer within this time counts as silent."""
+COUNT_TIMEOUT_S, SEARCH_TIMEOUT_S = 4.0, 60.0
+"""The time that a relay gets to count its held mail, and to search its whole queue for the mail of one sender."""
+RETRY_S, REFUSED_RETRY_S = 1.0, 30.0
+"""The pause after a call has failed, and after a relay has not known the call or has refused the stops."""
+START_WAIT_S, START_OTHERS_S = 2.0, 0.3
+"""How long a starting relay waits for the stops of the others, and how much longer once one of them has answered."""
+PAGE_CELLS = 2000
+"""The number of counts in one call when a relay is told everything. They take some milliseconds to build."""
+SILENT, OLD = "does not answer", "runs an older release"
+REFUSES_STOPS = 'accepts no changes from other nodes (admin.peers is not "change")'
+REFUSES_COUNT = 'answers no questions from other nodes (admin.peers = "none")'
+
+
+@dataclass(slots=True)
+class _Peer:
+    """The state of the calls to one other relay."""
+
+    node: NodeId
+    relay: OtherRelay = field(default_factory=OtherRelay)
+    name: str = ""
+    address: str = ""
+    run: str = ""
+    channel: grpc.aio.Channel | None = None
+    task: asyncio.Task[None] | None = None
+    waiters: list[asyncio.Future[None]] = field(default_factory=list)
+    """Futures that are resolved when the next call to the relay has ended."""
+    untold: list[Key] | None = None
+    """The counts that the relay has yet to be told since contact began. None stands for all."""
+    told_at: float = 0.0
+    """The Unix time up to which the relay knows what this one has counted."""
+    wishes_told: Counter[Key] = field(default_factory=Counter)
+    stops_version: int = 0
+    fault: str = ""
+    """Why the relay lacks the stops, or an empty string."""
+    retry_at: float = 0.0
+
+
+class Exchange(pb_grpc.SendersServicer):
+    """Both ends of the service smtpmesh.senders.v1.Senders.
+
+    `rights_of` returns what `admin.peers` grants to a member. `on_stops` receives the orders of other relays.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        gossip: GossipService,
+        ledger: Ledger,
+        stops: Stops,
+        *,
+        rights_of: Callable[[Member], str],
+        on_stops: Callable[[list[Stop]], Awaitable[None]],
+        on_counts: Callable[[], None],
+        count_mail: Callable[[str, Sequence[str]], Awaitable[MailCounts]],
+    ) -> None:
+        self._identity, self._gossip, self._ledger, self._stops = identity, gossip, ledger, stops
+        self._rights_of, self._on_stops, self._on_counts, self._count_mail = rights_of, on_stops, on_counts, count_mail
+        self._peers: dict[NodeId, _Peer] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+
+    # -- for this relay ------------------------------------------------------------------------------------------------
+
+    async def fetch_stops(self) -> None:
+        """Ask the other relays for their stops, so that a relay that was down or is new sends no stopped mail."""
+        tasks = [asyncio.create_task(self._fetch_stops(address)) for address in self._gossip.list_addresses()]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(START_WAIT_S):
+                for answered in asyncio.as_completed(tasks):
+                    if await answered:
+                        await asyncio.wait(tasks, timeout=START_OTHERS_S)
+                        break
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def send_news(self) -> None:
+        """Learn the members from gossip, and begin a call to each one for which there is news."""
+        self.find_peers()
+        now = time.monotonic()
+        for peer in self._peers.values():
+            news = peer.untold != [] or peer.stops_version != self._stops.version or peer.relay.unconfirmed
+            if (news and peer.relay.silent_since is None) or (peer.fault and now >= peer.retry_at):
+                self._begin(peer)
+
+    def send_wishes(self) -> None:
+        """Tell the other relays at once if this one has withdrawn or used up a wish."""
+        for peer in self._list_talking():
+            if peer.wishes_told != self._ledger.wishes:
+                self._begin(peer)
+
+    async def ask_talking(self) -> None:
+        """Exchange news with all relays that answer, and wait until each has answered or fallen silent."""
+        await self._call_all(self._list_talking())
+
+    async def spread_stops(self) -> list[str]:
+        """Send the stops to all relays. Return lines that name those which do not have them, with the reason."""
+        self.find_peers()
+        await self._call_all(self._peers.values())
+        return self.list_faults()
+
+    def list_faults(self, only: str = "") -> list[str]:
+        """Return lines that name the relays which lack the stops, or only those whose fault is `only`."""
+        return _describe((peer.name, peer.fault) for peer in self._peers.values() if only in ("", peer.fault))
+
+    async def count_elsewhere(self, waiting_of: str, resuming: Sequence[str]) -> tuple[list[MailCounts], list[str]]:
+        """Return the counts of mail at the other relays, and lines that name the relays which gave none."""
+        self.find_peers()
+        peers = list(self._peers.values())
+        answers = await asyncio.gather(*(self._count_at(peer, waiting_of, resuming) for peer in peers))
+        missing = _describe((peer.name, it) for peer, it in zip(peers, answers, strict=True) if isinstance(it, str))
+        return [answer for answer in answers if isinstance(answer, MailCounts)], missing
+
+    def find_peers(self) -> None:
+        """Bring the list of the other relays in line with gossip."""
+        standing, now = self._gossip.standing(), time.monotonic()
+        infos = {node.node_id: node.info for node in self._gossip.snapshot().nodes}
+        members = {*standing.heard_at, *standing.away_s} - {self._identity.node_id}
+        for node in self._peers.keys() - members:
+            self._disconnect(self._peers.pop(node))
+            self._ledger.others.pop(node, None)
+        for node in members:
+            peer = self._find_peer(node)
+            if node in infos:
+                peer.name, peer.address = infos[node].name, infos[node].gossip_address
+            if node in standing.away_s and peer.relay.silent_since is None:
+                self._note_failure(peer, SILENT, now - standing.away_s[node])
+            if node in standing.stopped:
+                self._ledger.others.pop(node, None)  # it takes no mail, so it needs no share
+
+    async def close(self) -> None:
+        """Send the last counts to the other relays, and close all connections."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RETRY_S):
+                await self._call_all(peer for peer in self._list_talking() if peer.relay.unconfirmed)
+        tasks = [peer.task for peer in self._peers.values() if peer.task is not None]
+        for task in tasks:
+            task.cancel()
+        for peer in self._peers.values():
+            self._disconnect(peer)
+        await asyncio.gather(*tasks, *self._closing, return_exceptions=True)
+
+    # -- for the other relays ------------------------------------------------------------------------------------------
+
+    def add_calls(self, server: grpc.aio.Server) -> None:
+        """Register the service with a server."""
+        pb_grpc.add_SendersServicer_to_server(self, server)
+
+    async def Exchange(self, request: pb.News, context: Context) -> pb.News:
+        """Take the news of another relay, and answer with this relay's counts of the senders that it names."""
+        member = await self._identify(context)
+        answer = pb.News(run=self._ledger.run)
+        if request.stops and self._rights_of(member) == "change":
+            await self._on_stops(_decode_stops(request))
+        elif request.stops:  # no harm is done if the operator has given the same orders here
+            stopped = {stop.name for stop in self._stops.active}
+            answer.refuses_stops = any(stop.stopped != (stop.name in stopped) for stop in request.stops)
+            self._on_counts()  # a takeover may bring mail that these stops have held, and `health` must show it
+        if request.wants_stops:
+            answer.stops.extend(self._encode_stops())
+            return answer
+        peer = self._find_peer(member.node_id)
+        self._hear(peer, request)
+        peer.relay.wishes = Counter({(wish.limit, wish.sender): wish.count for wish in request.wishes})
+        if peer.relay.silent_since is not None:
+            peer.retry_at = 0.0
+        named = {(count.limit, count.sender) for count in request.counts} & peer.relay.unconfirmed.keys()
+        wall = time.time()
+        answer.counts.extend(_encode_rows(self._ledger.find_row(key, wall) for key in {*named, *peer.relay.wishes}))
+        answer.more = bool(self._ledger.tables) and peer.untold != []
+        if self._ledger.tables:
+            self._on_counts()
+        return answer
+
+    async def CountMail(self, request: pb.MailQuestion, context: Context) -> pb.MailCounts:
+        """Count the mail that stops and limits hold at this relay."""
+        rights = self._rights_of(await self._identify(context))
+        if rights == "none":
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, REFUSES_COUNT)
+        try:
+            counts = await self._count_mail(request.waiting_of, request.resuming if rights == "change" else ())
+        except StoreError as error:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+        return pb.MailCounts(
+            stopped=counts.stopped, above_limit=counts.above_limit, waiting=counts.waiting, freed=counts.freed
+        )
+
+    async def _identify(self, context: Context) -> Member:
+        try:
+            return self._gossip.member_of(context)
+        except IdentityError:
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
+            raise
+
+    # -- calls ---------------------------------------------------------------------------------------------------------
+
+    async def _fetch_stops(self, address: str) -> bool:
+        try:
+            member = self._identity.member(await fetch_certificate(self._identity, address), at=datetime.now(UTC))
+            if member.node_id == self._identity.node_id or self._rights_of(member) != "change":
+                return False
+            async with open_channel(self._identity, member.node_id, address) as channel:
+                answer = await pb_grpc.SendersStub(channel).Exchange(pb.News(wants_stops=True))
+        except (OSError, ssl.SSLError, grpc.RpcError, IdentityError):
+            return False
+        await self._on_stops(_decode_stops(answer))
+        return True
+
+    async def _count_at(self, peer: _Peer, waiting_of: str, resuming: Sequence[str]) -> MailCounts | str:
+        if not peer.address or peer.node in self._gossip.standing().away_s:
+            return SILENT
+        try:
+            async with open_channel(self._identity, peer.node, peer.address) as channel:
+                question = pb.MailQuestion(waiting_of=waiting_of, resuming=resuming)
+                searches = waiting_of or 0 < len(resuming) < len(self._stops.active)
+                timeout_s = SEARCH_TIMEOUT_S if searches else COUNT_TIMEOUT_S
+                answer = await pb_grpc.SendersStub(channel).CountMail(question, timeout=timeout_s)
+        except grpc.aio.AioRpcError as error:
+            return _explain(error)
+        return MailCounts(
+            Counter(dict(answer.stopped)), Counter(dict(answer.above_limit)), answer.waiting, answer.freed
+        )
+
+    async def _call_all(self, peers: Iterable[_Peer]) -> None:
+        waiters = []
+        for peer in peers:
+            waiters.append(asyncio.get_running_loop().create_future())
+            peer.waiters.append(waiters[-1])
+            self._begin(peer)
+        if waiters:
+            await asyncio.wait(waiters)
+
+    def _begin(self, peer: _Peer) -> None:
+        if peer.task is None:
+            peer.task = asyncio.create_task(self._talk(peer))
+
+    async def _talk(self, peer: _Peer) -> None:
+        """Call a relay, one call at a time, until nothing urgent is left. Other news waits for `send_news`."""
+        waiters: list[asyncio.Future[None]] = []
+        try:
+            while True:
+                waiters, peer.waiters = peer.waiters, []
+                answered = await self._call(peer)
+                _wake(waiters)
+                if not (peer.waiters or (answered and (peer.untold != [] or peer.wishes_told != self._ledger.wishes))):
+                    return
+        finally:
+            peer.task = None
+            _wake(waiters)
+            _wake(peer.waiters)
+
+    async def _call(self, peer: _Peer) -> bool:
+        if not peer.address:
+            self.find_peers()
+        if not peer.address:
+            self._note_failure(peer, SILENT, time.monotonic())
+            return False
+        peer.channel = peer.channel or open_channel(self._identity, peer.node, peer.address)
+        unconfirmed, wall, version = peer.relay.unconfirmed.copy(), time.time(), self._stops.version
+        request = self._build_news(peer, wall)
+        try:
+            answer = await pb_grpc.SendersStub(peer.channel).Exchange(request, timeout=CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            self._note_failure(peer, _explain(error), time.monotonic())
+            return False
+        if peer.fault == SILENT:
+            log.info("sender.peer_answers", peer=peer.name)
+        if peer.node in self._peers:
+            self._ledger.others[peer.node] = peer.relay
+        peer.relay.unconfirmed -= unconfirmed
+        peer.relay.silent_since, peer.told_at, peer.fault, peer.retry_at = None, wall, "", 0.0
+        if answer.refuses_stops:
+            peer.fault, peer.retry_at = REFUSES_STOPS, time.monotonic() + REFUSED_RETRY_S
+        peer.stops_version = version
+        self._hear(peer, answer)
+        return True
+
+    def _build_news(self, peer: _Peer, wall: float) -> pb.News:
+        ledger, rows = self._ledger, list[Row]()
+        for key in peer.relay.unconfirmed:
+            if (table := ledger.tables.get(key[0])) is not None:
+                first, cells = table.limit.slot(min(peer.told_at, wall)), table.find_cells(key[1], wall).items()
+                rows.append(
+                    (key, [(cell, count) for cell, count in cells if cell[0] == ledger.run and cell[1] >= first])
+                )
+        if peer.relay.silent_since is None:  # otherwise this call only finds out whether the relay is back
+            peer.untold = ledger.list_keys() if peer.untold is None else peer.untold
+            room = PAGE_CELLS
+            while peer.untold and room > 0:
+                rows.append(ledger.find_row(peer.untold.pop(), wall))
+                room -= 1 + len(rows[-1][1])
+        peer.wishes_told = ledger.wishes.copy()
+        return pb.News(
+            run=ledger.run,
+            counts=_encode_rows(rows),
+            wishes=[pb.Wish(limit=key[0], sender=key[1], count=count) for key, count in ledger.wishes.items()],
+            stops=self._encode_stops() if peer.stops_version != self._stops.version or peer.fault else (),
+            more=peer.untold != [],
+        )
+
+    def _hear(self, peer: _Peer, news: pb.News) -> None:
+        if peer.run not in ("", news.run):
+            peer.untold, peer.stops_version = None, 0
+        peer.run, peer.relay.has_told_all = news.run, not news.more
+        self._ledger.merge(_decode_rows(news.counts), time.monotonic(), time.time())
+
+    def _note_failure(self, peer: _Peer, fault: str, since: float) -> None:
+        if fault != peer.fault:
+            log.info("sender.peer_failed", peer=peer.name, reason=fault)
+        self._ledger.note_silent(peer.relay, since, time.time())
+        if fault == OLD:
+            self._ledger.others.pop(peer.node, None)
+        peer.fault, peer.untold = fault, None
+        peer.retry_at = time.monotonic() + (REFUSED_RETRY_S if fault == OLD else RETRY_S)
+        if peer.task is None or peer.task is asyncio.current_task():
+            self._disconnect(peer)  # gRPC itself would wait ever longer before it connects again
+
+    def _disconnect(self, peer: _Peer) -> None:
+        if peer.channel is not None:
+            task, peer.channel = asyncio.create_task(peer.channel.close(None)), None
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
+
+    def _find_peer(self, node: NodeId) -> _Peer:
+        if node not in self._peers:
+            peer = self._peers[node] = _Peer(node, name=self._gossip.name_of(node) or node[:8], told_at=time.time())
+            self._ledger.others[node] = peer.relay
+        return self._peers[node]
+
+    def _list_talking(self) -> list[_Peer]:
+        return [peer for peer in self._peers.values() if peer.relay.silent_since is None]
+
+    def _encode_stops(self) -> list[pb.Stop]:
+        return [
+            pb.Stop(name=stop.name, at_unix_s=stop.at_unix_s, stopped=stop.stopped, by=stop.by, reason=stop.reason)
+            for stop in self._stops.orders.values()
+        ]
+
+
+def _decode_stops(news: pb.News) -> list[Stop]:
+    return [Stop(stop.name, stop.at_unix_s, stop.stopped, stop.by, stop.reason) for stop in news.stops]
+
+
+def _encode_rows(rows: Iterable[Row]) -> Iterator[pb.Count]:
+    for (limit, sender), cells in rows:
+        if cells:
+            runs, slots = zip(*(cell for cell, _ in cells), strict=True)
+            yield pb.Count(limit=limit, sender=sender, runs=runs, slots=slots, counts=[count for _, count in cells])
+
+
+def _decode_rows(counts: Iterable[pb.Count]) -> Iterator[Row]:
+    for row in counts:
+        cells = zip(row.runs, row.slots, row.counts, strict=False)
+        yield (row.limit, row.sender), [((run, slot), count) for run, slot, count in cells]
+
+
+def _describe(faults: Iterable[tuple[str, str]]) -> list[str]:
+    """Turn pairs of a relay's name and its fault into one line for each fault. Empty faults are left out."""
+    names: dict[str, list[str]] = {}
+    for name, fault in sorted(faults):
+        names.setdefault(fault, []).append(name)
+    return [f"{', '.join(group)}: {fault}" for fault, group in names.items() if fault]
+
+
+def _explain(error: grpc.aio.AioRpcError) -> str:
+    reasons = {grpc.StatusCode.UNIMPLEMENTED: OLD, grpc.StatusCode.PERMISSION_DENIED: REFUSES_COUNT}
+    return reasons.get(error.code(), SILENT)
+
+
+def _wake(waiters: list[asyncio.Future[None]]) -> None:
+    while waiters:
+        waiters.pop().set_result(None)

@@ -1,0 +1,197 @@
+"""Decides whether a message may pass, or is held, deferred or refused because of its sender.
+
+The acceptor asks for every message, however it has arrived (`smtp_edge.core.dispatch.accept.acceptor.SenderCheck`).
+Stops apply to all mail. Limits apply only at the relay that takes a message from its client, so that it is counted
+once. Mail that is not passed on is not counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from router.limits.limit import Limit
+from router.policy import Submission
+from smtp_edge.config.sections.senders import SenderLimitSettings
+from smtp_edge.config.values.networks import ClientKeys
+from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
+from smtp_edge.envelope import Client, ReceivedMessage
+from smtp_edge.features.senders.exchange import Exchange
+from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED
+from smtp_edge.features.senders.ledger import Answer, Demand, Ledger, name_limit
+from smtp_edge.features.senders.stops import Stops
+from smtp_edge.reply import Reply
+
+ASKS_MAX = 12
+"""How often the other relays are asked for room for one message. If their wishes still collide, it is deferred."""
+PAUSE_S, PAUSE_S_MAX = 0.01, 0.5
+"""The longest random pause after the first collision of wishes. It doubles with each further one."""
+ACTIONS = ("defer", "hold", "refuse")
+"""If a message exceeds several limits, the action that comes last here is taken."""
+HELD, HELD_TIMES = "held ", 10
+"""Marks the counts of held mail. Beyond this many times its limit, a sender is deferred and cannot fill the queue."""
+STRANGERS = "stranger's "
+"""Marks the counts of clients that may not relay. They can claim any address, and must not use up its owner's limit."""
+UNDECIDED = Reply(451, "your sending limit cannot be checked now, try again later", "4.7.1")
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """One limit of a `[[sender_limit]]` section."""
+
+    section: SenderLimitSettings
+    limit: Limit
+    name: str
+    """The name under which the limit is counted."""
+    only: SenderNames
+    exceptions: SenderNames
+
+    def covers(self, sender: Sender) -> bool:
+        """Return True if the section's `only` and `except` let the limit apply to the sender."""
+        return (not self.only or bool(self.only.find(sender))) and not (
+            self.exceptions and self.exceptions.find(sender)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SenderUse:
+    """How much of a limit a sender has used in the whole cluster."""
+
+    name: str
+    rule: Rule
+    used: int
+
+
+class Gate:
+    """Applies the stops and limits. When a limit is exceeded, `on_above` gets the sender, the limit and the action."""
+
+    def __init__(
+        self, ledger: Ledger, stops: Stops, exchange: Exchange, on_above: Callable[[str, Limit, str], None]
+    ) -> None:
+        self._ledger, self._stops, self._exchange, self._on_above = ledger, stops, exchange, on_above
+        self._clients = ClientKeys(32, 64)
+        self.rules: Sequence[Rule] = ()
+
+    def configure(self, sections: Sequence[SenderLimitSettings]) -> None:
+        """Use these limits. A limit keeps its counts if only its number or its action has changed."""
+        self.rules = [
+            Rule(
+                section,
+                limit,
+                name_limit(section.by, limit),
+                only=SenderNames(narrow_names(section.only, section.by)),
+                exceptions=SenderNames(narrow_names(section.except_, section.by)),
+            )
+            for section in sections
+            for limit in section.limits
+        ]
+
+    def check_recipient(self, client: Client, submission: Submission) -> Reply | None:
+        """Return the refusal if the sender has used up a limit already, so that it need not send the mail data."""
+        if client.peer_id or not self.rules:
+            return None
+        sender = identify(client.user, submission.sender, client.address)
+        above = self._find_above(self._list_demands(sender, client.listener, submission.stranger, 1))
+        if above is None or above[0].section.action == "hold" or self._stops.names.find(sender):
+            return None
+        return self._refuse(above[0], above[1].key[1], above[0].section.action)
+
+    def check(self, message: ReceivedMessage) -> Awaitable[Reply | str] | None:
+        """Count a message and return None if it may pass at once.
+
+        Otherwise the result gives the refusal, the reason to hold the message, or "" if it may pass after all.
+        """
+        client, envelope = message.client, message.envelope
+        if client.peer_id:
+            address, _, user = (message.transfer.submitter if message.transfer is not None else "").partition(" ")
+        else:
+            address, user = client.address, client.user
+        sender = identify(user, envelope.sender, address)
+        if self._stops.names and (name := self._stops.names.find(sender)):
+            return _give(STOPPED.format(name))
+        if client.peer_id:
+            return None
+        recipients = len(envelope.recipients) - len(message.refused)
+        wanted = self._list_demands(sender, client.listener, message.stranger, recipients)
+        if not wanted or self._ledger.take([it for _, it in wanted], time.monotonic(), time.time()) is Answer.TAKEN:
+            return None
+        return self._decide(wanted)
+
+    async def take(self, demands: Sequence[Demand]) -> Answer:
+        """Count something in its limits if it fits them, and ask the other relays if that is needed to know."""
+        ledger, wishes = self._ledger, Counter({demand.key: demand.cost for demand in demands})
+        answer = ledger.take(demands, time.monotonic(), time.time())
+        for number in range(ASKS_MAX):
+            if answer is not Answer.ASK:
+                return answer
+            if number:
+                await asyncio.sleep(random.uniform(0, min(PAUSE_S_MAX, PAUSE_S * 2**number)))
+            ledger.wishes += wishes
+            try:
+                await self._exchange.ask_talking()
+                answer = ledger.take(demands, time.monotonic(), time.time(), asked=True)
+            finally:
+                ledger.wishes -= wishes
+                self._exchange.send_wishes()
+        return Answer.UNKNOWN if answer is Answer.ASK else answer
+
+    def list_uses(self, count: int) -> list[SenderUse]:
+        """Return the `count` senders and limits of which the greatest part is used, the fullest first."""
+        uses = sorted(self._find_uses(count), key=lambda use: (-use.used / use.rule.limit.count, use.name))
+        return uses[:count]
+
+    def _find_uses(self, count: int) -> Iterator[SenderUse]:
+        wall = time.time()
+        for rule in self.rules:
+            by, named = rule.section.by, len(rule.section.except_) + len(rule.section.only)
+            for table in filter(None, map(self._ledger.tables.get, (rule.name, STRANGERS + rule.name))):
+                for key, used in table.find_largest(count + named, wall):
+                    sender = identify("", key, "") if by == "sender" else Sender(**{by: key.partition("/")[0]})
+                    if rule.covers(sender):
+                        yield SenderUse(f"{by}:{key}", rule, used)
+
+    def _list_demands(
+        self, sender: Sender, listener: str, stranger: bool, recipients: int
+    ) -> list[tuple[Rule, Demand]]:
+        wanted = []
+        for rule in self.rules:
+            by, listeners = rule.section.by, rule.section.listeners
+            key = self._clients.key(sender.client) if by == "client" else getattr(sender, by)
+            if key and (not listeners or listener in listeners) and rule.covers(sender):
+                name = STRANGERS + rule.name if stranger and by in ("sender", "domain") else rule.name
+                wanted.append((rule, Demand((name, key), rule.limit.cost(recipients), rule.limit.count)))
+        return wanted
+
+    async def _decide(self, wanted: Sequence[tuple[Rule, Demand]]) -> Reply | str:
+        if await self.take([demand for _, demand in wanted]) is Answer.TAKEN:
+            return ""
+        above = self._find_above(wanted)
+        if above is None:
+            return UNDECIDED
+        rule, ((name, key), cost, count_max) = above
+        action = rule.section.action
+        if action == "hold":
+            room = Demand((HELD + name, key), min(cost, count_max), HELD_TIMES * count_max)
+            if await self.take([room]) is Answer.TAKEN:
+                self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
+                return ABOVE_LIMIT.format(f"{rule.section.by}:{key}")
+            action = "defer"
+        return self._refuse(rule, key, action)
+
+    def _find_above(self, wanted: Sequence[tuple[Rule, Demand]]) -> tuple[Rule, Demand] | None:
+        wall = time.time()
+        above = [pair for pair in wanted if self._ledger.is_above(pair[1], wall)]
+        return max(above, key=lambda pair: ACTIONS.index(pair[0].section.action), default=None)
+
+    def _refuse(self, rule: Rule, key: str, action: str) -> Reply:
+        self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
+        text = f"the sending limit of {rule.limit} for this {rule.section.by} is reached"
+        return Reply(550, text, "5.7.1") if action == "refuse" else Reply(450, f"{text}, try again later", "4.7.1")
+
+
+async def _give(reason: str) -> str:
+    return reason

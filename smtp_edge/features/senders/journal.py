@@ -1,0 +1,118 @@
+"""Keeps the counts of senders on disk, so that limits outlive a restart or a crash of the node.
+
+Counts are appended to a file as lines of JSON, before the client gets its reply. They are not flushed to the disk one
+by one: they survive the end of the process, but a power failure may lose the last seconds, unless other relays know
+them. Since the higher of two counts is right, lines may be read in any order, and a damaged line is skipped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.features.senders.ledger import Ledger, Row
+
+log = structlog.get_logger()
+
+FILE, OLDER_FILE = "sender-counts.jsonl", "sender-counts.older.jsonl"
+GROWTH_BYTES = 4 * 1024 * 1024
+"""The file is written anew when it is this much larger than twice its size after the last rewrite."""
+ROWS_TOGETHER = 500
+"""The number of senders that are written before other work gets a turn on the event loop."""
+PROBLEM = "sender:counts file"
+
+
+class Journal:
+    """The files in `folder` that hold the counts of a ledger. Nothing is written until there is a count."""
+
+    def __init__(self, folder: Path, ledger: Ledger, problems: Problems) -> None:
+        self._path, self._older_path = folder / FILE, folder / OLDER_FILE
+        self._ledger, self._problems = ledger, problems
+        self._descriptor: int | None = None
+        self._size_bytes = self._rewritten_bytes = 0
+        self._failed = False
+
+    def load(self) -> None:
+        """Read the counts into the ledger. This blocks."""
+        decode, wall, damaged = msgspec.json.Decoder(Row).decode, time.time(), 0
+        for path in (self._older_path, self._path):
+            try:
+                with path.open("rb") as file:
+                    for line in filter(bytes.strip, file):
+                        self._size_bytes += len(line)
+                        try:
+                            (name, sender), cells = decode(line)
+                        except (msgspec.DecodeError, ValueError, RecursionError):
+                            damaged += 1
+                            continue
+                        if (table := self._ledger.find_table(name)) is not None:
+                            table.merge(sender, cells, wall)
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                log.warning("sender.counts_not_read", path=str(path), reason=error.strerror)
+        if damaged:
+            log.warning("sender.counts_damaged", path=str(self._path), lines=damaged)
+
+    def append(self, rows: Sequence[Row]) -> None:
+        """Write counts. A failure is reported and not raised, so that mail goes on."""
+        try:
+            if self._descriptor is None:
+                self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+            # The first line end closes a line that a full disk or a power failure has cut off.
+            lines = b"\n" + b"\n".join(map(msgspec.json.encode, rows))
+            self._size_bytes += len(lines)
+            if os.write(self._descriptor, lines) < len(lines):
+                raise OSError(0, "No space left on device")
+        except OSError as error:
+            self._report(error)
+
+    async def tidy(self) -> None:
+        """Drop expired counts from memory. Write the file anew if it has grown too much, or if a write has failed."""
+        rewrite = self._failed or self._size_bytes > 2 * self._rewritten_bytes + GROWTH_BYTES
+        if rewrite:
+            self.close()
+            self._failed, self._size_bytes = False, 0
+            with contextlib.suppress(OSError):  # then the counts are appended to the present file
+                if not self._older_path.exists():  # otherwise the last rewrite has not ended, and both files are needed
+                    self._path.rename(self._older_path)
+        keys = self._ledger.list_keys()
+        for start in range(0, len(keys), ROWS_TOGETHER):
+            rows = [self._ledger.find_row(key, time.time()) for key in keys[start : start + ROWS_TOGETHER]]
+            if rewrite:
+                self.append([row for row in rows if row[1]])
+            await asyncio.sleep(0)
+        if rewrite and not self._failed:
+            await self._finish_rewrite()
+
+    def close(self) -> None:
+        """Close the file. The next count opens it again."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+    async def _finish_rewrite(self) -> None:
+        try:
+            if self._descriptor is not None:
+                await asyncio.to_thread(os.fsync, self._descriptor)
+            await asyncio.to_thread(self._older_path.unlink, missing_ok=True)
+        except OSError as error:
+            self._report(error)
+        else:
+            self._rewritten_bytes = self._size_bytes
+            self._problems.clear(PROBLEM)
+
+    def _report(self, error: OSError) -> None:
+        if not self._failed:
+            log.warning("sender.counts_not_kept", path=str(self._path), reason=error.strerror)
+            text = f"{self._path} cannot be written, so a restart may forget what senders have sent: {error.strerror}"
+            self._problems.report(PROBLEM, text, critical=False)
+        self._failed = True

@@ -1,0 +1,27 @@
+"""Creates the SQLite or PostgreSQL message store, as the setting `queue.store` selects."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import utc_now
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.features.copies.store import CopiedStore
+
+
+def create_store(directory: Path, settings: QueueSettings, *, name: str, copied: bool = False) -> DatabaseStore:
+    """Create the store without opening it.
+
+    `name` identifies the queue of this process in a shared database. Set `copied` if another relay keeps copies of the
+    waiting mail, or has kept them.
+    """
+    incarnation = uuid.uuid4().hex
+    if not settings.store:
+        kind = CopiedStore if copied else SQLiteStore
+        return kind(directory, settings, incarnation=incarnation, clock=utc_now)
+    from smtp_edge.features.postgres.store import PostgresStore  # psycopg is optional
+
+    return PostgresStore(directory, settings, name=name, incarnation=incarnation, clock=utc_now)

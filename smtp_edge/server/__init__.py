@@ -1,1 +1,0 @@
-"""The SMTP server: listeners, sessions and access control. Outgoing SMTP is in `smtp_edge.client`."""

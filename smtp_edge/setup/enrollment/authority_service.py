@@ -1,0 +1,253 @@
+"""The network service of the certificate authority, which admits invited nodes and renews members' certificates.
+
+The service runs only on the machine that has ca.key, and only for as long as it is needed. Relays never hold the key.
+Each TLS connection carries one exchange of JSON lines:
+
+    authority   {"authority": its certificate}
+    node        {"request": "join", "payload": "...", "proof": "..."}        a new node, without a certificate
+                {"request": "renew"}                                         a member, by its certificate
+    authority   {"payload": "...", "proof": "..."}  or  {"refused": "a sentence"}
+
+Payloads are JSON texts, so that a proof (`invitation.build_proof`) covers exactly what was sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Authority, Identity, IdentityError, node_id_of
+from gossip.pki.revocation import Revocation, RevocationError
+from gossip.pki.revocation_files import load_revocations
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.config.values.types import NAME_CHARACTERS_MAX, NAME_PATTERN
+from smtp_edge.config.workers import list_workers
+from smtp_edge.setup.enrollment.inheritance import Inheritance
+from smtp_edge.setup.enrollment.invitation import Invitation, build_proof, is_proof
+from smtp_edge.setup.enrollment.names import NodeNames
+
+MESSAGE_BYTES_MAX = 1024 * 1024
+EXCHANGE_MAX_S = 10.0
+"""The time limit for a whole exchange, including the TLS handshake."""
+CONNECTIONS_MAX = 64
+WORKERS_MAX = 64
+NODE, AUTHORITY = "node", "authority"
+"""The labels that the joining node and the authority put into their HMACs, so that neither can replay the other's."""
+
+
+class AuthorityError(Exception):
+    """The authority's service cannot start. The message gives the reason."""
+
+
+class RefusedError(Exception):
+    """Raised when the certificate authority refuses to admit a node or renew a certificate.
+
+    The node gets the message.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterPart:
+    """The settings that the certificate authority sends to a joining node, together with its certificate."""
+
+    join: Sequence[str] = ()
+    """The gossip addresses (host:port) of existing nodes."""
+    renew_at: str = ""
+    """The address (host:port) at which the new node renews its certificate."""
+    inheritance: Inheritance = field(default_factory=Inheritance)
+
+
+@dataclass(frozen=True, slots=True)
+class IssuedCertificate:
+    """A certificate that the authority has issued."""
+
+    name: str
+    node_id: NodeId
+    client: str
+    """The address of the machine that requested the certificate."""
+    renewed: bool
+    not_after: datetime
+
+
+class AuthorityService:
+    """The server that issues certificates to invited nodes and renews those of members.
+
+    If it is given an invitation, it stops when the invitation expires or is used up.
+    """
+
+    def __init__(
+        self,
+        authority: Authority,
+        invitation: Invitation | None,
+        part: ClusterPart,
+        *,
+        names: NodeNames,
+        revocations: Path,
+        days: int,
+        on_signed: Callable[[IssuedCertificate], None],
+        on_refused: Callable[[str, str], None],
+        clock: Callable[[], datetime] = lambda: datetime.now(UTC),
+    ) -> None:
+        self._authority, self._invitation, self._part = authority, invitation, part
+        self._names = names
+        self._revocations, self._days, self._clock = revocations, days, clock
+        self._on_signed, self._on_refused = on_signed, on_refused
+        certificate, key = authority.issue("invitation", at=clock())
+        self._identity = Identity(authority.trust.pem, certificate, key)
+        self._free = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._used_up = asyncio.Event()
+        self._server: asyncio.Server | None = None
+
+    async def start(self, listen: Endpoint) -> Endpoint:
+        """Start listening and return the bound address. Raises AuthorityError."""
+        context = self._identity.server_context()
+        context.verify_mode = ssl.CERT_OPTIONAL  # a new node has no certificate yet
+        try:
+            self._server = await asyncio.start_server(
+                self._serve,
+                listen.host,
+                listen.port,
+                ssl=context,
+                ssl_handshake_timeout=EXCHANGE_MAX_S,
+                limit=MESSAGE_BYTES_MAX,
+            )
+        except OSError as error:
+            raise AuthorityError(f"cannot listen on {listen}: {error.strerror or error}") from error
+        return listen.with_port(self._server.sockets[0].getsockname()[1])
+
+    async def run(self) -> bool:
+        """Serve requests. Return True when the invitation is used up, or False when it expires first."""
+        assert self._server is not None
+        try:
+            if self._invitation is None:
+                await self._used_up.wait()
+                return True
+            left_s = (self._invitation.ends_at - self._clock()).total_seconds()
+            await asyncio.wait_for(self._used_up.wait(), max(0.0, left_s))
+        except TimeoutError:
+            return False
+        finally:
+            self._server.close()
+        return True
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        client = str((writer.get_extra_info("peername") or ("?",))[0])
+        try:
+            async with self._free, asyncio.timeout(EXCHANGE_MAX_S):
+                await _write(writer, {"authority": self._authority.certificate_pem.decode("ascii")})
+                message = _parse(await reader.readline())
+                certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+                try:
+                    answer = await self._answer(message, certificate, client)
+                except RefusedError as error:
+                    self._on_refused(client, str(error))
+                    answer = {"refused": str(error)}
+                await _write(writer, answer)
+        except (OSError, TimeoutError, ValueError) as error:  # disconnected, too slow, or a line too long
+            self._on_refused(client, str(error) or "it was too slow")
+        finally:
+            writer.close()
+            with contextlib.suppress(OSError, TimeoutError):
+                await asyncio.wait_for(writer.wait_closed(), EXCHANGE_MAX_S)
+            if self._invitation is not None and self._invitation.is_used_up:
+                self._used_up.set()
+
+    async def _answer(self, message: Mapping[str, Any], certificate: bytes | None, client: str) -> dict[str, Any]:
+        match message.get("request"):
+            case "join":
+                return self._join(message, client)
+            case "renew":
+                return await self._renew(certificate, client)
+        raise RefusedError("the request is of a version of smtpmesh that is not known here")
+
+    def _join(self, message: Mapping[str, Any], client: str) -> dict[str, Any]:
+        """Admit a new node. A caller that does not know the invitation's secret learns nothing but the refusal."""
+        invitation, shown = self._invitation, self._identity.certificate_der
+        payload = str(message.get("payload", ""))
+        if invitation is None or not is_proof(message.get("proof"), invitation.secret, NODE, shown, payload):
+            raise RefusedError(
+                "the invitation is not known here: it was used, replaced by a newer one, or is for another machine's"
+                " `smtpmesh invite`"
+            )
+        wish = _parse(payload.encode())
+        name = invitation.choose_name(str(wish.get("name", "")), str(wish.get("hostname", "")))
+        if refusal := invitation.find_refusal(name, self._clock()):
+            raise RefusedError(refusal)
+        certificates = self._admit(name, wish.get("keys"), client, chosen_by_inviter=name == invitation.names)
+        invitation.nodes_joined += 1
+        part = self._part
+        answer = json.dumps(
+            {
+                "name": name,
+                "certificates": certificates,
+                "ca": self._authority.trust.pem.decode("ascii"),
+                "join": list(part.join),
+                "renew_at": part.renew_at,
+                **asdict(part.inheritance),
+            }
+        )
+        return {"payload": answer, "proof": build_proof(invitation.secret, AUTHORITY, shown, answer)}
+
+    def _admit(self, name: str, keys: object, client: str, *, chosen_by_inviter: bool) -> list[str]:
+        """Issue a certificate for each worker of a node. Raises RefusedError."""
+        if not isinstance(keys, list) or not 1 <= len(keys) <= WORKERS_MAX:
+            raise RefusedError(f"a node has 1 to {WORKERS_MAX} keys")
+        names = [worker.name_of(name) for worker in list_workers(len(keys))]
+        if not re.fullmatch(NAME_PATTERN, name) or max(map(len, names)) > NAME_CHARACTERS_MAX:
+            raise RefusedError(f"{name[:NAME_CHARACTERS_MAX]!r} is no name for a node; choose one with --name")
+        if refusal := self._names.find_refusal([name, *names], chosen_by_inviter=chosen_by_inviter):
+            raise RefusedError(refusal)
+        at = self._clock()
+        try:
+            made = [
+                self._authority.admit(own, str(key).encode(), at=at, days=self._days)
+                for own, key in zip(names, keys, strict=True)
+            ]
+            members = [self._authority.trust.member(ssl.PEM_cert_to_DER_cert(pem.decode()), at=at) for pem in made]
+        except IdentityError as error:
+            raise RefusedError(str(error)) from error
+        self._names.record([name, *names])
+        for member in members:
+            self._on_signed(IssuedCertificate(member.name, member.node_id, client, False, member.not_after))
+        return [pem.decode("ascii") for pem in made]
+
+    async def _renew(self, certificate: bytes | None, client: str) -> dict[str, Any]:
+        """Issue a new certificate for a member's key. The revocations are read each time, as there may be new ones."""
+        at = self._clock()
+        try:
+            for body, _ in await asyncio.to_thread(load_revocations, self._revocations, self._identity):
+                self._identity.apply_revocation(Revocation.decode(body))
+            member = self._identity.member(certificate or b"", at=at)
+            renewed = self._authority.renew(member.certificate_der, at=at, days=self._days)
+            fresh = self._authority.trust.member(ssl.PEM_cert_to_DER_cert(renewed.decode()), at=at)
+        except (IdentityError, RevocationError) as error:
+            raise RefusedError(str(error)) from error
+        self._on_signed(IssuedCertificate(member.name, member.node_id, client, True, fresh.not_after))
+        return {"payload": json.dumps({"certificates": [renewed.decode("ascii")]})}
+
+
+def authority_id(authority: Authority) -> NodeId:
+    """Return the id by which invitation tokens name this authority."""
+    return node_id_of(ssl.PEM_cert_to_DER_cert(authority.certificate_pem.decode("ascii")))
+
+
+async def _write(writer: asyncio.StreamWriter, message: Mapping[str, Any]) -> None:
+    writer.write(json.dumps(message).encode() + b"\n")
+    await writer.drain()
+
+
+def _parse(line: bytes) -> Mapping[str, Any]:
+    """Parse a line as a JSON object. Raises ValueError."""
+    message = json.loads(line or b"null")
+    if not isinstance(message, dict):
+        raise ValueError("it sent no request")
+    return message

@@ -1,0 +1,71 @@
+"""Reads the settings that a new node is given from the configuration of an existing node."""
+
+from __future__ import annotations
+
+import copy
+import os
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from smtp_edge.config.environment import expand_environment
+from smtp_edge.config.load import STAND_INS
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.text_files import read_text
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.config.values.section import salvage_section
+from smtp_edge.setup.enrollment.authority_service import ClusterPart
+from smtp_edge.setup.enrollment.inheritance import Inheritance, plan_inheritance
+from smtp_edge.setup.new_node.node_plan import ProvisionError
+
+
+def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> tuple[ClusterPart, Endpoint]:
+    """Return the settings that new nodes are given, and the address on which the certificate authority listens.
+
+    `config` is the node.toml of an existing node. It may be None if the authority only renews certificates. The address
+    is `listen` if that is given, and otherwise the node's gossip host with `port`. Raises ProvisionError.
+    """
+    raw, written = _read(config) if config is not None else ({}, {})
+    gossip = raw.get("gossip", {})
+    try:
+        seed = Endpoint.parse(str(gossip.get("advertise") or gossip.get("listen") or "127.0.0.1:7946"))
+    except ValueError as error:
+        raise ProvisionError(f"{config}: gossip: {error}") from error
+    try:
+        address = Endpoint.parse(listen, default_port=port) if listen else seed.with_port(port)
+    except ValueError as error:
+        raise ProvisionError(f"--listen: {error}") from error
+    if address.is_wildcard or address.path:
+        raise ProvisionError(f"new nodes cannot dial {address}: name an address of this machine with --listen")
+    if seed.is_wildcard:
+        seed = address.with_port(seed.port)
+    seeds = [str(seed), *map(str, gossip.get("join", []))]
+    return ClusterPart(seeds, str(address), plan_inheritance(raw, written)), address
+
+
+def read_inheritance(config: Path) -> Inheritance | None:
+    """Return what a new node inherits from a node.toml, or None if there is no such file. Raises ProvisionError."""
+    return plan_inheritance(*_read(config)) if config.exists() else None
+
+
+def read_operators(config: Path) -> list[str]:
+    """Return the names and node ids in `admin.operators` of a node.toml. Raises ProvisionError."""
+    return [str(name) for name in _read(config)[0].get("admin", {}).get("operators", [])]
+
+
+def _read(config: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Parse a node.toml, and return it with its environment variables expanded, and as it is written."""
+    try:
+        written = tomllib.loads(read_text(config))
+    except OSError as error:
+        way_out = "--config names the node whose gossip address and smart hosts new nodes are given"
+        raise ProvisionError(f"{config}: {error.strerror}; {way_out}") from error
+    except ValueError as error:
+        raise ProvisionError(f"{config} is not valid TOML: {error}") from error
+    raw = copy.deepcopy(written)
+    unset = expand_environment(raw, os.environ)  # a secret may be known only to the running node, and is not needed
+    # A misspelt restriction would be left out without being recognised as one.
+    if problems := salvage_section(Settings, raw, STAND_INS)[1]:
+        cause = next((problem for problem in unset if problem.key == problems[0].key), problems[0])
+        raise ProvisionError(f"{config}: {cause}")
+    return raw, written

@@ -1,0 +1,94 @@
+"""Renews the certificate of a running node before it expires, at the authority that `cluster.authority` names."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import structlog
+from cryptography import x509
+
+from gossip.durable_file import replace_file
+from gossip.pki.identity import Identity, IdentityError
+from smtp_edge.config.settings import ClusterSettings
+from smtp_edge.setup.enrollment import client
+from smtp_edge.setup.enrollment.invitation import InvitationError
+
+log = structlog.get_logger()
+
+CHECK_S = 3600.0
+"""The time between two checks of the certificate, and therefore between two attempts to renew it."""
+DUE_SHARE = 1 / 3
+"""A certificate is renewed when less than this fraction of its lifetime is left."""
+
+REMINDER = timedelta(days=1)
+"""The time between two log lines that ask the operator to renew the certificate."""
+
+
+def find_end(certificate_pem: bytes) -> datetime:
+    """Return the time at which a certificate expires."""
+    return x509.load_pem_x509_certificate(certificate_pem).not_valid_after_utc
+
+
+def is_due(certificate_pem: bytes, at: datetime) -> bool:
+    """Return True if less than `DUE_SHARE` of the certificate's lifetime is left."""
+    certificate = x509.load_pem_x509_certificate(certificate_pem)
+    begins_at, ends_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return ends_at - at < (ends_at - begins_at) * DUE_SHARE
+
+
+class CertificateRenewal:
+    """Checks a running node's certificate every hour, and renews it when that is due.
+
+    `on_renewed` is called after the new certificate has been written to its file and is in use.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        settings: Callable[[], ClusterSettings],
+        on_renewed: Callable[[], None],
+        clock: Callable[[], datetime] = lambda: datetime.now(UTC),
+    ) -> None:
+        self._identity, self._settings, self._on_renewed, self._clock = identity, settings, on_renewed, clock
+        self._reminded_at: datetime | None = None
+
+    async def run(self) -> None:
+        """Check and renew the certificate periodically, until cancelled."""
+        while True:
+            await self.renew_if_due()
+            await asyncio.sleep(CHECK_S)
+
+    async def renew_if_due(self) -> bool:
+        """Renew the certificate if that is due, and return True if it was renewed. Failures are logged."""
+        identity, cluster, at = self._identity, self._settings(), self._clock()
+        if not is_due(identity.certificate_pem, at):
+            return False
+        ends_at = find_end(identity.certificate_pem)
+        words = {"expires": f"{ends_at:%Y-%m-%d}", "days_left": (ends_at - at) // timedelta(days=1)}
+        if not cluster.authority:
+            if self._reminded_at is not None and at - self._reminded_at < REMINDER:
+                return False
+            self._reminded_at = at
+            log.warning("certificate.renewal_due", reason="cluster.authority is not set: use `smtpmesh renew`", **words)
+            return False
+        try:
+            fresh = await asyncio.to_thread(_fetch, identity, cluster.authority, cluster.certificate, at)
+            identity.renew(fresh)
+        except (InvitationError, IdentityError, ssl.SSLError, OSError) as error:
+            log.warning("certificate.not_renewed", authority=cluster.authority, reason=str(error), **words)
+            return False
+        self._on_renewed()
+        log.info("certificate.renewed", expires=f"{find_end(identity.certificate_pem):%Y-%m-%d}")
+        return True
+
+
+def _fetch(identity: Identity, authority: str, file: Path, at: datetime) -> Identity:
+    """Obtain a new certificate, write it to `file`, and return an identity with it and the old key."""
+    certificate = client.renew(authority, identity, at=at)
+    fresh = Identity(identity.ca_pem, certificate, identity.key_pem)
+    replace_file(file, certificate, mode=0o644)
+    return fresh

@@ -1,0 +1,55 @@
+"""Checks the files that a running node uses, so that a renewed certificate or a changed secret needs no reload.
+
+The values themselves are `smtp_edge.base.runtime.watched_files.Watched`. This module only calls them at intervals, and
+shows those whose files cannot be used, or only in part, in `smtpmesh health`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import structlog
+
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.watched_files import Watched
+
+log = structlog.get_logger()
+
+CHECK_S = 2.0
+"""The time between two checks. A change is in use after the second check that sees it."""
+PROBLEM = "file:"
+"""The beginning of the key under which an unusable file is reported."""
+
+
+class FileWatcher:
+    """Keeps the values that `list_watched` returns up to date. The list may differ from one check to the next."""
+
+    def __init__(self, list_watched: Callable[[], Iterable[Watched[Any]]], problems: Problems) -> None:
+        self._list_watched, self._problems = list_watched, problems
+        self._reported: dict[str, str] = {}
+
+    async def run(self) -> None:
+        """Check the files periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            await self.check()
+
+    async def check(self) -> None:
+        """Read the files that have changed, and report those that cannot be used."""
+        watched = list(self._list_watched())
+        versions = await asyncio.to_thread(lambda: [item.find_version() for item in watched])  # a mount may hang
+        for item, version in zip(watched, versions, strict=True):
+            await item.check(version)
+        texts = {f"skipped:{item}": item.warning for item in watched if item.warning}
+        for _, text in texts.items() - self._reported.items():
+            log.warning("file.partly_used", reason=text)
+        for item in watched:
+            if item.fault:
+                texts[f"{PROBLEM}{item}"] = f"the previous content stays in use: {item.describe_fault()}"
+        for key in self._reported.keys() - texts.keys():
+            self._problems.clear(key)
+        for key, text in texts.items():
+            self._problems.report(key, text, critical=False)
+        self._reported = texts

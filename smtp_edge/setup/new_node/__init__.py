@@ -1,0 +1,1 @@
+"""Creates the folder, configuration and certificates of a node."""

@@ -1,0 +1,232 @@
+"""Renews, issues and revokes the certificates of existing nodes and their workers with the cluster's CA key."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from gossip.durable_file import replace_file
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Authority, IdentityError, TrustBundle, certificate_der, node_id_of, write_new
+from gossip.pki.revocation import Revocation, RevocationError
+from gossip.pki.revocation_files import SUFFIX, build_text
+from smtp_edge.config.text_files import read_text
+from smtp_edge.config.worker_files import number_file
+from smtp_edge.config.workers import Worker
+from smtp_edge.setup.new_node.file_owner import for_owner_of
+from smtp_edge.setup.new_node.node_plan import ProvisionError
+
+
+def load_authority(folder: Path) -> Authority:
+    """Load the authority's certificate and key from a folder. Raises ProvisionError."""
+    if not (folder / "ca.key").exists():
+        text = f"there is no {folder / 'ca.key'}; --from wants the first node's folder, which holds it"
+        raise ProvisionError(text)
+    try:
+        return Authority.load(folder / "ca.crt", folder / "ca.key")
+    except IdentityError as error:
+        raise ProvisionError(str(error)) from error
+
+
+@dataclass(frozen=True, slots=True)
+class Renewal:
+    """A certificate that `renew_node` replaced."""
+
+    certificate: Path
+    node_id: NodeId
+    not_after: datetime
+
+
+def renew_node(folder: Path, parent: Path, *, at: datetime, days: int) -> list[Renewal]:
+    """Renew the certificates of a node and of its workers, keeping their keys.
+
+    Raises ProvisionError; then nothing has changed, unless the disk failed between two files. The node's own ca.crt
+    must contain the signing authority, or the node would not start. So during a rotation every node gets both
+    authorities first.
+    """
+    authority = load_authority(parent)
+    ca, first = _cluster_file(folder, "ca", "ca.crt"), _cluster_file(folder, "certificate", "node.crt")
+    try:
+        trust = TrustBundle.load(ca)
+    except IdentityError as error:
+        raise ProvisionError(str(error)) from error
+    renewed = {path: _renew(path, authority, at, days) for path in [first, *_further(first)]}
+    done = []
+    for path, certificate in renewed.items():
+        try:
+            member = trust.member(certificate_der(certificate), at=at)
+        except IdentityError as error:
+            way_out = "add its certificate there, on every node, before renewing"
+            raise ProvisionError(f"{ca} does not know the authority in {parent}; {way_out}") from error
+        done.append(Renewal(path, member.node_id, member.not_after))
+    for path, certificate in renewed.items():
+        try:
+            replace_file(path, certificate, mode=0o644)
+        except OSError as error:
+            raise ProvisionError(f"{path}: {error.strerror}") from error
+    return done
+
+
+def _renew(path: Path, authority: Authority, at: datetime, days: int) -> bytes:
+    try:
+        return authority.renew(_read_certificate(path), at=at, days=days)
+    except IdentityError as error:
+        raise ProvisionError(f"{path} is not renewed: {error}") from error
+
+
+def _further(first: Path) -> list[Path]:
+    """Return the certificate files of the second and later workers, in order."""
+    pattern = re.compile(rf"{re.escape(first.stem)}-(\d+){re.escape(first.suffix)}")
+    found = {int(match[1]): path for path in first.parent.glob("*") if (match := pattern.fullmatch(path.name))}
+    return [path for _, path in sorted(found.items())]
+
+
+def set_workers(config: Path, parent: Path | None, count: int, *, at: datetime) -> list[Path]:
+    """Issue the missing certificates for `count` workers, write `workers = count`, and return the new files.
+
+    Certificates and keys of removed workers are kept, because their remaining mail is delivered with them. Raises
+    ProvisionError.
+    """
+    text, raw = _read_configuration(config)
+    first = _cluster_file(config.parent, "certificate", "node.crt")
+    first_key = _cluster_file(config.parent, "key", "node.key")
+    name = str(raw.get("node", {}).get("name", "node"))
+    changed = _with_workers(text, raw, count, config)
+    missing = [n for n in range(2, count + 1) if not _has_identity(number_file(first, n), number_file(first_key, n))]
+    made: list[Path] = []
+    if missing:
+        authority = _find_parent_authority(config, parent, missing)
+        _check_same_cluster(authority, first)
+        for number in missing:
+            certificate, key = authority.issue(Worker(number, count).name_of(name), at=at)
+            made += _write_identity(number_file(first, number), certificate, number_file(first_key, number), key)
+    if changed != text:
+        try:
+            replace_file(config, changed.encode(), mode=config.stat().st_mode & 0o777)
+        except OSError as error:
+            raise ProvisionError(f"{config}: {error.strerror}") from error
+    return made
+
+
+def _read_configuration(config: Path) -> tuple[str, dict[str, Any]]:
+    try:
+        text = read_text(config)
+        return text, tomllib.loads(text)
+    except OSError as error:
+        raise ProvisionError(f"{config}: {error.strerror}; --config names the node's file") from error
+    except ValueError as error:
+        raise ProvisionError(f"{config} is not valid TOML: {error}") from error
+
+
+def _with_workers(text: str, raw: dict[str, Any], count: int, config: Path) -> str:
+    """Return the file's text with only the number of workers changed.
+
+    Raises ProvisionError if the file is written in a way that cannot be edited safely.
+    """
+    head = re.search(r"^\[node\][^\n]*\n", text, re.MULTILINE)
+    if head is None:
+        raise ProvisionError(f"{config} has no section [node]: is it a node's file?")
+    end = re.search(r"^\[", text[head.end() :], re.MULTILINE)
+    section = text[head.end() : head.end() + end.start()] if end is not None else text[head.end() :]
+    wanted, found = f"workers = {count}", re.search(r"^workers *= *\d+", section, re.MULTILINE)
+    found = found or re.search(r"^# *workers *= *\d+", section, re.MULTILINE)
+    before, after = (section[: found.start()], section[found.end() :]) if found else ("", f"\n{section}")
+    changed = text[: head.end()] + before + wanted + after + text[head.end() + len(section) :]
+    expected = raw | {"node": raw.get("node", {}) | {"workers": count}}
+    try:
+        sound = tomllib.loads(changed) == expected
+    except ValueError:
+        sound = False
+    if not sound:
+        raise ProvisionError(f"{config}: write `{wanted}` under [node] yourself, then run this again")
+    return changed
+
+
+def _has_identity(certificate: Path, key: Path) -> bool:
+    if certificate.exists() is not key.exists():
+        there, away = (certificate, key) if certificate.exists() else (key, certificate)
+        raise ProvisionError(f"{there} is there, and {away.name} is not: put it back, or remove {there.name} as well")
+    return certificate.exists()
+
+
+def _find_parent_authority(config: Path, parent: Path | None, missing: list[int]) -> Authority:
+    folder = parent if parent is not None else config.parent
+    if parent is None and not (folder / "ca.key").exists():
+        names = ", ".join(f"node-{number}.crt" for number in missing)
+        raise ProvisionError(f"{names} must be issued, which needs ca.key: name the folder that holds it with --from")
+    return load_authority(folder)
+
+
+def _check_same_cluster(authority: Authority, certificate: Path) -> None:
+    """Raise ProvisionError if another authority issued the certificate, since a new worker could then not join."""
+    try:
+        authority.trust.check_issued(_read_certificate(certificate))
+    except IdentityError as error:
+        raise ProvisionError(f"{certificate} is of another authority: {error}") from error
+
+
+def _write_identity(certificate_path: Path, certificate: bytes, key_path: Path, key: bytes) -> list[Path]:
+    try:
+        with for_owner_of(key_path.parent):
+            write_new(key_path, key, mode=0o600)
+            write_new(certificate_path, certificate, mode=0o644)
+    except OSError as error:
+        raise ProvisionError(f"{error.filename}: {error.strerror}") from error
+    return [certificate_path, key_path]
+
+
+def revoke_node(node: str, parent: Path, output: Path | None, *, at: datetime, reason: str) -> tuple[Revocation, Path]:
+    """Write a revocation of a node, which is named by its id or by its certificate file. Raises ProvisionError."""
+    authority = load_authority(parent)
+    try:
+        revocation = authority.revoke(_find_node(node, authority), at=at, reason=reason)
+    except RevocationError as error:
+        raise ProvisionError(str(error)) from error
+    file = output or Path(f"{revocation.node_id}{SUFFIX}")
+    if not file.name.endswith(SUFFIX):
+        raise ProvisionError(f"{file} would not be read: the name must end in {SUFFIX}")
+    text = build_text(revocation.encode(), authority.sign_revocation(revocation))
+    try:
+        write_new(file, text.encode("ascii"), mode=0o644)
+    except FileExistsError:
+        raise ProvisionError(f"{file} exists; name another with -o") from None
+    except OSError as error:
+        raise ProvisionError(f"{file}: {error.strerror}") from error
+    return revocation, file
+
+
+def _find_node(node: str, authority: Authority) -> NodeId:
+    if re.fullmatch(r"[0-9a-f]{32}", node):
+        return NodeId(node)
+    if not Path(node).exists():
+        raise ProvisionError(
+            f"{node} is neither a node id (32 hexadecimal digits, see `smtpmesh nodes`) nor a certificate"
+        )
+    found = _read_certificate(Path(node))
+    try:
+        authority.trust.check_issued(found)
+    except IdentityError as error:
+        raise ProvisionError(f"{node} is not revoked: {error}") from error
+    return node_id_of(found)
+
+
+def _read_certificate(path: Path) -> bytes:
+    try:
+        return certificate_der(path.read_bytes())
+    except OSError as error:
+        raise ProvisionError(f"{path}: {error.strerror}") from error
+    except IdentityError as error:
+        raise ProvisionError(f"{path}: {error}") from error
+
+
+def _cluster_file(folder: Path, key: str, usual: str) -> Path:
+    """Return the path that `key` in [cluster] of the folder's node.toml names, or `folder / usual` if it is unset."""
+    try:
+        cluster = tomllib.loads(read_text(folder / "node.toml")).get("cluster", {})
+    except (OSError, ValueError):
+        return folder / usual
+    return folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)

@@ -1,0 +1,144 @@
+"""Generates the node.toml of a new node: a short, commented configuration that works without changes."""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+
+from smtp_edge.config.values.endpoints import IMPLICIT_TLS_PORT, Endpoint, check_host
+from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
+
+SMTP_PORT = 25
+NAME_BASE_CHARACTERS_MAX = 57
+"""Most characters of a host that go into its section's name. This leaves room for a dash and a port."""
+CORES_SHOWN = 4
+"""The number in the commented-out line `# workers = N` of a new node.toml."""
+_POSTFIX_BRACKETS = re.compile(r"^\[([^:\]]+)\]")
+"""Matches the brackets that Postfix's `relayhost` has around a host name or an IPv4 address."""
+
+
+class SmartHostLogin(NamedTuple):
+    """The keys of a [[smart_host]] for its login and TLS. Empty ones are left out."""
+
+    user: str = ""
+    password_file: str = ""
+    tls: str = ""
+    """If empty, a host with a login must have a verified certificate, so that no impostor gets the password."""
+    tls_ca: str = ""
+
+
+def build_configuration(plan: NodePlan, ports: Mapping[str, int], join: Sequence[str], *, authority: str = "") -> str:
+    """Return the text of node.toml. `authority` is the host:port where the node asks for new certificates."""
+    host = f"[{plan.address}]" if ":" in plan.address else plan.address
+    beside = f"{plan.state}/" if plan.state is not None else ""
+    return TEMPLATE.format(
+        name=plan.name,
+        gossip=f"{host}:{ports['gossip']}",
+        mesh=f"{host}:{ports['mesh']}",
+        smtp=f"{host}:{ports['smtp']}",
+        join=json.dumps(list(join)),
+        data_dir=f'data_dir = "{plan.state or "data"}"'.ljust(34),
+        keys=beside,
+        authority=f'authority = "{authority}"   # asked for a new certificate ahead of time\n' if authority else "",
+        clients=json.dumps(_list_clients(plan)),
+        listener=plan.listener,
+        notes="".join(f"# {line}\n" for note in plan.notes for line in textwrap.wrap(note, 118)),
+        exits=plan.restrictions + (plan.exits or EXAMPLE_EXITS),
+        peers=f'peers = "{plan.peers}"'.ljust(34),
+        workers=(f"workers = {plan.workers}" if plan.workers > 1 else f"# workers = {CORES_SHOWN}").ljust(34),
+    )
+
+
+def _list_clients(plan: NodePlan) -> list[str]:
+    """Return the networks that may relay, with the node's own address if loopback addresses may.
+
+    A program on the node's machine that connects to that address comes from that address, and not from loopback.
+    """
+    own, networks = ip_address(plan.address), [ip_network(network) for network in plan.clients]
+    if own.is_loopback or any(own in network for network in networks):
+        return list(plan.clients)
+    return [*plan.clients, str(own)] if any(network.is_loopback for network in networks) else list(plan.clients)
+
+
+def build_exits(hosts: Sequence[str], logins: Sequence[SmartHostLogin] = (), *, source: str = "--smart-host") -> str:
+    """Return the sections for smart hosts (`HOST[:PORT]`) that share all mail. Raises ProvisionError.
+
+    `logins` is empty, or has an entry for each host. `source` is the option or variable that error messages name.
+    """
+    sections, names = [], list[str]()
+    for given, login in zip(hosts, logins or [SmartHostLogin()] * len(hosts), strict=True):
+        try:
+            endpoint = Endpoint.parse(_POSTFIX_BRACKETS.sub(r"\1", given), default_port=SMTP_PORT)
+            check_host(endpoint.host)
+        except ValueError as error:
+            raise ProvisionError(f"{source}: {error}") from error
+        if not endpoint.port:
+            raise ProvisionError(f"{source}: {given!r} cannot be dialled; ports begin at 1")
+        base = re.sub(r"[^A-Za-z0-9._-]", "-", endpoint.host).strip("-._")[:NAME_BASE_CHARACTERS_MAX] or "host"
+        candidates = (base, f"{base}-{endpoint.port}", f"{base}-{len(names)}")
+        name = next(candidate for candidate in candidates if candidate not in (*names, "mx"))
+        names.append(name)
+        host = json.dumps(endpoint.host, ensure_ascii=False)
+        usual = "implicit" if endpoint.port == IMPLICIT_TLS_PORT else "starttls" if login.user or login.tls_ca else ""
+        values = login._replace(tls=login.tls or usual)._asdict()
+        keys = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items() if value)
+        sections.append(f'[[smart_host]]\nname = "{name}"\nhost = {host}\nport = {endpoint.port}\n{keys}\n')
+    if not names:
+        return ""
+    return "".join(sections) + f'[[route]]\nname = "default"\ndomains = ["*"]\nvia = {json.dumps(names)}\n\n'
+
+
+EXAMPLE_EXITS = """\
+[[smart_host]]                    # an exit; the same name on two nodes means the same host
+name = "uplink-1"
+host = "127.0.0.1"
+port = 25
+# tls = "starttls"                # demand a verified certificate; the default takes what is offered
+# user = "relay"                  # with password_file = "uplink-1.password"
+
+# [[smart_host]]
+# name = "uplink-2"
+# host = "192.0.2.25"
+
+[[route]]                         # the first match wins
+name = "default"
+domains = ["*"]
+via = ["uplink-1"]                # smart hosts share by what they are measured to carry; ["mx"] delivers directly
+
+"""
+
+TEMPLATE = """\
+# A smtpmesh node. Every key, with its bounds and what it trades: deploy/node.example.toml.
+# `smtpmesh check-config` reports every mistake, `smtpmesh reload` applies changes to a running node.
+# Paths are relative to this file.
+{notes}
+[node]
+name = "{name}"
+# hostname = "mx1.example.org"    # in EHLO, Received and the greeting; this machine's own name if absent
+{data_dir}# the queue: on a disk that keeps what fsync promised
+{workers}# processes; `smtpmesh workers N` issues what more of them need
+
+[cluster]
+ca = "ca.crt"
+certificate = "{keys}node.crt"
+key = "{keys}node.key"
+{authority}
+[gossip]                          # peers only, mutual TLS
+listen = "{gossip}"
+join = {join}   # any node of the cluster, itself excepted; empty on the first
+
+[mesh]                            # mail between peers, mutual TLS
+listen = "{mesh}"
+
+[[listener]]                      # where your clients submit
+listen = "{smtp}"
+allow_networks = {clients}   # who may relay without a password; an empty list is nobody
+{listener}
+{exits}[admin]
+listen = "unix:admin.sock"        # in data_dir; only this user and root
+{peers}# what commands on other nodes may do here: "none", "read" or "change"
+"""

@@ -1,0 +1,152 @@
+"""Creates the folder of a new node for `smtpmesh init`, with its key, certificate and node.toml.
+
+The first node also gets a new certificate authority for the cluster (ca.crt and ca.key). Further nodes are created with
+`--from FOLDER`, the folder that holds ca.key. They get a certificate from that authority and ports of their own, and
+are configured to join the first node.
+
+Existing files are never changed. ca.key is needed only to issue and revoke certificates, so keep it off the relays.
+"""
+
+from __future__ import annotations
+
+import errno
+import shlex
+import tomllib
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+
+from gossip.pki.identity import Authority, write_new
+from smtp_edge.config.text_files import read_text
+from smtp_edge.config.values.endpoints import Endpoint, is_loopback, needs_certificates
+from smtp_edge.config.worker_files import number_file
+from smtp_edge.config.workers import list_workers
+from smtp_edge.core.receive.listeners.listen_address import try_address
+from smtp_edge.setup.new_node.certificates import load_authority
+from smtp_edge.setup.new_node.new_configuration import SMTP_PORT, build_configuration
+from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan, ProvisionError, check_plan
+
+PORTS = {"gossip": 7946, "mesh": 7925, "smtp": 2525}
+PORT_STEP = 10
+PORT_TRIES_MAX = 100
+
+
+def create_node(plan: NodePlan, *, at: datetime) -> list[str]:
+    """Write all files of a node and return the commands to run next.
+
+    Raises ProvisionError, before anything is written, if a file is in the way.
+    """
+    check_plan(plan)
+    folder, authority = plan.folder, _find_authority(plan, at)
+    join = find_seed(plan.parent) if plan.parent is not None else ""
+    configuration = build_configuration(plan, find_free_ports(plan), [join] if join else [])
+    identities = [authority.issue(worker.name_of(plan.name), at=at) for worker in list_workers(plan.workers)]
+    try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if plan.parent is None:
+            authority.save(folder / "ca.crt", folder / "ca.key")
+    except OSError as error:
+        raise ProvisionError(f"{error.filename or folder}: {error.strerror}") from error
+    write_node(plan, authority.trust.pem, identities, configuration)
+    return _next_steps(plan, join)
+
+
+def write_node(plan: NodePlan, ca: bytes, identities: Sequence[tuple[bytes, bytes]], configuration: str) -> None:
+    """Write node.toml, a certificate and key for each worker, and ca.crt unless it exists. Raises ProvisionError."""
+    folder = plan.folder
+    try:
+        for path in (folder, plan.keys):
+            path.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if not (folder / "ca.crt").exists():
+            write_new(folder / "ca.crt", ca, mode=0o644)
+        for number, (certificate, key) in enumerate(identities, 1):
+            write_new(number_file(plan.keys / "node.crt", number), certificate, mode=0o644)
+            write_new(number_file(plan.keys / "node.key", number), key, mode=0o600)
+        if plan.password:
+            write_new(folder / PASSWORD_FILE, plan.password.encode(), mode=0o600)
+        write_new(folder / "node.toml", configuration.encode(), mode=0o644)
+    except OSError as error:
+        raise ProvisionError(f"{error.filename or folder}: {error.strerror}") from error
+
+
+def _find_authority(plan: NodePlan, at: datetime) -> Authority:
+    return Authority.create(plan.cluster, at=at) if plan.parent is None else load_authority(plan.parent)
+
+
+def find_seed(parent: Path) -> str:
+    """Return the gossip address of the node in a folder, or "" if there is none."""
+    try:
+        gossip = tomllib.loads(read_text(parent / "node.toml")).get("gossip", {})
+    except (OSError, ValueError):
+        return ""
+    return str(gossip.get("advertise") or gossip.get("listen") or "")
+
+
+def find_free_ports(plan: NodePlan) -> dict[str, int]:
+    """Choose the SMTP, mesh and gossip ports of a new node. Raises ProvisionError if none are free.
+
+    The default ports are preferred. Ports that are in use, or that a node.toml in a neighbouring folder names, are
+    skipped. A node with a `state` folder is a system service, so it receives mail on port 25 if that is free. Each
+    worker needs its own gossip port and mesh port, so enough free ports must follow these two.
+    """
+    taken = _ports_of_siblings(plan)
+    usual = PORTS | {"gossip": max(PORTS["gossip"], PORTS["mesh"] + plan.workers)}
+    if plan.state is not None and SMTP_PORT not in taken and _is_free(plan.address, SMTP_PORT):
+        usual["smtp"] = SMTP_PORT
+    for step in range(PORT_TRIES_MAX):
+        ports = {name: port + step * PORT_STEP for name, port in usual.items()}
+        counts = {name: 1 if name == "smtp" else plan.workers for name in ports}
+        wanted = {port + ahead for name, port in ports.items() for ahead in range(counts[name])}
+        if not taken & wanted and all(_is_free(plan.address, port) for port in wanted):
+            return ports
+    raise ProvisionError(f"all ports tried on {plan.address} are in use ({PORT_TRIES_MAX} sets of three)")
+
+
+def _ports_of_siblings(plan: NodePlan) -> set[int]:
+    """Return the ports on `plan.address` that are configured for the node in `plan.parent` or a neighbouring folder."""
+    files = set(plan.folder.absolute().parent.glob("*/node.toml"))
+    if plan.parent is not None:
+        files.add(plan.parent.absolute() / "node.toml")
+    taken: set[int] = set()
+    for file in files:
+        try:
+            raw = tomllib.loads(read_text(file))
+        except (OSError, ValueError):
+            continue
+        workers = raw.get("node", {}).get("workers", 1)
+        workers = workers if isinstance(workers, int) else 1
+        places = [(raw.get("gossip", {}), workers), (raw.get("mesh", {}), workers)]
+        for section, count in [*places, *((listener, 1) for listener in raw.get("listener", []))]:
+            endpoint = Endpoint.find(str(section.get("listen", "")))
+            if endpoint is not None and endpoint.host == plan.address:
+                taken.update(range(endpoint.port, endpoint.port + count))
+    return taken
+
+
+def _is_free(address: str, port: int) -> bool:
+    """Return False if the port is in use on `address`.
+
+    An address of another machine counts as free, because a node's files may be created here and then copied there.
+    """
+    try:
+        try_address(address, port)
+    except OSError as error:
+        return error.errno != errno.EADDRINUSE
+    return True
+
+
+def _next_steps(plan: NodePlan, join: str) -> list[str]:
+    config = shlex.quote(str(plan.folder / "node.toml"))
+    as_first = f" as in {plan.parent / 'node.toml'}" if plan.parent is not None else ""
+    steps = [] if plan.exits else [f"edit {config}: name your smart hosts{as_first}"]
+    if plan.parent is None and not is_loopback(plan.address):
+        steps.append(f"add the networks of your clients to allow_networks in {config}: only this machine may send now")
+    if plan.parent is not None and not join:
+        steps.append(f"set gossip.join in {config} to the gossip address of any node")
+    elif plan.parent is not None and not needs_certificates(join) and not is_loopback(plan.address):
+        steps.append(f"change gossip.join in {config}: {join} is reached on the first node's own machine only")
+    steps += [f"smtpmesh check-config --config {config}", f"smtpmesh run --config {config}"]
+    if plan.parent is None:
+        first = shlex.quote(str(plan.folder))
+        steps.append(f"smtpmesh init FOLDER --from {first}   (a further node; then move FOLDER to its machine)")
+    return steps

@@ -1,0 +1,99 @@
+"""Installs a node as a systemd service (`--system`): sets the owners of its files, and starts or stops it.
+
+The service can read its configuration, but can write only to its state folder:
+
+    /etc/smtpmesh         root:smtpmesh 0750    node.toml, ca.crt, revocations; ca.key on the first node, for root only
+    /var/lib/smtpmesh     smtpmesh 0700         key and certificate, the queue
+
+The certificate is in the second folder because the node renews it by itself.
+"""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan, ProvisionError
+
+ACCOUNT = "smtpmesh"
+START_COMMAND = f"systemctl enable --now {ACCOUNT}"
+STOP_COMMAND = f"systemctl disable --now {ACCOUNT}"
+CONFIGURATION, STATE = Path("/etc/smtpmesh"), Path("/var/lib/smtpmesh")
+SYSTEMD = Path("/run/systemd/system")
+"""This folder exists if systemd runs the machine."""
+ROOT = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """The user and group of a service."""
+
+    user: int
+    group: int
+
+
+def find_owner(account: str = ACCOUNT) -> Owner:
+    """Look up the service's account. Raises ProvisionError if it does not exist or the caller is not root."""
+    if os.geteuid() != ROOT:
+        raise ProvisionError("--system writes below /etc and /var/lib: run it as root")
+    try:
+        return Owner(pwd.getpwnam(account).pw_uid, grp.getgrnam(account).gr_gid)
+    except KeyError:
+        way_out = (
+            f"install the package, or run: useradd --system --home-dir {STATE} --shell /usr/sbin/nologin {account}"
+        )
+        raise ProvisionError(f"there is no user {account}; {way_out}") from None
+
+
+def give_files(plan: NodePlan, owner: Owner) -> None:
+    """Set the owners and modes of the files of a plan that has a `state` folder. Raises ProvisionError."""
+    try:
+        for path, user, group, mode in _list_owners(plan, owner):
+            os.chown(path, user, group)
+            path.chmod(mode)
+    except OSError as error:
+        raise ProvisionError(f"{error.filename}: {error.strerror}") from error
+
+
+def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int, int]]:
+    """Yield the path, user id, group id and mode that each file and folder of a new node must get.
+
+    Folders come last, so that only root can enter them until their files have the right owners.
+    """
+    me = os.geteuid()
+    yield plan.folder / "node.toml", me, owner.group, 0o640
+    if plan.password:
+        yield plan.folder / PASSWORD_FILE, me, owner.group, 0o640
+    for path in sorted(plan.keys.glob("node*.key")):
+        yield path, owner.user, owner.group, 0o600
+    for path in sorted(plan.keys.glob("node*.crt")):
+        yield path, owner.user, owner.group, 0o644
+    yield plan.keys, owner.user, owner.group, 0o700
+    yield plan.folder, me, owner.group, 0o750
+
+
+def start_service() -> bool:
+    """Have systemd run the node now and at every boot.
+
+    Return False if the machine has no systemd. Raises ProvisionError.
+    """
+    return _run(START_COMMAND)
+
+
+def stop_service() -> bool:
+    """Stop and disable the service. Return False if the machine has no systemd. Raises ProvisionError."""
+    return _run(STOP_COMMAND)
+
+
+def _run(command: str) -> bool:
+    if not SYSTEMD.exists():
+        return False
+    done = subprocess.run(command.split(), capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise ProvisionError(f"`{command}` failed: {done.stderr.strip()}")
+    return True

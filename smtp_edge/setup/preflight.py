@@ -1,0 +1,255 @@
+"""Checks the certificates, password files, revocations and plugins that a configuration refers to.
+
+With these checks, `check-config` and `reload` report all mistakes at once. A starting node would stop at the first.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+
+from gossip.pki.expiry import CertificateEnd, find_ending, find_ends
+from gossip.pki.identity import Identity, IdentityError
+from gossip.pki.revocation import RevocationError
+from gossip.pki.revocation_files import load_revocations
+from router.policy import MX_VIA
+from smtp_edge.auth.api import AuthError
+from smtp_edge.auth.backends import load_authenticator
+from smtp_edge.auth.senders import SenderMap
+from smtp_edge.auth.users import UsersFile
+from smtp_edge.config.load import find_hostname
+from smtp_edge.config.sections.listeners import AuthSettings, ListenerSettings
+from smtp_edge.config.settings import OutboundSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
+from smtp_edge.config.text_files import TextFileError, explain_blanks, explain_pem, read_password
+from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.workers import list_workers
+from smtp_edge.core.receive.policy.access_rules import open_lists
+from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.tls.contexts import apply_bounds
+from smtp_edge.setup.retired_workers import find_stranded
+from smtp_edge.sinks.engine.bindings import check_alone, check_exits, load_bindings
+from smtp_edge.sinks.engine.chain import SinkError
+
+CERTIFICATE_DAYS_LEFT = 14
+"""With fewer days left, a certificate is reported: it should have been renewed by now."""
+
+
+def load_identity(settings: Settings) -> Identity:
+    """Load the node's certificate and key. Raises IdentityError."""
+    cluster = settings.cluster
+    return Identity.load(cluster.ca, cluster.certificate, cluster.key)
+
+
+def load_identities(settings: Settings) -> dict[str, Identity]:
+    """Load the identity of each worker, by the worker's name. Raises IdentityError."""
+    workers = list_workers(settings.node.workers)
+    return {worker.name_of(settings.node.name): load_identity(worker.derive(settings)) for worker in workers}
+
+
+def find_problems(settings: Settings, *, load_sinks: bool = True, warnings: list[str] | None = None) -> list[Problem]:
+    """Return every mistake that would keep the node from starting or delivering.
+
+    Sinks are checked only if `load_sinks` is true. Warnings about sinks and tables are appended to `warnings`.
+    """
+    warnings = [] if warnings is None else warnings
+    problems = list(_find(settings, warnings))
+    if load_sinks:
+        problems += _check_sinks(settings.sink, settings.smart_host, settings.node.workers, warnings)
+    return problems
+
+
+def find_warnings(settings: Settings, at: datetime) -> Iterator[str]:
+    """Yield warnings about expiring certificates, mail of removed workers, the host name and password files.
+
+    Call this only for settings in which `find_problems` found nothing.
+    """
+    for item in find_stranded(settings):
+        own = item.worker.derive(settings).cluster.certificate
+        lost = "" if own.exists() else f", but {own.name} is missing: `smtpmesh workers {item.worker.number}` issues it"
+        yield f"{item}; `smtpmesh run` drains it until it is empty{lost}"
+    yield from _warn_name(settings)
+    for path in (*(host.password_file for host in settings.smart_host), settings.queue.store_password_file):
+        if path is not None and (blanks := explain_blanks(path)):
+            yield f"{path} {blanks}"
+    for end in find_ending(_list_ends(settings), at):
+        yield end.describe(at)
+    certificates = {f"listener {listener.name}": listener.certificate for listener in settings.listener}
+    certificates |= {f"smart host {host.name}": host.certificate for host in settings.smart_host}
+    for owner, path in certificates.items():
+        if path is None:
+            continue
+        ends_at = x509.load_pem_x509_certificates(path.read_bytes())[0].not_valid_after_utc
+        if ends_at <= at:
+            yield f"{owner}: {path} has expired on {ends_at:%Y-%m-%d}"
+        elif ends_at - at < timedelta(days=CERTIFICATE_DAYS_LEFT):
+            yield f"{owner}: {path} expires in {(ends_at - at).days} days, on {ends_at:%Y-%m-%d}"
+
+
+def _warn_name(settings: Settings) -> Iterator[str]:
+    """Warn about a host name without a domain, because many MX hosts refuse such a name in EHLO."""
+    if settings.mx.helo or not any(MX_VIA in route.via for route in settings.route):
+        return
+    name = find_hostname(settings)
+    if "." not in name:
+        yield (
+            f"node.hostname: this machine is called {name}, without a domain, and many servers on the internet refuse "
+            'such clients; set it to a name that the DNS knows, as hostname = "mx1.example.org"'
+        )
+
+
+def _list_ends(settings: Settings) -> list[CertificateEnd]:
+    """Return the expiry dates of the certificates of all workers and of their authorities."""
+    try:
+        identities = load_identities(settings).values()
+    except IdentityError:  # `find_problems` reports it
+        return []
+    ends = [end for identity in identities for end in find_ends(identity)]
+    return list(dict.fromkeys(ends))
+
+
+def _find(settings: Settings, warnings: list[str]) -> Iterator[Problem]:
+    try:
+        for identity in load_identities(settings).values():
+            load_revocations(settings.cluster.revocations_folder, identity)
+    except IdentityError as error:
+        yield Problem("cluster", str(error))
+    except RevocationError as error:
+        yield Problem("cluster.revocations", str(error))
+    for number, listener in enumerate(settings.listener):
+        yield from _check_listener(f"listener[{number}]", listener, warnings)
+    for number, rule in enumerate(settings.access):
+        try:
+            warnings += [text for items in open_lists(rule).values() for text in items.list_file_warnings()]
+        except (ValueError, OSError) as error:
+            yield Problem(f"access[{number}]", str(error))
+    for number, auth in enumerate(settings.auth):
+        yield from _check_auth(number, auth)
+    for number, host in enumerate(settings.smart_host):
+        yield from _check_smart_host(f"smart_host[{number}]", host)
+    for number, table in enumerate(settings.tls):
+        yield from _check_authority(f"tls[{number}].ca", table.ca)
+    yield from _check_authority("mta_sts.ca", settings.mta_sts.ca)
+    yield from _check_ciphers(settings)
+    yield from _check_database(settings.queue)
+
+
+def _check_listener(key: str, listener: ListenerSettings, warnings: list[str]) -> Iterator[Problem]:
+    if listener.certificate is not None:
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(listener.certificate, listener.key)
+        except (OSError, ssl.SSLError) as error:
+            yield Problem(f"{key}.certificate", _explain_pair(listener.certificate, listener.key, error))
+    if listener.auth_users is not None:
+        try:
+            UsersFile(listener.auth_users)
+        except AuthError as error:
+            yield Problem(f"{key}.auth_users", str(error))
+
+    if listener.senders is not None:
+        try:
+            SenderMap.load(listener.senders)
+        except AuthError as error:
+            yield Problem(f"{key}.senders", str(error))
+    if listener.uses_tables:
+        try:
+            warnings += RelayPolicy(listener).list_file_warnings()
+        except (ValueError, OSError) as error:
+            yield Problem(key, str(error))
+
+
+def _check_auth(number: int, section: AuthSettings) -> Iterator[Problem]:
+    try:
+        load_authenticator(section)
+    except AuthError as error:
+        yield Problem(f"auth[{number}]", str(error))
+
+
+def _explain_pair(certificate: Path, key: Path | None, error: OSError) -> str:
+    if getattr(error, "reason", "") == "KEY_VALUES_MISMATCH":
+        return f"{key or certificate} is not the key of {certificate}"
+    for path in (certificate, key or certificate):
+        if cause := explain_pem(path):
+            return f"{path} {cause}"
+    if key is None:
+        return f"{certificate} does not hold a PEM certificate and its key; name the key's file in `key`"
+    return f"{certificate} and {key} are not a PEM certificate and its unencrypted key"
+
+
+def _check_smart_host(key: str, host: SmartHostSettings) -> Iterator[Problem]:
+    yield from _check_password(f"{key}.password_file", host.password_file)
+    if host.aws_credentials_file is not None:
+        from smtp_edge.features.provider_apis.aws_keys import (
+            read_keys,  # a node without such an exit does not import it
+        )
+
+        try:
+            read_keys(host.aws_credentials_file)
+        except TextFileError as error:
+            yield Problem(f"{key}.aws_credentials_file", f"{host.aws_credentials_file} {error}")
+    if host.certificate is not None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        apply_bounds(context, OutboundSettings(), host.tls_version_min or "")
+        try:
+            CredentialFiles().add_certificate(context, host.certificate, host.key)
+        except OSError as error:
+            yield Problem(f"{key}.certificate", _explain_pair(host.certificate, host.key, error))
+    yield from _check_authority(f"{key}.tls_ca", host.tls_ca)
+
+
+def _check_database(queue: QueueSettings) -> Iterator[Problem]:
+    if queue.store:
+        from smtp_edge.features.postgres.connection import find_url_fault  # psycopg is optional
+
+        if fault := find_url_fault(queue.store):
+            yield Problem("queue.store", fault)
+    yield from _check_password("queue.store_password_file", queue.store_password_file)
+
+
+def _check_password(key: str, path: Path | None) -> Iterator[Problem]:
+    if path is not None:
+        try:
+            read_password(path)
+        except TextFileError as error:
+            yield Problem(key, f"{path} {error}")
+
+
+def _check_authority(key: str, ca: Path | None) -> Iterator[Problem]:
+    if ca is not None:
+        try:
+            ssl.create_default_context(cafile=str(ca))
+        except (OSError, ssl.SSLError):
+            yield Problem(key, f"{ca} {explain_pem(ca) or 'holds no PEM certificate'}")
+
+
+def _check_ciphers(settings: Settings) -> Iterator[Problem]:
+    try:
+        apply_bounds(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), settings.outbound)
+    except ssl.SSLError:
+        yield Problem("outbound.tls_ciphers", f"{settings.outbound.tls_ciphers!r} names no cipher of OpenSSL here")
+
+
+def _check_sinks(
+    sinks: Sequence[SinkSettings], hosts: Sequence[SmartHostSettings], worker_count: int, warnings: list[str]
+) -> Iterator[Problem]:
+    """Check each sink alone, and then all sinks together."""
+    sound = True
+    for number, sink in enumerate(sinks):
+        try:
+            load_bindings([sink])
+        except SinkError as error:
+            sound = False
+            yield Problem(f"sink[{number}]", str(error).partition(": ")[2])
+    if sound:
+        try:
+            bindings = load_bindings(sinks)
+            check_exits(bindings, hosts)
+            check_alone(bindings, worker_count)
+            warnings += [f"sink {item.name}: {text}" for item in bindings for text in item.sink.setting_warnings]
+            warnings += [text for item in bindings for text in item.sink.list_file_warnings()]
+        except SinkError as error:
+            yield Problem("sink", str(error))

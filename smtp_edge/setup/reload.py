@@ -1,0 +1,218 @@
+"""Reloads the configuration of a running node, on SIGHUP or `smtpmesh reload`.
+
+A reload has three steps. It reads node.toml and every file named there, and checks them as at a start; after any
+mistake, nothing is changed. It compares the new settings with those in use, to find out which changes need a restart.
+It then applies the other changes in one step of the event loop (`node.reconfigure`), or not at all.
+
+One reload runs at a time. Later ones wait, and read the files as they are then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Protocol
+
+import structlog
+
+from gossip.pki.revocation_files import SUFFIX
+from smtp_edge.config.diff import compare, find_files, hold_back
+from smtp_edge.config.load import ConfigurationError, load_configuration
+from smtp_edge.config.settings import Settings
+from smtp_edge.setup.preflight import find_problems, find_warnings
+from smtp_edge.sinks.engine.bindings import SinkSources
+
+log = structlog.get_logger()
+
+CONTENT = "(content)"
+"""Appended to a setting's name in a reload report if the content of the file that the setting names has changed."""
+
+
+class ReloadError(Exception):
+    """The node cannot use the configuration, and keeps its current one; `str()` says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReloadReport:
+    """The result of a reload."""
+
+    applied: tuple[str, ...] = ()
+    """The names of the changed settings. `(content)` follows a name if the file that the setting names has changed."""
+    restart: tuple[str, ...] = ()
+    """Names of settings that changed in the file and need a restart."""
+    warnings: tuple[str, ...] = ()
+    mistakes: tuple[str, ...] = ()
+    """The errors for which the new configuration was refused; empty if it was accepted."""
+    sessions: int = 0
+    """Number of client sessions that still use the previous settings."""
+
+    def __str__(self) -> str:
+        if self.mistakes:
+            return f"configuration refused: {len(self.mistakes)} mistakes, nothing was changed"
+        words = f"configuration reloaded: applied {len(self.applied)}"
+        return words + (f", needs restart: {', '.join(self.restart)}" if self.restart else "")
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveConfiguration:
+    """When the settings in use were loaded, and what the last reload could not apply."""
+
+    at: datetime
+    """The time of the node's start, or of the last reload that was not refused."""
+    restart: tuple[str, ...] = ()
+    """Settings that differ in the file and need a restart."""
+    mistakes: tuple[str, ...] = ()
+    """The mistakes for which the last reload was refused, if it was."""
+
+
+NO_CONFIGURATION = ActiveConfiguration(datetime.fromtimestamp(0, UTC))
+
+
+class Reconfigurable(Protocol):
+    """The interface through which a reload reads and replaces the settings of a running node."""
+
+    @property
+    def settings(self) -> Settings:
+        """The settings in use."""
+        ...
+
+    async def reconfigure(self, settings: Settings) -> int:
+        """Apply the settings and return the number of sessions that keep the previous ones.
+
+        Raises ReloadError, and then nothing has changed.
+        """
+        ...
+
+
+class Reloader:
+    """Reloads the configuration of one node.
+
+    `publish` shows a line in `smtpmesh monitor`. `derive` turns the file's settings into those of this worker.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        node: Reconfigurable,
+        publish: Callable[[str], None],
+        clock: Callable[[], datetime] = lambda: datetime.now(UTC),
+        *,
+        derive: Callable[[Settings], Settings] = lambda settings: settings,
+    ) -> None:
+        self._path, self._node, self._publish, self._clock, self._derive = path, node, publish, clock, derive
+        self.active = ActiveConfiguration(clock())
+        self._one, self._ready = asyncio.Lock(), asyncio.Event()
+        self._contents: Mapping[str, str] = {}
+        self._sink_sources = SinkSources()
+        self._waiting: asyncio.Task[ReloadReport] | None = None
+        self._tasks: set[asyncio.Task[ReloadReport]] = set()
+        self._over = False
+
+    async def start(self) -> None:
+        """Record digests of the configured files and of the sinks' code, so that a reload notices changes."""
+        self._contents = await asyncio.to_thread(_digest_all, find_files(self._node.settings))
+        await asyncio.to_thread(self._sink_sources.find_changed, self._node.settings.sink)
+        self._ready.set()
+
+    async def stop(self) -> None:
+        """Wait for a reload that has begun, and refuse further reloads."""
+        self._over = True
+        async with self._one:
+            pass
+
+    def hang_up(self) -> None:
+        """Start a reload for SIGHUP, unless one is already waiting for its turn."""
+        if self._waiting is not None:
+            return
+        task = self._waiting = asyncio.get_running_loop().create_task(self.reload("signal"))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def reload(self, by: str, *, dry_run: bool = False) -> ReloadReport:
+        """Reload once. `by` names the caller in the log. With `dry_run`, only report what would change."""
+        async with self._one:
+            await self._ready.wait()
+            if self._waiting is asyncio.current_task():
+                self._waiting = None
+            if self._over:
+                return ReloadReport(mistakes=("the node is stopping",))
+            try:
+                report = await self._reload(dry_run)
+            except Exception:
+                log.exception("node.reload_failed", by=by)
+                report = ReloadReport(mistakes=("it could not be carried out: see the node's log",))
+            if not dry_run:
+                self._note(report, by)
+            return report
+
+    async def _reload(self, dry_run: bool) -> ReloadReport:
+        before = self._node.settings
+        try:
+            wanted, warnings, contents = await asyncio.to_thread(_read, self._path, before, self._derive)
+        except ConfigurationError as error:
+            return ReloadReport(mistakes=tuple(f"{error.path}: {mistake}" for mistake in error.problems))
+        difference = compare(before, wanted)
+        known = self._contents
+        changed = [f"{name} {CONTENT}" for name, digest in contents.items() if known.get(name, digest) != digest]
+        new_code = await asyncio.to_thread(self._sink_sources.find_changed, wanted.sink)
+        report = ReloadReport((*difference.live, *changed), (*difference.restart, *new_code), tuple(warnings))
+        if dry_run:
+            return report
+        try:
+            sessions = await self._node.reconfigure(hold_back(before, wanted))
+        except ReloadError as error:
+            return ReloadReport(mistakes=(f"{self._path}: {error}",))
+        self._contents = contents
+        return ReloadReport(report.applied, report.restart, report.warnings, sessions=sessions)
+
+    def _note(self, report: ReloadReport, by: str) -> None:
+        if report.mistakes:
+            self.active = replace(self.active, mistakes=report.mistakes)
+            log.error("node.reload_refused", reason="; ".join(report.mistakes), by=by)
+        else:
+            self.active = ActiveConfiguration(self._clock(), report.restart)
+            names = {"applied": list(report.applied), "needs_restart": list(report.restart)}
+            log.info("node.reloaded", by=by, sessions_before=report.sessions, warnings=list(report.warnings), **names)
+        self._publish(f"{report} (by {by})")
+
+
+def _read(
+    path: Path, before: Settings, derive: Callable[[Settings], Settings]
+) -> tuple[Settings, Sequence[str], Mapping[str, str]]:
+    """Return the settings, their warnings, and digests of the files that they name.
+
+    This blocks. Raises ConfigurationError with all mistakes.
+    """
+    given, warnings = load_configuration(path)
+    settings = derive(given)
+    contents = _digest_all(find_files(settings))  # first: a change during this reload is reported by the next one
+    mistakes = find_problems(given, load_sinks=_use_of_sinks(given) != _use_of_sinks(before))
+    if mistakes:
+        raise ConfigurationError(path, mistakes)
+    return settings, [*warnings, *find_warnings(given, datetime.now(UTC))], contents
+
+
+def _use_of_sinks(settings: Settings) -> tuple[object, ...]:
+    """Return the settings that concern sinks. A reload checks the sinks again only if these have changed."""
+    return settings.sink, [(host.name, host.sink) for host in settings.smart_host], settings.node.workers
+
+
+def _digest_all(files: Mapping[str, Path]) -> dict[str, str]:
+    return {name: _digest(path) for name, path in files.items()}
+
+
+def _digest(path: Path) -> str:
+    """Return a digest of a file or of the revocations in a folder, or "" if reading fails."""
+    paths = sorted(path.glob(f"*{SUFFIX}")) if path.is_dir() else [path]
+    found = hashlib.sha256()
+    try:
+        for item in paths:
+            if item.is_file():
+                found.update(item.name.encode("utf-8", "surrogateescape") + item.read_bytes())
+    except OSError:
+        return ""
+    return found.hexdigest()

@@ -1,0 +1,39 @@
+"""Finds undelivered mail in the queues of worker processes that were removed by lowering `[node] workers`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.worker_files import find_folders
+from smtp_edge.config.workers import Worker
+from smtp_edge.core.queue.folder.remote import count_mail
+
+QUEUE = "queue"
+"""Name of the queue's folder in a data directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetiredQueue:
+    """The queue of a worker process that was removed from the configuration, with its number of messages."""
+
+    worker: Worker
+    folder: Path
+    count: int
+    """Number of undelivered messages."""
+
+    def __str__(self) -> str:
+        what = f"{self.count} message{'s' * (self.count > 1)}"
+        return f"{self.folder} holds {what} of worker {self.worker.number}, and workers = {self.worker.count}"
+
+
+def find_stranded(settings: Settings) -> list[RetiredQueue]:
+    """Return the removed workers that still hold mail, sorted by number. Nothing on disk is changed."""
+    count = settings.node.workers
+    found = [
+        RetiredQueue(Worker(number, count), folder, count_mail(folder / QUEUE))
+        for number, folder in find_folders(settings.node.data_dir).items()
+        if number > count
+    ]
+    return [item for item in found if item.count]

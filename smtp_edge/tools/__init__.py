@@ -1,0 +1,1 @@
+"""Programs beside a node: the console, the demo, and the import of a Postfix configuration."""

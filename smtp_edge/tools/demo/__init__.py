@@ -1,0 +1,38 @@
+"""The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
+
+    failover        the default scene: a smart host and a relay are killed while mail flows
+    replication     the second scene: a database table is copied by mail, over `cuttable_links`
+    cluster         creates, starts, kills and restarts the processes of relays and smart hosts
+    smart_host      an SMTP server, throttled by `service_rate`, that records each message before its 250
+    submit          smtplib clients that count a message as accepted only after its 250
+    relay_watch     reads the relays' routing tables and logs
+    ledger          compares accepted with delivered mail, and explains duplicates
+    screen          prints the timeline and the live table
+
+The end-to-end tests also use `cluster`, `submit`, `smart_host` and `ledger`. This package is quick to import.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def run_demo(
+    *,
+    json_output: bool = False,
+    keep: bool = False,
+    directory: Path | None = None,
+    seconds_scale: float = 1.0,
+    scene: str = "mail",
+) -> int:
+    """Run a scene of the demo and return the exit code, which is 0 if every message is accounted for.
+
+    With `keep`, the cluster stays up until Ctrl-C.
+    """
+    if scene == "replication":
+        from smtp_edge.tools.demo import replication
+
+        return replication.run(json_output=json_output, keep=keep, directory=directory)
+    from smtp_edge.tools.demo.failover import run
+
+    return run(json_output=json_output, keep=keep, directory=directory, seconds_scale=seconds_scale)

@@ -1,0 +1,100 @@
+"""TCP forwarders on loopback that let the demo cut the network between its relays.
+
+A cut closes open connections and refuses new ones. The forwarders run in their own thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import threading
+
+from smtp_edge.tools.demo.cluster import Cluster, find_port
+
+CHUNK_BYTES = 256 * 1024
+START_S = 10.0
+
+
+class CuttableLinks:
+    """A set of TCP forwarders that can all be cut and healed at once. Call `close` when done."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._open: set[asyncio.StreamWriter] = set()
+        self._cut = False
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
+
+    def add(self, port: int, target: int) -> None:
+        """Forward connections from the loopback port `port` to the port `target`. Raises OSError."""
+
+        async def serve() -> None:
+            await asyncio.start_server(lambda reader, writer: self._forward(reader, writer, target), "127.0.0.1", port)
+
+        asyncio.run_coroutine_threadsafe(serve(), self._loop).result(START_S)
+
+    def cut(self) -> None:
+        """Abort all open connections, and drop new ones until `heal` is called."""
+        asyncio.run_coroutine_threadsafe(self._break(), self._loop).result(START_S)
+
+    def heal(self) -> None:
+        """Forward new connections again after a cut."""
+        self._loop.call_soon_threadsafe(self._mend)
+
+    def close(self) -> None:
+        """Close all connections and stop the forwarding thread."""
+        self.cut()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(START_S)
+
+    def _mend(self) -> None:
+        self._cut = False
+
+    async def _break(self) -> None:
+        self._cut = True
+        for writer in self._open:
+            writer.transport.abort()
+
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, target: int) -> None:
+        if self._cut:
+            writer.transport.abort()
+            return
+        try:
+            there, back = await asyncio.open_connection("127.0.0.1", target)
+        except OSError:
+            writer.transport.abort()
+            return
+        self._open |= {writer, back}
+        try:
+            await asyncio.gather(_pump(reader, back), _pump(there, writer))
+        finally:
+            self._open -= {writer, back}
+            writer.transport.abort()
+            back.transport.abort()
+
+
+def link_relays(cluster: Cluster, links: CuttableLinks) -> None:
+    """Configure the relays to reach each other only through `links`. Call this before the cluster starts."""
+    relays = cluster.relays.values()
+    fronts = {relay.ports[use]: find_port(set()) for relay in relays for use in ("gossip", "mesh")}
+    for port, front in fronts.items():
+        links.add(front, port)
+    join = json.dumps([f"127.0.0.1:{fronts[relay.ports['gossip']]}" for relay in relays])
+    for relay in relays:
+        text = re.sub(r"(?m)^join = .*", f"join = {join}", relay.config.read_text(encoding="utf-8"))
+        for port, front in fronts.items():
+            listen = f'listen = "127.0.0.1:{port}"\n'
+            text = text.replace(listen, f'{listen}advertise = "127.0.0.1:{front}"\n')
+        relay.config.write_text(text, encoding="utf-8")
+
+
+async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Copy bytes from `reader` to `writer`, and pass on the end of the stream or a broken connection."""
+    try:
+        while chunk := await reader.read(CHUNK_BYTES):
+            writer.write(chunk)
+            await writer.drain()
+        writer.write_eof()
+    except OSError:
+        writer.transport.abort()

@@ -1,0 +1,154 @@
+"""Prints the demo's output: a live table on a terminal, and plain lines otherwise.
+
+The narration (`say`) is the same in both. The table has a row for each relay and next hop.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol, TextIO
+
+from smtp_edge.tools.demo.relay_watch import HopView, RelayView
+
+if TYPE_CHECKING:
+    from rich.live import Live
+    from rich.table import Table
+
+
+@dataclass(frozen=True, slots=True)
+class DemoSnapshot:
+    """The figures that the demo shows for one moment."""
+
+    elapsed_s: float
+    offered_mps: float
+    accepted: int
+    delivered: int
+    recent_shares: Mapping[str, float]
+    """Each smart host's share of the mail that arrived since the previous snapshot."""
+    recent_mps: float
+    relays: Mapping[str, RelayView | None]
+
+
+class Screen(Protocol):
+    """The interface through which a demo prints its narration and displays the state of the cluster."""
+
+    period_s: float
+    """The number of seconds between two updates of the display."""
+
+    def say(self, text: str) -> None:
+        """Print a line."""
+        ...
+
+    def show(self, moment: DemoSnapshot) -> None:
+        """Display a snapshot of the cluster."""
+        ...
+
+    def close(self) -> None:
+        """Restore the terminal to its normal state."""
+        ...
+
+
+class PlainScreen:
+    """A screen that prints plain lines, without colours or cursor movement."""
+
+    period_s = 3.0
+
+    def __init__(self, out: TextIO) -> None:
+        self._out = out
+
+    def say(self, text: str) -> None:
+        """Print a line."""
+        self._out.write(text + "\n")
+        self._out.flush()
+
+    def show(self, moment: DemoSnapshot) -> None:
+        """Print the snapshot as one line."""
+        self.say(describe_moment(moment))
+
+    def close(self) -> None:
+        """Do nothing, because plain output needs no cleanup."""
+
+
+class LiveScreen:
+    """A screen whose narration scrolls above a table that is updated in place."""
+
+    period_s = 1.0
+
+    def __init__(self) -> None:
+        from rich.console import Console
+        from rich.live import Live
+
+        self._console = Console(highlight=False)
+        self._live: Live = Live(console=self._console, auto_refresh=False, transient=True)
+        self._live.start()
+
+    def say(self, text: str) -> None:
+        """Print a line above the live table."""
+        self._console.print(text, markup=False)
+
+    def show(self, moment: DemoSnapshot) -> None:
+        """Redraw the live table from the snapshot."""
+        self._live.update(build_table(moment), refresh=True)
+
+    def close(self) -> None:
+        """Remove the live table from the terminal."""
+        self._live.stop()
+
+
+def choose_screen(json_output: bool) -> Screen:
+    """Return a live screen for a terminal, or else a plain one. With `json_output` it writes to standard error."""
+    if json_output:
+        return PlainScreen(sys.stderr)
+    return LiveScreen() if sys.stdout.isatty() else PlainScreen(sys.stdout)
+
+
+def describe_moment(moment: DemoSnapshot) -> str:
+    """Format a snapshot as one line: the time, counters, the smart hosts' recent shares, and queue lengths."""
+    shares = " ".join(f"{host.removeprefix('smart host ')} {share:.0%}" for host, share in moment.recent_shares.items())
+    queues = " ".join(
+        f"{relay.removeprefix('relay ')} {view.backlog if view else '-'}" for relay, view in moment.relays.items()
+    )
+    return (
+        f"{moment.elapsed_s:5.1f} s  offered {moment.offered_mps:3.0f}/s  accepted {moment.accepted:5d}  "
+        f"delivered {moment.delivered:5d} ({moment.recent_mps:3.0f}/s)  shares {shares:<18}  queued {queues}"
+    )
+
+
+def describe_routes(view: RelayView) -> list[str]:
+    """Format a relay's routing table as lines of text."""
+    lines = [f"    routing table of {view.relay} (smtpmesh routes): {view.backlog} waiting"]
+    lines.append(f"    {'next hop':<10} {'state':<10} {'verdict':<10} {'capacity':>9} {'latency':>8} {'window':>7}")
+    return lines + ["    " + " ".join(_cells(hop)) for hop in view.hops]
+
+
+def _cells(hop: HopView) -> tuple[str, ...]:
+    latency = "-" if hop.latency_s is None else f"{hop.latency_s * 1000:.0f} ms"
+    return (
+        f"{hop.label[:10]:<10}",
+        f"{hop.state:<10}",
+        f"{hop.verdict:<10}",
+        f"{hop.capacity_mps:>7.0f}/s",
+        f"{latency:>8}",
+        f"{hop.inflight:>3}/{hop.window:<3}",
+    )
+
+
+def build_table(moment: DemoSnapshot) -> Table:
+    """Build the live table for a snapshot, with a row for each relay and next hop."""
+    from rich.table import Table
+
+    table = Table(title=describe_moment(moment), title_justify="left", expand=False)
+    for name in ("relay", "waiting", "next hop", "state", "verdict", "capacity", "latency", "in use"):
+        table.add_column(name, no_wrap=True)
+    for relay, view in moment.relays.items():
+        if view is None:
+            table.add_row(relay, "-", "no answer", style="red")
+            continue
+        for index, hop in enumerate(view.hops):
+            first = (relay, str(view.backlog)) if index == 0 else ("", "")
+            style = {"down": "red", "half-open": "yellow", "suspect": "yellow"}.get(hop.state, "")
+            table.add_row(*first, *_cells(hop), style=style)
+        table.add_section()
+    return table

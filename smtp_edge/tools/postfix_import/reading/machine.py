@@ -1,0 +1,169 @@
+"""Gathers what the translation needs to know about a Postfix server: its parameters, services, files and addresses.
+
+This is the only module of the import that reads files, runs `postconf` and `postmap`, or resolves names.
+"""
+
+from __future__ import annotations
+
+import codecs
+import pwd
+import shutil
+import socket
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from smtp_edge.config.text_files import TextFileError, decode_commented_text
+from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
+from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, Service, parse_main, parse_master
+
+USUAL_FOLDER = Path("/etc/postfix")
+FILE_BYTES_MAX = 64 * 1024 * 1024
+COMMAND_TIMEOUT_S = 60
+_COMMAND_FOLDERS = "/usr/sbin:/usr/local/sbin"
+"""Where the commands of Postfix usually are. Ordinary users do not have these folders in their PATH."""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The configuration of one Postfix instance, with access to the files that it names."""
+
+    main: Mapping[str, str]
+    """The parameters that main.cf sets, unexpanded."""
+    services: Sequence[Service]
+    defaults: Mapping[str, str] = field(default_factory=lambda: DEFAULTS)
+    copies: Path | None = None
+    """The folder with the copy of main.cf. None if Postfix is installed here, so that paths mean what they say."""
+    has_master: bool = True
+    """False if the copies lack master.cf, so that `services` are those of a new installation."""
+    has_ipv6: bool = True
+
+    def locate(self, path: str) -> str | None:
+        """Return where the file that Postfix knows as `path` is on this machine, or None if it is missing."""
+        return next((str(found) for found in self._list_places(Path(path)) if _exists(found)), None)
+
+    def read(self, path: str) -> str:
+        """Return the text of a file that Postfix knows as `path`. Raises PostfixError."""
+        found = self.locate(path)
+        if found is None:
+            raise PostfixError(f"{path} is missing" + (" from the copies" if self.copies else ""))
+        return _read(Path(found))
+
+    def dump(self, table: str) -> str | None:
+        """Return the entries of an indexed table, as `postmap -s` prints them, or None if that is not possible."""
+        try:
+            return _run("postmap", "-s", table) if self.copies is None else None
+        except PostfixError:
+            return None
+
+    def is_stale(self, path: str) -> bool:
+        """Return True if the source of an installed table was edited after `postmap` had indexed it."""
+        if self.copies is not None or not _exists(Path(path)):
+            return False
+        times = [file.stat().st_mtime for end in ("db", "lmdb", "cdb") if _exists(file := Path(f"{path}.{end}"))]
+        return bool(times) and max(times) + 1 < Path(path).stat().st_mtime
+
+    def list_accounts(self) -> dict[str, str]:
+        """Return the home folder of each account, by its name in lower case. Empty if the copies lack /etc/passwd."""
+        if self.copies is None:
+            return {account.pw_name.lower(): account.pw_dir for account in pwd.getpwall()}
+        try:
+            rows = [line.split(":") for line in self.read("/etc/passwd").split("\n")]
+        except PostfixError:
+            return {}
+        return {row[0].lower(): row[5] for row in rows if len(row) > 5}
+
+    def resolve(self, name: str) -> list[str]:
+        """Return the IP addresses of a host name. For copies nothing is looked up, since this is another machine."""
+        if name.lower() in ("localhost", "localhost.localdomain"):
+            return ["127.0.0.1", "::1"]
+        if name.lower() in ("ip6-localhost", "ipv6-localhost", "localhost6"):
+            return ["::1"]
+        try:
+            found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM) if self.copies is None else []
+        except (OSError, UnicodeError):
+            return []
+        return list(dict.fromkeys(str(address[0]) for *_, address in found))
+
+    def _list_places(self, path: Path) -> list[Path]:
+        if self.copies is None or path.is_relative_to(self.copies):
+            return [path]
+        inner = path.parts[1:] if path.is_absolute() else path.parts
+        places = [self.copies.joinpath(*inner[start:]) for start in range(len(inner))]
+        if self.copies.parts[-2:] == USUAL_FOLDER.parts[-2:]:
+            places.insert(0, self.copies.parents[1].joinpath(*inner))
+        # This machine may have the same certificates, but its /etc/aliases and /etc/postfix are not the server's.
+        is_servers_own = path.parent == USUAL_FOLDER.parent or path.is_relative_to(USUAL_FOLDER)
+        return places if is_servers_own or not path.is_absolute() else [*places, path]
+
+
+def read_installation(folder: Path | None = None) -> Machine:
+    """Ask `postconf` about the Postfix of this machine, or about its instance in `folder`. Raises PostfixError."""
+    instance = ["-c", str(folder.absolute())] if folder else []
+    defaults = {**DEFAULTS, **parse_main(_run("postconf", *instance, "-d"))}
+    computed = ("config_directory", "myhostname", "mydomain", "mynetworks")  # `-d` ignores what these depend on
+    defaults |= parse_main(_run("postconf", *instance, *computed))
+    file = Path(defaults["config_directory"]) / "main.cf"
+    main = parse_main(_read(file))  # `postconf -n` omits unknown parameters
+    if file.read_bytes().startswith(codecs.BOM_UTF8):
+        raise PostfixError(f"{file} begins with a byte-order mark, so Postfix ignores its first line; remove the mark")
+    return Machine(main, parse_master(_run("postconf", *instance, "-M")), defaults, has_ipv6=_has_ipv6())
+
+
+def read_copies(source: Path) -> Machine:
+    """Read a copy of main.cf, of its folder, or of a tree that contains etc/postfix. Raises PostfixError."""
+    source = source.resolve()
+    candidates = [source / "main.cf", source / "postfix/main.cf", source / "etc/postfix/main.cf"]
+    file = next(filter(_exists, candidates), None) if source.is_dir() else source
+    if file is None:
+        raise PostfixError(f"{source} has no main.cf")
+    master = file.with_name("master.cf")
+    services = parse_master(_read(master) if _exists(master) else STANDARD_SERVICES)
+    defaults = {**DEFAULTS, "myhostname": socket.gethostname()}
+    return Machine(parse_main(_read(file)), services, defaults, file.parent, _exists(master), _has_ipv6())
+
+
+def _read(path: Path) -> str:
+    """Return the text of a file. Lines of comment may have any encoding, as for Postfix."""
+    try:
+        if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+            raise PostfixError(f"{path} is not a file of at most {FILE_BYTES_MAX // 1024**2} MiB")
+        return decode_commented_text(path.read_bytes())
+    except OSError as error:
+        raise PostfixError(f"{path} cannot be read: {error.strerror}") from error
+    except TextFileError as error:
+        raise PostfixError(f"{path} {error}") from error
+
+
+def _exists(path: Path) -> bool:
+    """Return True if a path exists, or if it may exist in a folder that this user cannot enter."""
+    try:
+        return path.exists()
+    except PermissionError:
+        return True
+    except OSError:
+        return False
+
+
+def _run(command: str, *arguments: str) -> str:
+    program = shutil.which(command) or shutil.which(command, path=_COMMAND_FOLDERS)
+    if program is None:
+        raise PostfixError(f"{command} is not installed; name a folder with copies of main.cf, master.cf and the maps")
+    try:
+        done = subprocess.run([program, *arguments], capture_output=True, timeout=COMMAND_TIMEOUT_S, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise PostfixError(f"{command} failed: {error}") from error
+    if done.returncode:  # the warnings before the last line, and the text that it quotes, may contain passwords
+        reason = done.stderr.decode(errors="replace").strip().rpartition("\n")[2].partition(': "')[0]
+        raise PostfixError(reason or f"{command} failed")
+    return done.stdout.decode(errors="replace")
+
+
+def _has_ipv6() -> bool:
+    try:
+        with socket.socket(socket.AF_INET6) as probe:
+            probe.bind(("::1", 0))
+    except OSError:
+        return False
+    return True

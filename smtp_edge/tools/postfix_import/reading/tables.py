@@ -1,0 +1,211 @@
+"""Finds the lookup tables and lists that parameters name, and says how the node can refer to each of them.
+
+The node reads Postfix's files where they are, so that whatever updates them keeps working. The import reads them too,
+to learn the next hops and actions that they contain, and to find out early if the node would refuse one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePath
+
+from smtp_edge.base.tables.cidr import CidrRules
+from smtp_edge.base.tables.match_list import COMMENT
+from smtp_edge.base.tables.regexp import RegexpRules
+from smtp_edge.base.tables.text import C, Keys, parse_skipping
+from smtp_edge.config.tables import Skip, TableError, skip_nothing
+from smtp_edge.config.values.table_names import (
+    NESTING_MAX,
+    TEXT_TYPES,
+    TableName,
+    is_table_name,
+    parse_table_name,
+    strip_braces,
+)
+from smtp_edge.tools.postfix_import.draft import Draft
+from smtp_edge.tools.postfix_import.reading.parameters import Parameters
+from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, join_lines, parse_table, split_list
+
+PATTERN_TYPES = ("regexp", "pcre", "cidr")
+DATABASE_TYPES = ("ldap", "pgsql", "mysql", "sqlite")
+FAILING = "fail:not-imported"
+"""The stand-in for a table that cannot be used. Every lookup in it fails, which defers the mail."""
+_REGEXP_RULE = re.compile(r"((?:!*\s*([^\w\s])(?:\\.|(?!\2)[^\\])*\2[A-Za-z]*){1,2})\s+(.*)", re.DOTALL)
+_CONDITION = re.compile(r"(if|endif)\b", re.IGNORECASE)
+
+
+class Unusable(Exception):
+    """The node cannot use a table or list. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A lookup table of Postfix, as far as its content can be known without asking a server."""
+
+    name: str
+    """The name for node.toml, with the paths of this machine."""
+    kind: str
+    entries: Mapping[str, str] | None = None
+    """The keys or patterns with their values. None if the table is a database or a server."""
+    get: Callable[[str], str | None] = field(default=lambda _key: None)
+    """Look up a key, as `postmap -q` does. Nothing is found in a table without `entries`."""
+
+    @property
+    def is_plain(self) -> bool:
+        """True if `entries` has all keys of the table, and these are not patterns."""
+        return self.kind in (*TEXT_TYPES, "inline")
+
+
+def find_value(tables: Sequence[Table], *keys: str) -> str | None:
+    """Return the value of the first key that one of the tables has."""
+    return next((value for key in keys for table in tables if (value := table.get(key)) is not None), None)
+
+
+class TableFinder:
+    """Opens the tables that one parameter names. Findings about them are recorded under that parameter."""
+
+    def __init__(self, parameters: Parameters, parameter: str, draft: Draft | None) -> None:
+        """Without `draft`, the tables are only read, and no file is planned for the node's folder."""
+        self._parameters, self._parameter, self._draft = parameters, parameter, draft
+        self._machine = parameters.machine
+
+    def open_all(self) -> list[Table]:
+        """Open each table in the parameter's value. Raises Unusable."""
+        return [self.open(word) for word in self._parameters.words(self._parameter)]
+
+    def open(self, text: str, depth: int = 0) -> Table:
+        """Open one table. Raises Unusable."""
+        if not is_table_name(text) or depth > NESTING_MAX:
+            raise Unusable("it has an item that is not the name of a table")
+        try:
+            return self._open(parse_table_name(text), depth)
+        except ValueError as error:
+            raise Unusable(str(error)) from None
+
+    def name_all(self, effect: str) -> list[str]:
+        """Return the names for all tables in the parameter's value, as `name_one` does for one."""
+        return [self.name_one(word, effect) for word in self._parameters.words(self._parameter)]
+
+    def name_one(self, text: str, effect: str) -> str:
+        """Return the name for a table. If it is unusable, report that with its `effect` and return `FAILING`."""
+        try:
+            return self.open(text).name
+        except Unusable as error:
+            self._parameters.miss(self._parameter, f"{error}, so {effect}")
+            return FAILING
+
+    def open_aliases(self, text: str) -> Table:
+        """Open one table of `alias_maps`, whose text has the form of aliases(5). Raises Unusable."""
+        kind, _, source = text.removeprefix("proxy:").partition(":")
+        if kind in PATTERN_TYPES:
+            raise Unusable("patterns in local aliases are not supported")
+        if kind not in TEXT_TYPES or kind == "texthash":
+            return self.open(text)
+        keys, lines = self._parse_file(source, lambda text, skip: Keys(text, "aliases", skip))
+        entries = dict(line.partition(":")[::2] for _, line in lines)
+        return Table(f"aliases:{self._machine.locate(source)}", "aliases", entries, keys.get)
+
+    def read_list(self, words: Sequence[str], depth: int = 0) -> Iterator[str]:
+        """Yield the items of a list such as `mynetworks`, with those of each /file in its place. Raises Unusable."""
+        if depth > NESTING_MAX:
+            raise Unusable("its files name each other in a circle")
+        for word in words:
+            negated, item = split_negation(word)
+            if not item.startswith("/"):
+                yield "!" * negated + item
+                continue
+            try:
+                text = COMMENT.sub("", self._machine.read(item))
+            except PostfixError as error:
+                raise Unusable(str(error)) from None
+            yield from self.read_list(["!" * negated + inner for inner in split_list(text)], depth + 1)
+
+    def _open(self, name: TableName, depth: int) -> Table:
+        kind, source = name.type, name.source
+        written = f"{kind}:{source}"
+        if source.startswith("{") and not source.endswith("}"):
+            raise Unusable(f"its {kind}: table has a `{{` that is not closed")
+        if kind in TEXT_TYPES:
+            return self._open_plain(name)
+        if kind in PATTERN_TYPES:
+            return self._open_patterns(name)
+        if kind == "inline":
+            pairs = (strip_braces(item).partition("=") for item in split_list(strip_braces(source)))
+            return _build_plain(written, kind, {key.strip().lower(): value.strip() for key, _, value in pairs})
+        if kind == "static":
+            return Table(written, kind, {"*": strip_braces(source)}, lambda _key: strip_braces(source))
+        if kind in ("unionmap", "pipemap"):
+            inner = [self.open(item, depth + 1).name for item in split_list(strip_braces(source))]
+            return Table(f"{kind}:{{{', '.join(inner)}}}", kind)
+        if kind in DATABASE_TYPES:
+            if not source.startswith(("/", ".")):
+                raise Unusable(f"the settings of its {kind}: table are in main.cf; move them to a file")
+            self._machine.read(source)
+            return Table(f"{kind}:{self._machine.locate(source)}", kind)
+        if kind == "socketmap" and source.startswith("unix:"):
+            return Table(f"socketmap:unix:{self._parameters.find_socket(source.removeprefix('unix:'))}", kind)
+        return Table(written, kind)
+
+    def _open_plain(self, name: TableName) -> Table:
+        path = self._machine.locate(name.source)
+        if path is None and (dumped := self._machine.dump(str(name))) is not None:
+            return self._copy(name, parse_table(dumped))
+        _, lines = self._parse_file(name.source, lambda text, skip: Keys(text, name.type, skip))
+        if self._machine.is_stale(name.source):
+            self._parameters.miss(self._parameter, f"the node reads {path}, which was edited after postmap indexed it")
+        return _build_plain(f"{name.type}:{path}", name.type, parse_table("\n".join(line for _, line in lines)))
+
+    def _parse_file(self, path: str, parse: Callable[[str, Skip], C]) -> tuple[C, list[tuple[int, str]]]:
+        """Parse a file as the node will. Return its content and the lines that are not skipped. Raises Unusable."""
+        try:
+            text = self._machine.read(path)
+            content, skipped = parse_skipping(parse, text)
+        except PostfixError as error:
+            raise Unusable(str(error)) from None
+        except TableError as error:
+            raise Unusable(f"{path}: {error}") from None
+        numbers = {error.line_number for error in skipped}
+        return content, [(number, line) for number, line in join_lines(text) if number not in numbers]
+
+    def _copy(self, name: TableName, entries: Mapping[str, str]) -> Table:
+        """Plan a file with the entries of a table that has an index, but no text that the node could read."""
+        if self._draft is None:
+            return _build_plain("", name.type, entries)
+        text = "".join(f"{key} {value}\n" for key, value in entries.items())
+        file = self._draft.add_file(f"{PurePath(name.source).name}.table", text)
+        self._parameters.take(self._parameter, f"the entries of {name.source} were copied to {file}")
+        return _build_plain(f"texthash:{self._draft.folder / file}", name.type, entries)
+
+    def _open_patterns(self, name: TableName) -> Table:
+        def parse(text: str, skip: Skip) -> CidrRules | RegexpRules:
+            return CidrRules(text, skip) if name.type == "cidr" else RegexpRules(text, name.type, skip)
+
+        if name.source.startswith("{"):
+            source, text = name.source, "\n".join(map(strip_braces, split_list(strip_braces(name.source))))
+            try:
+                rules, lines = parse(text, skip_nothing), list(join_lines(text))
+            except TableError as error:
+                raise Unusable(f"{name}: {error}") from None
+        else:
+            source = self._machine.locate(name.source) or ""
+            rules, lines = self._parse_file(name.source, parse)
+        entries = {}
+        for number, line in lines:
+            if _CONDITION.match(line):
+                continue
+            rule = None if name.type == "cidr" else _REGEXP_RULE.fullmatch(line)
+            pattern, value = (rule[1], rule[3]) if rule else (*line.split(maxsplit=1), "")[:2]
+            entries[f"{pattern} {number}" if pattern in entries else pattern] = value
+        return Table(f"{name.type}:{source}", name.type, entries, rules.get)
+
+
+def split_negation(word: str) -> tuple[bool, str]:
+    """Return whether an item of a list is an exception, and the item without its `!`."""
+    item = word.lstrip("!")
+    return (len(word) - len(item)) % 2 == 1, item
+
+
+def _build_plain(name: str, kind: str, entries: Mapping[str, str]) -> Table:
+    return Table(name, kind, entries, lambda key: entries.get(key.lower()))

@@ -1,0 +1,52 @@
+"""Finds the files and sockets of Postfix that the system service of the node is not allowed to use.
+
+The import runs as root, so its own check of the result succeeds even if the service could not start.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from smtp_edge.setup.new_node.system_service import ACCOUNT, CONFIGURATION, ROOT
+from smtp_edge.tools.postfix_import.draft import Draft
+from smtp_edge.tools.postfix_import.report import Outcome, Report
+
+_PATH = re.compile(r"(?:^|(?<=[\w!]:)|(?<=!))/[^\s,{}:]+")
+"""Matches an absolute path that stands alone, or after the type of a table or socket."""
+
+
+def check_service_access(draft: Draft, report: Report) -> None:
+    """Report each path in the configuration that the service's user cannot use, if the node is the system service."""
+    if os.geteuid() != ROOT or not draft.folder.is_relative_to(CONFIGURATION):
+        return
+    try:
+        account = pwd.getpwnam(ACCOUNT)
+    except KeyError:
+        return
+    groups = os.getgrouplist(ACCOUNT, account.pw_gid)
+    for path in set(_list_paths([section.values for section in draft.sections])):
+        is_private = path.parent.name == "private" and not path.is_file()  # the socket may not exist yet
+        if not (is_private or os.path.exists(path)):
+            continue
+        is_file = path.is_file()
+        test = ["test", "-r" if is_file else "-w", str(path)]
+        if subprocess.run(test, user=account.pw_uid, group=account.pw_gid, extra_groups=groups, check=False).returncode:
+            advice = (
+                f"cannot read this file; add {ACCOUNT} to the group of the file and its folder, or name a copy"
+                if is_file
+                else "cannot reach this socket; let its server open another one for this user, and name that"
+            )
+            report.record(str(path), Outcome.NOT_TAKEN, f"the user {ACCOUNT} {advice}")
+
+
+def _list_paths(value: object) -> Iterator[Path]:
+    if isinstance(value, str):
+        yield from map(Path, _PATH.findall(value))
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _list_paths(item)

@@ -1,0 +1,262 @@
+"""Translates the rewriting of addresses, aliases, and the checks for unknown recipients into sinks.
+
+The priorities of the sinks follow the order of Postfix's ADDRESS_REWRITING_README.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES
+from smtp_edge.tools.postfix_import.draft import Draft
+from smtp_edge.tools.postfix_import.reading.lists import LOOPBACK, Domains, parse_network, read_fixed_networks
+from smtp_edge.tools.postfix_import.reading.parameters import Parameters
+from smtp_edge.tools.postfix_import.reading.tables import FAILING, Table, TableFinder, Unusable, find_value
+from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
+from smtp_edge.tools.postfix_import.topics.listeners import Entrance
+from smtp_edge.tools.postfix_import.topics.routes import SENDER_HOSTS, SENDER_TRANSPORTS, Routes
+
+BLIND_COPY_PRIORITY = 50
+"""The copy is added before any check, so that it is held or discarded together with the message."""
+RECIPIENTS_PRIORITY = 300
+VIRTUAL_PRIORITY, LOCAL_PRIORITY = 310, 320
+"""These are below the priority of the `transport` sink, so that aliases are expanded before anything is discarded."""
+CANONICAL_PRIORITY = 2000
+GENERIC_PRIORITY = 30000
+CANONICAL_KINDS = ("sender_canonical", "recipient_canonical", "canonical")
+ALWAYS_KNOWN = "inline:{postmaster=ok, mailer-daemon=ok}"
+"""The local recipients that Postfix accepts without a lookup."""
+NULL_SENDER_KEY = '""'
+"""The key with which Postfix looks up the empty sender in canonical tables."""
+_NOT_AN_ADDRESS = re.compile(r'(?:^|,)\s*"?(?:\||/|:include:)')
+
+
+class Addresses:
+    """Adds the sinks that change or check addresses."""
+
+    def __init__(self, main: Parameters, own: OwnDomains, routes: Routes, draft: Draft) -> None:
+        self._main, self._own, self._routes, self._draft = main, own, routes, draft
+        self._plus = main["recipient_delimiter"]
+        main.take("recipient_delimiter", "`plus` of the sinks")
+        main.take("propagate_unmatched_extensions", "`keep_extension` of the aliases sinks")
+
+    def add_all(self, entrances: Sequence[Entrance]) -> None:
+        """Add the sinks for all listeners."""
+        for entrance in entrances:
+            if entrance.restrictions is not None:
+                self._add_checks(entrance, entrance.restrictions.elsewhere)
+            if not entrance.omits("no_address_mappings"):
+                self._add_canonical(entrance)
+                self._add_blind_copy(entrance)
+            else:
+                names = " ".join(f"{kind}_maps {kind}_classes" for kind in CANONICAL_KINDS)
+                entrance.cleanup.skip(f"{names} masquerade_domains always_bcc", "no_address_mappings switches it off")
+        self._add_virtual(entrances)
+        self._add_local()
+        self._add_generic()
+
+    def _list_tables(self, parameters: Parameters, name: str, listeners: Sequence[str] = ()) -> list[str]:
+        try:
+            return [table.name for table in TableFinder(parameters, name, self._draft).open_all()]
+        except Unusable as error:
+            parameters.miss(name, f"{error}, so all mail is deferred")
+            self._draft.close(name, listeners)
+            return []
+
+    def _describe_map(self, tables: list[str]) -> dict[str, Any]:
+        return {"tables": tables, "domains": self._own.named, "plus": self._plus, "origin": self._own.origin}
+
+    def _add_canonical(self, entrance: Entrance) -> None:
+        cleanup = entrance.cleanup
+        for number, kind in enumerate((*CANONICAL_KINDS, "masquerade")):
+            name = "masquerade_domains" if kind == "masquerade" else f"{kind}_maps"
+            cleanup.skip(f"{name} {kind}_classes", "nothing is rewritten with it")
+            settings: dict[str, Any]
+            if kind == "masquerade" and cleanup[name]:
+                settings = {"masquerade": cleanup.words(name)}
+                if cleanup["masquerade_exceptions"]:
+                    cleanup.miss("masquerade_exceptions", "the addresses of all users are masqueraded")
+            elif kind != "masquerade" and (tables := self._list_tables(cleanup, name, entrance.names)):
+                settings = self._describe_map(tables)
+                opened = TableFinder(cleanup, name, self._draft).open_all()
+                if "envelope_sender" in cleanup.words(f"{kind}_classes") and find_value(opened, NULL_SENDER_KEY):
+                    cleanup.miss(name, "Postfix also rewrote the empty sender of bounces, which stays empty here")
+                if self._plus and "canonical" not in cleanup.words("propagate_unmatched_extensions"):
+                    cleanup.miss("propagate_unmatched_extensions", "canonical addresses always keep the extension")
+            else:
+                continue
+            cleanup.take(f"{name} {kind}_classes", "a rewrite sink")
+            for rule, classes in self._split_classes(entrance, cleanup.words(f"{kind}_classes")):
+                values = {"use": "rewrite", "name": kind.replace("_", "-"), "priority": CANONICAL_PRIORITY + number}
+                values |= {"rule": rule, "with": settings | {"addresses": classes}}
+                self._draft.add_sink(f"From {name}.", values, entrance.names)
+
+    def _split_classes(self, entrance: Entrance, given: list[str]) -> Iterator[tuple[str | None, list[str]]]:
+        """Yield the rule and the address classes of each sink. Postfix rewrites the headers of only some clients."""
+        server, name = entrance.server, "local_header_rewrite_clients"
+        classes = [item for item in ADDRESS_CLASSES if item in given]
+        headers = [item for item in classes if item.startswith("header")]
+        clients = server.words(name)
+        is_for_all = any("static:" in word for word in clients) or entrance.cleanup["remote_header_rewrite_domain"]
+        if is_for_all or entrance.restrictions is None:
+            headers = []
+        if for_all := [item for item in classes if item not in headers]:
+            yield None, for_all
+        networks: list[str] = []
+        for word in clients if headers else ():
+            if word == "permit_inet_interfaces":
+                for own in map(parse_network, server.words("inet_interfaces")):
+                    networks += LOOPBACK if own is None else [str(own)]
+            elif word == "permit_mynetworks":
+                networks += read_fixed_networks(server, "mynetworks", self._draft)
+            elif word != "permit_sasl_authenticated":
+                server.miss(name, "headers are rewritten only for the clients of networks, and for those that log in")
+        listed = ",".join(dict.fromkeys(networks))
+        if listed:
+            yield f"client={listed}", headers
+        if headers and "permit_sasl_authenticated" in clients:
+            yield f"auth=*; client!={listed}" if listed else "auth=*", headers
+
+    def _add_blind_copy(self, entrance: Entrance) -> None:
+        if mailbox := entrance.cleanup["always_bcc"]:
+            settings = {"recipient": mailbox if "@" in mailbox else f"{mailbox}@{self._own.origin}"}
+            values = {"use": "archive", "priority": BLIND_COPY_PRIORITY, "with": settings}
+            self._draft.add_sink("From always_bcc.", values, entrance.names)
+            entrance.cleanup.take("always_bcc", "the archive sink")
+
+    def _add_virtual(self, entrances: Sequence[Entrance]) -> None:
+        main, name = self._main, "virtual_alias_maps"
+        if not (tables := self._list_tables(main, name)):
+            return
+        main.take(f"{name} virtual_maps", "an aliases sink")
+        keeps = "virtual" in main.words("propagate_unmatched_extensions")
+        settings = self._describe_map(tables) | {"keep_extension": None if keeps else False}
+        values = {"use": "aliases", "name": "virtual", "priority": VIRTUAL_PRIORITY, "with": settings}
+        self._draft.add_sink(f"From {name}.", values)
+        for entrance in entrances:
+            if entrance.omits("no_address_mappings"):
+                entrance.server.miss("receive_override_options", "aliases are expanded for the mail of all listeners")
+
+    def _open_aliases(self) -> dict[str, Table | None]:
+        """Return the tables of `alias_maps` by their names in main.cf. One that cannot be used is None."""
+        main, opened = self._main, dict[str, Table | None]()
+        finder = TableFinder(main, "alias_maps", self._draft)
+        for word in main.words("alias_maps"):
+            if word == "nis:mail.aliases" and not main.is_set("alias_maps"):
+                continue
+            try:
+                opened[word] = table = finder.open_aliases(word)
+            except Unusable as error:
+                main.miss("alias_maps", f"{error}, so mail for mydestination is deferred")
+                opened[word] = None
+                continue
+            if any(map(_NOT_AN_ADDRESS.search, (table.entries or {}).values())):
+                main.miss("alias_maps", "mail for aliases that lead to programs, files or :include: is held")
+        return opened
+
+    def _add_local(self) -> None:
+        main, local = self._main, self._own.local
+        domains = [domain for domain in local.names if not self._routes.is_mapped(domain)]
+        main.skip("alias_maps", "no mail is delivered with local(8)")
+        if not (self._routes.uses_local and domains and (opened := self._open_aliases())):
+            return
+        main.take("alias_maps", "an aliases sink")
+        settings = {
+            **self._describe_map([table.name if table else FAILING for table in opened.values()]),
+            "domains": domains,
+            "keep_extension": None if "alias" in main.words("propagate_unmatched_extensions") else False,
+        }
+        rule = "rcpt to=" + ",".join(f"*@{domain}" for domain in domains)
+        values = {"use": "aliases", "priority": LOCAL_PRIORITY, "rule": rule, "with": settings}
+        self._draft.add_sink("From alias_maps.", values)
+
+    def _add_generic(self) -> None:
+        main, name = self._main, "smtp_generic_maps"
+        if not (tables := self._list_tables(main, name)):
+            return
+        main.take(name, "rewrite sinks")
+        settings = self._describe_map(tables) | {"recursive": False}
+        values = {"use": "rewrite", "name": "generic", "priority": GENERIC_PRIORITY}
+        others = [item for item in ADDRESS_CLASSES if item != "envelope_recipient"]
+        self._draft.add_sink(f"From {name}.", values | {"with": settings | {"addresses": others}})
+        inside = [
+            domain for domains in (self._own.local, self._own.alias, self._own.mailbox) for domain in domains.names
+        ]
+        rule = "rcpt to!=" + ",".join(f"*@{domain}" for domain in inside) if inside else None
+        settings["addresses"] = ["envelope_recipient"]
+        self._draft.add_sink(f"From {name}, for recipients.", values | {"rule": rule, "with": settings})
+        if main["virtual_alias_maps"] or main["transport_maps"] or not main["relayhost"]:
+            main.miss(
+                name, "recipients are rewritten before aliases are expanded and the next hop is chosen, not after"
+            )
+        has_sender_routes = any("senders" in route.values for route in self._draft.select("route"))
+        if has_sender_routes or main[SENDER_HOSTS] or main[SENDER_TRANSPORTS]:
+            why = "the rewritten sender chooses the next hop and login, where Postfix used the original one"
+            main.miss(name, f"{why}; check the routes for the addresses that this table changes")
+
+    def _add_checks(self, entrance: Entrance, words: Mapping[str, str]) -> None:
+        """Add the sinks that refuse unknown recipients, or senders, in each class of domains."""
+        smtpd = entrance.server
+        smtpd.skip("local_recipient_maps relay_recipient_maps", "no recipients are checked with it")
+        for subject in ("recipient", "sender"):
+            name, word = f"smtpd_reject_unlisted_{subject}", f"reject_unlisted_{subject}"
+            is_on = smtpd.flag(name) and not (subject == "recipient" and entrance.omits("no_unknown_recipient_checks"))
+            smtpd.take(name, "the recipients sinks")
+            if word in words and not is_on:
+                smtpd.miss(words[word], f"{word} also applies to clients that an earlier restriction permits")
+            if is_on or word in words:
+                self._add_checks_of(entrance, subject)
+
+    def _add_checks_of(self, entrance: Entrance, subject: str) -> None:
+        smtpd, own = entrance.server, self._own
+        mapped = []
+        for name in (f"{subject}_canonical_maps", "canonical_maps", "virtual_alias_maps"):
+            mapped += TableFinder(smtpd, name, self._draft).name_all("mail is deferred")
+        classes: list[tuple[str, Domains, str, str]] = [
+            ("local", own.local, "local_recipient_maps", "local_transport"),
+            ("virtual_alias", own.alias, "", ""),
+            ("virtual_mailbox", own.mailbox, "virtual_mailbox_maps", "virtual_transport"),
+            ("relay", own.relay, "relay_recipient_maps", "relay_transport"),
+        ]
+        for number, (kind, domains, name, transport) in enumerate(classes):
+            code = f"unknown_{kind}{'' if 'virtual' in kind else '_recipient'}_reject_code"
+            takes_only_aliases = not name or self._routes.is_refused(transport)
+            smtpd.skip(f"{name} {code}", "no recipients are checked with it")
+            if not domains or not (takes_only_aliases or smtpd[name]):
+                continue
+            exempt = [
+                f"!{domain}"
+                for domain in domains.names
+                if transport and takes_only_aliases and self._routes.is_mapped(domain)
+            ]
+            tables = [] if takes_only_aliases else self._list_known(smtpd, name)
+            smtpd.take(f"{name} {code}", "a recipients sink")
+            if smtpd.number(code) < 500:
+                smtpd.miss(code, "unknown recipients get 550")
+            settings = {
+                "tables": [*mapped, *tables] or ["inline:{nobody.invalid=ok}"],
+                "domains": [*exempt, *domains.without(*(earlier[1] for earlier in classes[:number]))],
+                "local_domains": own.named,
+                "plus": self._plus,
+                "senders": subject == "sender" or None,
+            }
+            values = {
+                "use": "recipients",
+                "name": f"{kind}-{subject}s".replace("_", "-"),
+                "priority": RECIPIENTS_PRIORITY,
+            }
+            comment = f"Refuses unknown {subject}s in the {kind.replace('_', ' ')} domains."
+            self._draft.add_sink(comment, values | {"with": settings}, entrance.names)
+
+    def _list_known(self, smtpd: Parameters, name: str) -> list[str]:
+        """Return the tables that list the valid recipients of a class of domains."""
+        aliases = self._open_aliases() if name == "local_recipient_maps" else {}
+        finder, tables = TableFinder(smtpd, name, self._draft), [ALWAYS_KNOWN] * (name == "local_recipient_maps")
+        for word in smtpd.words(name):
+            if word in aliases:
+                tables.append(found.name if (found := aliases[word]) else FAILING)
+            elif word != "nis:mail.aliases":
+                tables.append(finder.name_one(word, "mail for these domains is deferred"))
+        return tables

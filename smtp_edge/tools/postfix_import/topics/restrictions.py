@@ -1,0 +1,332 @@
+"""Translates the ordered `smtpd_*_restrictions` of one listener.
+
+A listener of the node lets some networks and all users relay, and lets anyone send to some domains. The import works
+out who can get through Postfix's lists, and opens the listener no further than that. If the lists do more than the
+listener can express, the `restrictions` sink runs them as well.
+
+A `permit_` word without a translation is left out, and any other such word becomes `defer`. Both can only refuse more.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+from smtp_edge.config.values.table_names import is_table_name, strip_braces
+from smtp_edge.features.applications.restrictions.dns_lists import DnsList
+from smtp_edge.features.applications.restrictions.evaluation import CODES
+from smtp_edge.features.applications.restrictions.lists import ACCESS_WORDS, DNS_LIST_WORDS, LOGIN_WORDS, WORDS
+from smtp_edge.features.applications.restrictions.policy import PolicyService
+from smtp_edge.tools.postfix_import.draft import Draft
+from smtp_edge.tools.postfix_import.reading.lists import parse_network, read_networks
+from smtp_edge.tools.postfix_import.reading.parameters import Parameters
+from smtp_edge.tools.postfix_import.reading.syntax import split_list
+from smtp_edge.tools.postfix_import.reading.tables import Table, TableFinder, Unusable
+from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
+
+PRIORITY = 200
+AT_RCPT = ("client", "helo", "sender", "relay", "recipient")
+AT_DATA = ("data", "end_of_data")
+TRANSLATED_ELSEWHERE = ("reject_unauth_pipelining", "reject_unlisted_recipient", "reject_unlisted_sender")
+"""The words that become a key of the listener or the `recipients` sink."""
+HARMLESS_ACTIONS = (
+    "REJECT", "DEFER", "DEFER_IF_PERMIT", "DEFER_IF_REJECT", "DUNNO", "HOLD", "PREPEND", "REDIRECT", "BCC", "WARN",
+    "INFO", "DISCARD",
+)  # fmt: skip
+"""The results of an access table that never let mail through to its recipient by ending a list."""
+POLICY_TIMEOUT_S_MAX = 28
+_TAKES_ARGUMENT = re.compile(r"check_\w+_(access|maps?)|sleep|reject_rbl|reject_rhsbl")
+_LISTENER_WORDS = (
+    "permit", "reject", "defer", "permit_mynetworks", "permit_sasl_authenticated", "permit_auth_destination",
+    "reject_unauth_destination", "defer_unauth_destination",
+)  # fmt: skip
+
+Verdict = Literal["permit", "reject", "defer"]
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One restriction of a list, as the `restrictions` sink takes it."""
+
+    parameter: str
+    """The parameter whose list has this step."""
+    word: str
+    argument: str = ""
+    table: Table | None = None
+    only_warns: bool = False
+    is_stand_in: bool = False
+    """True for the `defer` that replaces a word without a translation. It does not decide the keys of the listener."""
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, ("warn_if_reject" * self.only_warns, self.word, self.argument)))
+
+
+class Case(NamedTuple):
+    """A kind of client and recipient."""
+
+    is_in_networks: bool
+    is_logged_in: bool
+    is_own_domain: bool
+
+
+class Restrictions:
+    """The restrictions of one smtpd service."""
+
+    def __init__(self, smtpd: Parameters, own: OwnDomains, draft: Draft, *, has_logins: bool) -> None:
+        self._smtpd, self._own, self._draft = smtpd, own, draft
+        self._cases = [Case(*flags) for flags in itertools.product((False, True), (False, has_logins), (False, True))]
+        self._class_names = smtpd.words("smtpd_restriction_classes")
+        self.elsewhere: dict[str, str] = {}
+        """The words of `TRANSLATED_ELSEWHERE` that occur, each with the parameter that has it."""
+        self._lists = {stage: self._read(f"smtpd_{stage}_restrictions", stage) for stage in (*AT_RCPT, *AT_DATA)}
+        self._classes = {name: self._read(name, "") for name in self._class_names}
+        smtpd.take("smtpd_restriction_classes", "`classes` of the restrictions sink")
+        if not smtpd["smtpd_relay_restrictions"] and not smtpd["smtpd_recipient_restrictions"]:
+            old_default = ("permit_mynetworks", "reject_unauth_destination")  # of Postfix before 2.10
+            self._lists["relay"] = [Step("smtpd_relay_restrictions", word) for word in old_default]
+        is_relay_first = smtpd.flag("smtpd_relay_before_recipient_restrictions")
+        self._is_swapped = not is_relay_first and bool(self._lists["relay"] and self._lists["recipient"])
+        if self._is_swapped:
+            self._lists |= {"relay": self._lists["recipient"], "recipient": self._lists["relay"]}
+        smtpd.take("smtpd_relay_before_recipient_restrictions", "the order of the lists")
+
+    def describe_listener(self) -> dict[str, Any]:
+        """Return the keys of the listener that say who may send where."""
+        smtpd, stranger = self._smtpd, Case(is_in_networks=False, is_logged_in=False, is_own_domain=False)
+        networks = self._list_further_networks(stranger)
+        insider = stranger._replace(is_in_networks=True)
+        if self._is_exempt(insider, stranger):
+            networks += read_networks(smtpd, "mynetworks", self._draft)
+            smtpd.take("mynetworks", "listener.allow_networks")
+            if not smtpd.is_set("mynetworks"):
+                smtpd.take("mynetworks_style", "listener.allow_networks")
+        smtpd.skip("mynetworks", "no restriction lets these networks relay")
+        takes_own = self._is_exempt(stranger._replace(is_own_domain=True), stranger) or (
+            self._may_pass(insider._replace(is_own_domain=True)) and not self._may_pass(insider)
+        )
+        return {
+            "allow_networks": list(dict.fromkeys(networks)),
+            "relay_domains": self._own.accepted if takes_own else [],
+            "relay_refusal": "defer" if self._judge(stranger) == "defer" else None,
+        }
+
+    def add_sink(self, listener: dict[str, Any], names: Sequence[str]) -> None:
+        """Add the `restrictions` sink, unless the keys in `listener` already decide every case as Postfix does."""
+        smtpd = self._smtpd
+        parameters = " ".join([*(f"smtpd_{stage}_restrictions" for stage in self._lists), *self._classes])
+        smtpd.take("smtpd_delay_reject", "clients are refused at RCPT")
+        if not self._needs_sink(listener):
+            smtpd.take(parameters, "allow_networks and relay_domains of the listener")
+            return
+        smtpd.take(parameters, "the listener, and the restrictions sink")
+        words = {step.word for steps in (*self._lists.values(), *self._classes.values()) for step in steps}
+        smtpd.take("mynetworks", "`networks` of the restrictions sink")
+        settings: dict[str, Any] = {
+            **{stage: list(map(str, steps)) for stage, steps in self._lists.items()},
+            "classes": {name: list(map(str, steps)) for name, steps in self._classes.items()},
+            "networks": read_networks(smtpd, "mynetworks", self._draft),
+            "domains": self._own.accepted,
+            "sender_logins": self._list_login_tables() if words.intersection(LOGIN_WORDS) else None,
+            "parent_matches": None if "smtpd_access_maps" in smtpd.words("parent_domain_matches_subdomains") else False,
+            "plus": smtpd["recipient_delimiter"],
+            "codes": dict(self._list_codes()),
+        }
+        if "check_policy_service" in words and smtpd.is_set(name := "smtpd_policy_service_timeout"):
+            settings["policy_timeout_s"] = smtpd.fit(
+                name, smtpd.seconds(name), 1, POLICY_TIMEOUT_S_MAX, "policy_timeout_s"
+            )
+        comment = "The smtpd_*_restrictions."
+        if self._is_swapped:
+            comment += " `relay` and `recipient` are exchanged, because Postfix ran the recipient restrictions first."
+        self._draft.add_sink(comment, {"use": "restrictions", "priority": PRIORITY, "with": settings}, names)
+
+    def _read(self, parameter: str, stage: str) -> list[Step]:
+        steps, only_warns = [], False
+        words = iter(self._smtpd.words(parameter))
+        for written in words:
+            word, argument = written if written in self._class_names else written.lower(), ""
+            if word == "warn_if_reject":
+                only_warns = True
+                continue
+            if is_table_name(written) and stage in AT_RCPT:
+                word, argument = f"check_{'recipient' if stage == 'relay' else stage}_access", written
+            elif WORDS.get(word) or (word not in self._class_names and _TAKES_ARGUMENT.fullmatch(word)):
+                argument = next(words, "")
+            try:
+                if word not in TRANSLATED_ELSEWHERE:
+                    steps.append(self._build_step(Step(parameter, word, argument, only_warns=only_warns)))
+                elif not only_warns:
+                    self.elsewhere[word] = parameter
+            except Unusable as error:
+                is_dropped = only_warns or word.startswith("permit_") or word == "sleep"
+                effect = "it is left out" if is_dropped else "mail that reaches it is deferred"
+                self._smtpd.miss(parameter, f"{word.partition(':')[0]}: {error}, so {effect}")
+                steps += [] if is_dropped else [Step(parameter, "defer", is_stand_in=True)]
+            only_warns = False
+        return steps
+
+    def _build_step(self, step: Step) -> Step:
+        """Return a step with its argument in the form that the sink takes. Raises Unusable."""
+        parameter, word, argument, table = step.parameter, step.word, step.argument, None
+        if word not in WORDS and word not in self._class_names:
+            raise Unusable("the node has no such restriction")
+        if word in ACCESS_WORDS:
+            table = TableFinder(self._smtpd, parameter, self._draft).open(argument)
+            argument = table.name
+            if unknown := sorted(set(self._list_unknown_actions(table))):
+                self._smtpd.miss(parameter, f"mail for which a table says {', '.join(unknown)} is deferred")
+        try:
+            if word in DNS_LIST_WORDS:
+                DnsList.parse(argument)
+            elif word == "check_policy_service":
+                argument = self._find_policy_service(parameter, argument)
+                PolicyService.parse(argument)
+        except ValueError:
+            raise Unusable("its argument is not supported") from None
+        return Step(parameter, word, argument, table, step.only_warns)
+
+    def _find_policy_service(self, parameter: str, argument: str) -> str:
+        smtpd = self._smtpd
+        address, *options = split_list(strip_braces(argument)) or [""]
+        if options or smtpd.is_set("smtpd_policy_service_default_action"):
+            name = parameter if options else "smtpd_policy_service_default_action"
+            smtpd.miss(name, "policy services have no options here; mail is deferred while one does not answer")
+        kind, _, path = address.partition(":")
+        spawned = (item for item in smtpd.machine.services if item.command == "spawn")
+        if any(path in (item.name, f"private/{item.name}") for item in spawned) or path.startswith("private/"):
+            why = f"Postfix starts the policy service {path} or owns its socket; mail is deferred until it runs alone"
+            smtpd.miss(parameter, why)
+        return f"unix:{smtpd.find_socket(path)}" if kind == "unix" else address
+
+    def _list_unknown_actions(self, table: Table) -> Iterator[str]:
+        for result in set((table.entries or {}).values()):
+            words = split_list(result) or [""]
+            first = words[0].upper()
+            if first in (*HARMLESS_ACTIONS, "OK", "RELAY") or first.isdecimal():
+                continue
+            if first == "FILTER" or not (words[0] in self._class_names or words[0].lower() in WORDS):
+                yield words[0]
+
+    def _list_login_tables(self) -> list[str]:
+        name = "smtpd_sender_login_maps"
+        self._smtpd.take(name, "`sender_logins` of the restrictions sink")
+        return TableFinder(self._smtpd, name, self._draft).name_all("mail whose sender is checked is deferred")
+
+    def _list_codes(self) -> Iterator[tuple[str, int]]:
+        for key, usual in CODES.items():
+            name = f"{key}_code" if key.endswith(("reject", "defer")) else f"{key}_reject_code"
+            if self._smtpd.is_set(name):
+                code = self._smtpd.fit(name, self._smtpd.number(name), 400, 499 if "defer" in key else 599, "`codes`")
+                if code != usual:
+                    yield key, code
+
+    def _flatten(self, steps: Sequence[Step], seen: set[str]) -> Iterator[Step]:
+        """Yield the steps of a list with those of each class in its place. A class that was seen changes nothing."""
+        for step in steps:
+            if step.word not in self._classes:
+                yield step
+            elif step.word not in seen and not step.only_warns:
+                seen.add(step.word)
+                yield from self._flatten(self._classes[step.word], seen)
+
+    def _walk(self, stage: str, case: Case) -> tuple[Verdict, list[Step]]:
+        """Return the verdict of a list if no table or server has an answer, and the steps that could permit first."""
+        openers: list[Step] = []
+        for step in self._flatten(self._lists[stage], set()):
+            verdict = None if step.is_stand_in else self._decide(step.word, case)
+            if verdict == "permit" or (verdict and not step.only_warns):
+                return verdict, openers
+            is_dns_permit = step.word in DNS_LIST_WORDS and step.word.startswith("permit") and case.is_own_domain
+            if is_dns_permit or step.word == "check_policy_service" or (step.table and _list_permits(step.table) != []):
+                openers.append(step)
+        return "permit", openers
+
+    def _decide(self, word: str, case: Case) -> Verdict | None:
+        permits = {
+            "permit": True,
+            "permit_mynetworks": case.is_in_networks,
+            "permit_sasl_authenticated": case.is_logged_in,
+            "permit_auth_destination": case.is_own_domain,
+        }
+        if permits.get(word):
+            return "permit"
+        if word in ("defer", "defer_if_permit") or (word == "defer_unauth_destination" and not case.is_own_domain):
+            return "defer"
+        if word == "reject" or (word == "reject_unauth_destination" and not case.is_own_domain):
+            code = "reject_code" if word == "reject" else "relay_domains_reject_code"
+            self._smtpd.take(code, "whether the refusal is permanent")
+            return "defer" if self._smtpd.number(code) < 500 else "reject"
+        return None
+
+    def _judge(self, case: Case) -> Verdict:
+        verdicts = (self._walk(stage, case)[0] for stage in AT_RCPT)
+        return next((verdict for verdict in verdicts if verdict != "permit"), "permit")
+
+    def _may_pass(self, case: Case) -> bool:
+        walks = [self._walk(stage, case) for stage in AT_RCPT]
+        return all(verdict == "permit" or openers for verdict, openers in walks)
+
+    def _is_exempt(self, case: Case, stranger: Case) -> bool:
+        """Return True if a case must get past the listener: it may pass, or it is refused unlike a relay attempt."""
+        return self._may_pass(case) or (self._judge(case) == "defer") != (self._judge(stranger) == "defer")
+
+    def _list_further_networks(self, stranger: Case) -> list[str]:
+        """Return the networks that tables let relay, and report other ways in which strangers could relay."""
+        if not self._may_pass(stranger):
+            return []
+        walks = [self._walk(stage, stranger) for stage in AT_RCPT]
+        gates = [openers for verdict, openers in walks if verdict != "permit"]
+        if not gates:
+            why = "the lists let any client relay unless a table refuses it; the node lets only known networks relay"
+            self._smtpd.miss("smtpd_relay_restrictions", why)
+        # A client must get through every list that ends in a refusal, so those that one of them permits are enough.
+        choices = gates or [[step for _, openers in walks for step in openers]]
+        networks: list[str] = []
+        for step in min(choices, key=lambda steps: sum(step.word != "check_client_access" for step in steps)):
+            permits = _list_permits(step.table) if step.table and step.word == "check_client_access" else None
+            found = [_parse_client_key(key) for key in permits or () if step.table and step.table.kind != "static"]
+            networks += filter(None, found)
+            if permits is None or not found or not all(found):
+                why = f"an OK from {step.word} does not let a client relay; only networks and logins do that"
+                self._smtpd.miss(step.parameter, why)
+            else:
+                self._smtpd.take(step.parameter, "the networks that a table permits today are in allow_networks")
+        return networks
+
+    def _needs_sink(self, listener: dict[str, Any]) -> bool:
+        """Return True if the lists refuse anything that the keys of the listener let through."""
+        for stage, steps in self._lists.items():
+            plain = _LISTENER_WORDS if stage in AT_RCPT else [word for word in _LISTENER_WORDS if "permit" in word]
+            if any(step.word not in plain or step.only_warns or step.is_stand_in for step in steps):
+                return True
+        return any(
+            self._judge(case) != "permit"
+            for case in self._cases
+            if case.is_logged_in
+            or (case.is_in_networks and listener["allow_networks"])
+            or (case.is_own_domain and listener["relay_domains"])
+        )
+
+
+def _list_permits(table: Table) -> list[str] | None:
+    """Return the keys of an access table whose result may permit, or None if the table's content is unknown."""
+    if table.entries is None:
+        return None
+    results = ((key, (split_list(value) or [""])[0].upper()) for key, value in table.entries.items())
+    return [
+        key
+        for key, word in results
+        if not (word in HARMLESS_ACTIONS or re.fullmatch(r"[45]\d\d|(REJECT|DEFER)_\w+", word))
+    ]
+
+
+def _parse_client_key(key: str) -> str | None:
+    """Return the network that a key of a client table stands for, such as 192.0.2.0/24 for `192.0.2`."""
+    if re.fullmatch(r"\d{1,3}(\.\d{1,3}){0,2}", key):
+        count = key.count(".") + 1
+        key = f"{key}{'.0' * (4 - count)}/{8 * count}"
+    network = parse_network(key.partition(" ")[0])
+    return None if network is None else str(network)

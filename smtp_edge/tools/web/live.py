@@ -1,0 +1,72 @@
+"""Polls the cluster regularly, keeps the state that every view of the console gets, and notifies open pages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+import structlog
+
+from smtp_edge.tools.web.events import find_events
+from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
+from smtp_edge.tools.web.page_data import build_page
+from smtp_edge.tools.web.rates import Rates
+from smtp_edge.tools.web.sample import Sample, read_sample
+
+log = structlog.get_logger()
+
+SAMPLE_S = 2.0
+EVENTS_MAX = 50
+
+
+class LivePage:
+    """The latest state of the cluster, as the JSON object `page`."""
+
+    def __init__(self, nodes: Nodes, *, read_only: bool = False) -> None:
+        self.nodes, self.read_only = nodes, read_only
+        self.page: Json = {"error": ""}
+        """Until a node has answered, the only key is `error`."""
+        self._rates = Rates()
+        self._events: deque[Json] = deque(maxlen=EVENTS_MAX)
+        self._changed = asyncio.Condition()
+
+    async def run(self) -> None:
+        """Take a sample every `SAMPLE_S` and update `page`, until cancelled."""
+        while True:
+            try:
+                self._take(await read_sample(self.nodes))
+            except RequestError as error:
+                self.page = {**self.page, "error": str(error)}
+            except Exception:  # open pages must not go on showing the last state as current
+                log.exception("web.poll_failed")
+                self.page = {**self.page, "error": "the nodes' answers cannot be shown; see the log of `smtpmesh web`"}
+            async with self._changed:
+                self._changed.notify_all()
+            await asyncio.sleep(SAMPLE_S)
+
+    async def wait(self) -> None:
+        """Wait until `page` has been updated again."""
+        async with self._changed:
+            await self._changed.wait()
+
+    async def find_node(self) -> str:
+        """Return the name of a node that answered the last poll, for calls that any node can answer.
+
+        Raises RequestError if there is none.
+        """
+        if "seen_by" not in self.page and not self.page["error"]:
+            await self.wait()
+        if self.page["error"]:
+            raise RequestError(self.page["error"])
+        return str(self.page["seen_by"])
+
+    def _take(self, sample: Sample) -> None:
+        counts = {
+            name: {(name, item.class_id, item.hop, item.outcome): item.count for item in answers.status.attempts}
+            for name, answers in sample.relays.items()
+        }
+        self._rates.record(sample.at, counts)
+        page = build_page(sample, self._rates.read())
+        if "relays" in self.page:
+            self._events.extendleft(find_events(self.page, page))
+        self.page = {**page, "events": list(self._events), "read_only": self.read_only, "error": ""}

@@ -1,0 +1,100 @@
+"""Makes the console's admin calls at all nodes without blocking, and names the nodes that did not answer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from smtp_edge.admin.client.answers import Failure, NodeAnswer
+from smtp_edge.admin.client.cluster import Cluster
+from smtp_edge.admin.client.connection import TIMEOUT_S
+
+Json = dict[str, Any]
+
+
+class RequestError(Exception):
+    """What the browser asked for cannot be done. The exception's text tells the operator why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answers:
+    """The answers of several nodes to one question."""
+
+    values: dict[str, Any]
+    """The answer of each node that gave one, by the node's name."""
+    missing: list[Json]
+    """The `name` of each node that failed, with the `reason`. A node that merely lacks a message has not failed."""
+    absent: list[str]
+    """What the nodes said that lack the requested item, such as a message or a smart host."""
+
+
+class Nodes:
+    """Asks the nodes of a cluster in threads, because admin calls block."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+
+    async def ask(self, question: Callable[[Any], Any], names: Sequence[str] = ()) -> Answers:
+        """Call `question` with an admin client for each named node, or for all nodes if none is named.
+
+        Raises RequestError if the request is not valid.
+        """
+        return check_answers(await asyncio.to_thread(self.cluster.ask, question, nodes=names))
+
+    async def call(
+        self, method: str, request: Json, names: Sequence[str] = (), *, timeout_s: float = TIMEOUT_S
+    ) -> Answers:
+        """Make one admin call at each named node, or at all nodes if none is named. Raises RequestError."""
+        return await self.ask(lambda client: client.call(method, request, timeout_s=timeout_s), names)
+
+    async def call_one(self, name: str, method: str, request: Json, *, timeout_s: float = TIMEOUT_S) -> Any:
+        """Make an admin call at one node, and return its response. Raises RequestError if there is none."""
+        answer, *_ = await asyncio.to_thread(self.cluster.call, method, request, nodes=[name], timeout_s=timeout_s)
+        if answer.failure in (Failure.REFUSED, Failure.ABSENT):
+            raise RequestError(answer.reason)
+        if answer.failure is not None:
+            raise RequestError(f"{name}: {answer.reason}")
+        return answer.value
+
+
+def check_answers(answers: Sequence[NodeAnswer]) -> Answers:
+    """Sort the answers. Raises RequestError if no node answered and one refused, since the request is then invalid."""
+    refusal = next((answer.reason for answer in answers if answer.failure is Failure.REFUSED), None)
+    if refusal is not None and all(answer.failure is not None for answer in answers):
+        raise RequestError(refusal)
+    return sort_answers(answers)
+
+
+def sort_answers(answers: Iterable[NodeAnswer]) -> Answers:
+    """Separate the nodes that answered from those that are missing."""
+    found = Answers({}, [], [])
+    for answer in answers:
+        if answer.failure is None:
+            found.values[answer.node] = answer.value
+        elif answer.failure is Failure.ABSENT:
+            found.absent.append(answer.reason)
+        else:
+            found.missing.append({"name": answer.node, "reason": answer.reason})
+    return found
+
+
+def parse_missing(lines: Iterable[str]) -> list[Json]:
+    """Convert the `NODE: reason` lines of a call that one node passes on to the others."""
+    return [{"name": name, "reason": reason} for name, _, reason in (line.partition(": ") for line in lines)]
+
+
+def convert_message(message: Any) -> Json:
+    """Convert a protobuf message for the browser. Unlike in protobuf's own JSON, 64-bit integers stay numbers."""
+    converted: Json = {}
+    for field in message.DESCRIPTOR.fields:
+        if field.has_presence and not message.HasField(field.name):
+            continue
+        value = getattr(message, field.name)
+        convert = convert_message if field.message_type else lambda plain: plain
+        if isinstance(value, Mapping):
+            converted[field.name] = dict(value)
+        else:
+            converted[field.name] = [convert(item) for item in value] if field.is_repeated else convert(value)
+    return converted

@@ -1,0 +1,265 @@
+"""Fetches the data of the console's views. Each query takes the parameters of the view's address.
+
+Every result has the key `missing`, which lists the nodes that did not answer. Each query raises RequestError if its
+parameters are not valid. What the commands do too, such as searching, is done by their code in `smtp_edge.admin`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import UTC, datetime, tzinfo
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from smtp_edge.admin.client.merge import find_delay_s
+from smtp_edge.admin.client.queue_pages import list_queue
+from smtp_edge.admin.client.search import Findings, find_mail, find_timeline, gather_report
+from smtp_edge.admin.client.times import parse_period
+from smtp_edge.admin.wording import describe_need, find_share, name_hop, reword_routing
+from smtp_edge.core.queue.query import split_words
+from smtp_edge.tools.web.live import LivePage
+from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+Query = Mapping[str, str]
+
+PAGE_ROWS = 50
+ROUTES_MAX = 50
+SHAPE_ROWS = 200
+"""Rows that each node contributes to the table by age. A name that is rarer at a node is not counted for that node."""
+HOUR_S = 3600
+DUE_STATES = ("queued", "claimed")
+"""The states of mail that waits for a free next hop rather than for a retry or for an operator."""
+_DOMAIN = r"[^\s@*?<>,;.][^\s@*?<>,;]*"
+_SENDER = re.compile(rf"""<>|<?(?:(?:".*"|\*|[^\s@*?]*)@)?{_DOMAIN}>?""")
+_RECIPIENT = re.compile(rf"{_SENDER.pattern}|\*?\.{_DOMAIN}")
+"""The filters of the queue view. Other patterns that a search takes would select nothing, as if no such mail waited."""
+
+
+async def search_mail(live: LivePage, query: Query) -> Json:
+    """Find waiting, finished and refused mail at all nodes. Dates are read in the browser's time zone."""
+    wanted = pb.MailFilter(
+        words=split_words(query.get("q", "")),
+        senders=split_words(query.get("from", "")),
+        recipients=split_words(query.get("to", "")),
+        subjects=_as_list(query, "subject"),
+        statuses=_as_list(query, "status"),
+    )
+    now = datetime.now(_find_zone(query.get("zone", "")))
+    try:
+        if query.get("since"):
+            wanted.since_unix_s = parse_period(query["since"], now).start.timestamp()
+        if query.get("until"):
+            wanted.until_unix_s = parse_period(query["until"], now).end.timestamp()
+    except ValueError as error:
+        raise RequestError(str(error)) from None
+    before = query.get("before", "")
+    found = await asyncio.to_thread(find_mail, live.nodes.cluster, wanted, before=before, limit=PAGE_ROWS)
+    return _convert_findings(found)
+
+
+async def read_message(live: LivePage, query: Query) -> Json:
+    """Return a message's timeline over all relays, and why each relay that still has the message has not sent it."""
+    found = await asyncio.to_thread(find_timeline, live.nodes.cluster, query.get("id", ""))
+    result = _convert_findings(found)
+    waiting = [
+        record
+        for message in found.messages[:1]
+        for record in message.records
+        if any(outcome.status in ("waiting", "held") for outcome in record.outcomes)
+    ]
+    asked = await asyncio.gather(
+        *(live.nodes.call("Why", {"queue_id": record.queue_id}, [record.node_name]) for record in waiting)
+    )
+    result["waits"] = [_convert_why(why, _list_names(live)) for answers in asked for why in answers.values.values()]
+    result["missing"] += [node for answers in asked for node in answers.missing]
+    return result
+
+
+async def read_queue(live: LivePage, query: Query) -> Json:
+    """Return a page of the queued mail of all nodes. Queue ids sort by time, so one position serves every node."""
+    after_id, _, after_copy = query.get("after", "").partition(".")
+    request = {"selection": build_selection(query), "limit": PAGE_ROWS + 1, "recipients_max": 1}
+    request |= {"after_id": after_id, "after_copy": _parse_number(after_copy)}
+    answers = await live.nodes.ask(lambda client: list_queue(client, request), _as_list(query, "node"))
+    found = [(name, item) for name, queue in answers.values.items() for item in queue.deliveries]
+    found.sort(key=lambda pair: (pair[1].queue_id, pair[1].copy))
+    names = _list_names(live)
+    rows = [
+        _reword(convert_message(item), ("reason", "last_reply"), names) | {"node": name}
+        for name, item in found[:PAGE_ROWS]
+    ]
+    return {
+        "rows": rows,
+        "after": f"{rows[-1]['queue_id']}.{rows[-1]['copy']}" if len(found) > PAGE_ROWS else "",
+        "damaged": [
+            convert_message(item) | {"node": name} for name, queue in answers.values.items() for item in queue.damaged
+        ],
+        "missing": answers.missing,
+    }
+
+
+async def read_shape(live: LivePage, query: Query) -> Json:
+    """Count the queued mail of all nodes by age, with a row for each domain or class."""
+    answers = await live.nodes.call("GetShape", {"by": query.get("by", ""), "limit": SHAPE_ROWS})
+    by_name: dict[str, list[Any]] = defaultdict(list)
+    for shape in answers.values.values():
+        for row in shape.rows:
+            by_name[row.name].append(row.counts)
+    counts = {name: [sum(column) for column in zip(*rows, strict=True)] for name, rows in by_name.items()}
+    largest = sorted(counts, key=lambda name: (-sum(counts[name]), name))[:PAGE_ROWS]
+    return {
+        "bounds_s": next((list(shape.bounds_s) for shape in answers.values.values()), []),
+        "rows": [{"name": name, "total": sum(counts[name]), "counts": counts[name]} for name in largest],
+        "missing": answers.missing,
+    }
+
+
+async def read_routes(live: LivePage, query: Query) -> Json:
+    """Return one node's routing table, or only the route of the recipient `to` if that is given."""
+    name = query.get("node") or await live.find_node()
+    if query.get("to"):
+        request = {"address": query["to"], "sender": query.get("from", "")}
+        explained = await live.nodes.call_one(name, "Explain", request)
+        routes, expanders = [explained.route] if explained.HasField("route") else [], list(explained.expanded_by)
+    else:
+        table = await live.nodes.call_one(name, "GetRoutes", {})
+        routes, expanders = list(table.routes), []
+    if len(routes) > ROUTES_MAX:
+        routes.sort(key=lambda route: (route.class_id.startswith("mx:"), -route.backlog))
+    return {
+        "routes": [_convert_route(route, _list_names(live)) for route in routes[:ROUTES_MAX]],
+        "more": len(routes[ROUTES_MAX:]),
+        "expanded_by": expanders,
+        "missing": [],
+    }
+
+
+async def read_senders(live: LivePage, _: Query) -> Json:
+    """Return the stopped senders, and those that have used most of a limit."""
+    found = await live.nodes.call_one(await live.find_node(), "ListSenders", {"count_max": PAGE_ROWS})
+    return convert_message(found) | {"missing": parse_missing(found.missing)}
+
+
+async def read_day(live: LivePage, _: Query) -> Json:
+    """Return the report of the current hour and the 23 before it, from the counts that the nodes have stored."""
+    end = (time.time() // HOUR_S + 1) * HOUR_S
+    since, until = datetime.fromtimestamp(end - 24 * HOUR_S, UTC), datetime.fromtimestamp(end, UTC)
+    report, answers = await asyncio.to_thread(gather_report, live.nodes.cluster, since, until, HOUR_S)
+    return convert_message(report) | {"delay_s": find_delay_s(report, 0.95), "missing": check_answers(answers).missing}
+
+
+async def read_forecast(live: LivePage, query: Query) -> Json:
+    """Predict the rate of each exit, and the growth of the backlog, if the relay or smart host `down` failed."""
+    name = await live.find_node()
+    loads: dict[str, float] = defaultdict(float)
+    for flow in live.page["flows"]:
+        if not flow["to_relay"]:
+            loads[flow["class"]] += flow["mps"]
+    classes = []
+    for class_id, load_mps in loads.items():
+        request = {"down": [query.get("down", "")], "class_id": class_id, "load_mps": round(load_mps, 2)}
+        answer = await live.nodes.call_one(name, "WhatIf", request)
+        classes += [_convert_forecast(forecast) for forecast in answer.classes]
+    return {"classes": classes, "missing": []}
+
+
+QUERIES: Mapping[str, Callable[[LivePage, Query], Awaitable[Json]]] = {
+    "search": search_mail,
+    "message": read_message,
+    "queue": read_queue,
+    "shape": read_shape,
+    "routes": read_routes,
+    "senders": read_senders,
+    "day": read_day,
+    "forecast": read_forecast,
+}
+
+
+def build_selection(query: Query) -> Json:
+    """Convert the filter of the queue view to the admin service's `Selection`. Raises RequestError."""
+    sender, recipient, state = query.get("from", ""), query.get("to", ""), query.get("state", "")
+    for text, form in ((sender, _SENDER), (recipient, _RECIPIENT)):
+        if text and not form.fullmatch(text):
+            raise RequestError(f"the queue is filtered by one whole address or domain; use Search to look for {text}")
+    return {
+        "senders": [sender if "@" in sender or sender == "<>" else f"@{sender}"] if sender else [],
+        "recipients" if "@" in recipient else "domains": _as_list(query, "to"),
+        "states": list(DUE_STATES) if state == "due" else _as_list(query, "state"),
+        "class_ids": _as_list(query, "class"),
+        "older_s": _parse_number(query.get("older", "")),
+    }
+
+
+def _as_list(query: Query, name: str) -> list[str]:
+    return [query[name]] if query.get(name) else []
+
+
+def _parse_number(text: str) -> int:
+    """Parse a whole number of up to nine digits. An empty text is 0. Raises RequestError."""
+    if text and not (text.isdecimal() and len(text) <= 9):
+        raise RequestError(f"{text!r} is not a whole number of up to nine digits")
+    return int(text or 0)
+
+
+def _find_zone(name: str) -> tzinfo | None:
+    """Return the time zone with this IANA name, or this machine's zone if the name is not known here."""
+    try:
+        return ZoneInfo(name)
+    except (LookupError, ValueError, OSError):
+        return datetime.now().astimezone().tzinfo
+
+
+def _convert_findings(found: Findings) -> Json:
+    return {
+        "missing": check_answers(found.answers).missing,
+        "messages": [convert_message(message) for message in found.messages],
+        "before": found.before,
+        "finished_since": found.finished_since,
+        "refused_since": found.refused_since,
+        "keeps_subjects": found.keeps_subjects,
+    }
+
+
+def _list_names(live: LivePage) -> dict[str, str]:
+    """Return the names of the relays by their node ids."""
+    return {relay["node_id"]: relay["name"] for relay in live.page.get("relays", ())}
+
+
+def _reword(shown: Json, keys: Iterable[str], names: Mapping[str, str]) -> Json:
+    """Return a copy of `shown` in which the texts under `keys` have plain words in place of the router's terms."""
+    return shown | {key: reword_routing(shown[key], names) for key in keys}
+
+
+def _convert_why(why: Any, names: Mapping[str, str]) -> Json:
+    converted = convert_message(why)
+    for reason, shown in zip(why.deliveries, converted["deliveries"], strict=True):
+        shown["answer"] = reword_routing(reason.answer, names)
+        for need, shown_need in zip(reason.needs, shown["needs"], strict=True):
+            shown_need["need"] = reword_routing(describe_need(need, reason.delivery), names)
+    return converted
+
+
+def _convert_route(route: Any, names: Mapping[str, str]) -> Json:
+    hops = [_reword(convert_message(hop), ["reason"], names) | {"share": find_share(hop)} for hop in route.next_hops]
+    shown = _reword(convert_message(route), ["rule"], names)
+    return shown | {"next_hops": hops, "pinned_to": name_hop(route.pinned_to, names)}
+
+
+def _convert_forecast(forecast: Any) -> Json:
+    then = {exit_.hop: exit_.delivered_mps for exit_ in forecast.then.exits}
+    now = {exit_.hop: exit_.delivered_mps for exit_ in forecast.now.exits}
+    left_now = forecast.now.offered_mps - forecast.now.delivered_mps
+    left_then = forecast.then.offered_mps - forecast.then.delivered_mps
+    return {
+        "class": forecast.class_id,
+        "exits": [
+            {"name": name_hop(hop), "now_mps": round(now.get(hop, 0.0), 1), "then_mps": round(mps, 1)}
+            for hop, mps in sorted((dict.fromkeys(now, 0.0) | then).items())
+        ],
+        "piles_up_mps": round(max(0.0, left_then - left_now), 1),
+    }

@@ -1,0 +1,54 @@
+"""Polls all nodes of a cluster for their state, with the admin calls and the judgement of `smtpmesh health`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from smtp_edge.admin.client.health import Bounds, Finding, check_cluster
+from smtp_edge.tools.web.nodes import Json, Nodes, RequestError, sort_answers
+
+
+@dataclass(frozen=True, slots=True)
+class RelayAnswers:
+    """One relay's responses to the admin calls GetStatus, GetQueue (only the totals) and GetRoutes."""
+
+    status: Any
+    queue: Any
+    routes: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The state of the cluster at one moment."""
+
+    at: float
+    """The time of the sample in Unix seconds."""
+    seen_by: str
+    """The name of the relay that supplied `nodes` and `links`."""
+    nodes: Sequence[Any]
+    links: Sequence[Any]
+    relays: Mapping[str, RelayAnswers]
+    """The answers of the relays that responded, by name."""
+    missing: Sequence[Json] = ()
+    findings: Sequence[Finding] = ()
+    """The findings of `health`, worst first, followed by its notes."""
+
+
+async def read_sample(nodes: Nodes) -> Sample:
+    """Poll all nodes and return a sample. Raises RequestError if none answers."""
+    report = await asyncio.to_thread(check_cluster, nodes.cluster, Bounds())
+    answers = sort_answers(report.answers)
+    if not answers.values:
+        raise RequestError("; ".join(node["reason"] for node in answers.missing) or "there is no node to ask")
+    relays = {
+        name: RelayAnswers(found["GetStatus"], found["GetQueue"], found["GetRoutes"])
+        for name, found in answers.values.items()
+    }
+    seen_by = next(iter(relays))
+    members = answers.values[seen_by]["ListNodes"].nodes
+    links = (await nodes.call_one(seen_by, "ListLinks", {})).links
+    return Sample(time.time(), seen_by, members, links, relays, answers.missing, [*report.findings, *report.notes])

@@ -1,0 +1,93 @@
+"""The shell around it: what it measures, refuses and tells."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from smtp_edge.base.monitoring import overload_monitor as room_module
+from smtp_edge.base.monitoring.overload import Overload
+from smtp_edge.base.monitoring.overload_monitor import NO_ROOM, OverloadMonitor, find_memory_limit, read_memory
+from smtp_edge.config.settings import QueueSettings
+
+
+class Surroundings:
+    def __init__(self) -> None:
+        self.entries, self.trouble, self.refusing, self.now = 0, "", True, 0.0
+        self.told: list[Overload] = []
+
+    def build(self, folder: Path, **settings: int) -> OverloadMonitor:
+        return OverloadMonitor(
+            QueueSettings(**settings),
+            folder,
+            entries=lambda: self.entries,
+            trouble=lambda: self.trouble,
+            refusing=lambda: self.refusing,
+            on_change=self.told.append,
+            now=lambda: self.now,
+        )
+
+
+async def test_it_takes_mail_while_there_is_room_for_it(tmp_path: Path) -> None:
+    room = Surroundings().build(tmp_path)
+    await room.measure()
+    assert room.readings.free_bytes > 0
+    assert room.readings.memory_bytes > 10 * 2**20
+    assert room.refuse(1000) is None
+    assert room.refuse(2**60) == NO_ROOM
+
+
+async def test_a_database_that_is_away_is_reported_and_refuses_nothing(tmp_path: Path) -> None:
+    around = Surroundings()
+    room = around.build(tmp_path)
+    around.trouble, around.refusing = "away", False
+    await room.measure()
+    assert room.refuse(1000) is None
+    assert (room.readings.trouble, room.pressure.overloaded, len(around.told)) == ("away", False, 1)
+    around.refusing = True
+    await room.measure()
+    assert room.refuse(1000) == NO_ROOM
+
+
+async def test_a_queue_that_is_full_refuses_and_tells_once(tmp_path: Path) -> None:
+    around = Surroundings()
+    room = around.build(tmp_path, entries_max=10)
+    around.entries = 10
+    await room.measure()
+    await room.measure()
+    assert room.refuse(0) == NO_ROOM
+    assert around.told == [Overload(0, True, "10 undelivered messages")]
+    around.entries, around.now = 0, 100.0
+    await room.measure()
+    around.now = 110.0
+    await room.measure()
+    assert room.refuse(0) is None
+    assert around.told[1:] == [Overload()]
+
+
+async def test_a_store_in_trouble_refuses(tmp_path: Path) -> None:
+    around = Surroundings()
+    room = around.build(tmp_path)
+    around.trouble = "the queue's disk fails"
+    await room.measure()
+    assert room.refuse(0) == NO_ROOM
+    assert around.told[0].reason == "the queue's disk fails"
+
+
+async def test_memory_beyond_its_bound_refuses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(room_module, "read_memory", lambda: 300 * 2**20)
+    room = Surroundings().build(tmp_path, memory_bytes_max=256 * 2**20)
+    await room.measure()
+    assert room.pressure == Overload(0, True, "300 MiB of memory in use")
+
+
+async def test_a_disk_that_cannot_be_asked_is_in_trouble(tmp_path: Path) -> None:
+    room = Surroundings().build(tmp_path / "gone")
+    await room.measure()
+    assert room.pressure.overloaded
+    assert room.pressure.reason == "node.data_dir: No such file or directory"
+
+
+def test_the_kernel_says_what_there_is_and_what_is_used() -> None:
+    assert 0 < read_memory() < find_memory_limit()

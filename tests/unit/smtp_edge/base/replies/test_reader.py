@@ -1,0 +1,154 @@
+"""The reader says what a negative reply is about, from the table of phrases and the status code."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from router.decision import Hop, OutcomeKind
+from router.reading import ABOUT_THE_MESSAGE, About, Reading, Stage
+from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyReader, suggest_entry
+from smtp_edge.config.sections.replies import ReplySettings, find_problems
+from smtp_edge.config.values.section import SectionError, parse_section
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.core.send.connection.reply_stream import build_reply
+from smtp_edge.core.send.readings import add_readings
+from smtp_edge.envelope import Envelope, Recipient
+from smtp_edge.reply import Reply
+
+
+def read(line: str, stage: str = "dot", hop: str = "host", reader: ReplyReader = SHIPPED_READER) -> Reading:
+    reply = build_reply([(int(line[:3]), line[4:])])
+    return reader.read(reply, Stage(stage), from_destination=hop == "mx", host="a")
+
+
+def reader_of(**entry: object) -> ReplyReader:
+    return ReplyReader([parse_section(ReplySettings, entry)])
+
+
+@pytest.mark.parametrize(
+    ("line", "stage", "hop", "about"),
+    [
+        ("550 5.1.1 gone", "rcpt", "host", "recipient"),
+        ("550 No such user here", "rcpt", "host", "recipient"),
+        ("550 5.2.1 account disabled", "rcpt", "host", "recipient"),
+        ("554 account disabled", "dot", "host", "account"),
+        ("554 5.2.0 no", "dot", "host", "unknown"),
+        ("554 5.2.0 no", "dot", "mx", "recipient"),
+        ("552 over quota", "rcpt", "mx", "recipient"),
+        ("552 over quota", "dot", "host", "rate"),
+        ("550 5.7.1 this message contains a virus", "dot", "host", "content"),
+        ("550 5.6.0 no", "dot", "host", "content"),
+        ("552 5.3.4 no", "mail", "host", "size"),
+        ("553 5.1.8 no", "rcpt", "host", "sender"),
+        ("550 The From address is not verified", "dot", "host", "sender"),
+        ("554 5.7.1 Relay access denied", "rcpt", "host", "account"),
+        ("554 5.7.1 Relay access denied", "rcpt", "mx", "recipient"),
+        ("550 5.7.1 [192.0.2.1] is blocked", "rcpt", "host", "address"),
+        ("554 a virus came from 2001:db8::1, blocked", "connect", "mx", "address"),
+        ("450 4.2.0 Recipient address rejected: Greylisted", "rcpt", "mx", "host"),
+        ("421 too many connections", "connect", "host", "connections"),
+        ("421 bye", "rcpt", "host", "host"),
+        ("451 4.3.0 no", "mail", "host", "host"),
+        ("550 #5.1.0 no", "rcpt", "host", "recipient"),
+        ("550 5.7.1 access denied", "rcpt", "host", "unknown"),
+    ],
+)
+def test_words_status_stage_and_hop_decide_together(line: str, stage: str, hop: str, about: str) -> None:
+    assert read(line, stage, hop).about == about
+
+
+@pytest.mark.parametrize(
+    ("line", "about", "period_s", "wait_s"),
+    [
+        ("454 more than 14 messages per second", "rate", 1, 0),
+        ("450 rate limit of 100 in 5 minutes, try again in 92 seconds", "rate", 300, 92),
+        ("451 Too many messages. Retry after 2 hours", "rate", 0, 7200),
+        ("550 hourly limit reached", "rate", 3600, 0),
+        ("550 5.4.5 the daily quota is used up", "account", 86400, 0),
+        ("454 sending limit for 24 hours reached", "account", 86400, 0),
+        ("451 no credits left", "account", 30 * 86400, 0),
+    ],
+)
+def test_a_limit_has_the_period_and_wait_that_it_names(line: str, about: str, period_s: int, wait_s: int) -> None:
+    reading = read(line)
+    assert (reading.about, reading.period_s, reading.wait_s) == (about, period_s, wait_s)
+
+
+def test_a_limit_for_one_connection_is_marked() -> None:
+    assert read("421 too many messages in this connection", "mail").per_session
+    assert not read("421 too many connections", "mail").per_session
+
+
+def test_an_entry_of_the_operator_comes_first_and_can_cancel_a_shipped_one() -> None:
+    reading = read("550 Policy-Code 17: virus", reader=reader_of(about="account", text=["policy code 17"]))
+    assert (reading.about, reading.matched) == ("account", '"policy code 17" of reply[0]')
+    assert read("550 virus", reader=reader_of(about="unknown", text=["virus"])).about == "unknown"
+    assert read("451 4.9.9 no", reader=reader_of(about="sender", status=["5.9.9"])).about == "sender"
+
+
+@pytest.mark.parametrize("only", [{"stage": ["mail"]}, {"hop": "mx"}, {"hosts": ["b"]}, {"class": 4}])
+def test_an_entry_applies_only_where_it_says(only: dict[str, object]) -> None:
+    assert read("550 no", reader=reader_of(about="account", text=["no"], **only)).about == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("phrase", "text", "matches"),
+    [
+        ("cat", "category", False),
+        ("cat~", "a CATEGORY.", True),
+        ("red|blue fish", "blue fish", True),
+        ("red * fish", "red and very old fish", True),
+        ("red * fish", "red 1 2 3 4 5 6 7 fish", False),
+        ("<ann@example.org> may not", "<bob@example.org> may not", True),
+        ("a.b (c)", "a b c", True),
+        ("\u9891\u7387", "\u53d1\u4fe1\u9891\u7387\u8fc7\u9ad8", True),
+    ],
+)
+def test_phrases_compare_whole_words(phrase: str, text: str, matches: bool) -> None:
+    assert (read(f"550 {text}", reader=reader_of(about="host", text=[phrase])).about == "host") is matches
+
+
+def test_mistakes_in_an_entry_are_named() -> None:
+    for wrong in ({"text": ["*"]}, {"text": ["a * b * c * d * e"]}, {"status": ["550"]}, {"text": "virus"}):
+        with pytest.raises(SectionError):
+            parse_section(ReplySettings, {"about": "host", **wrong})
+    entry = ReplySettings("host", hosts=("c",), class_=2)
+    assert [problem.key for problem in find_problems([entry], ["a"])] == [
+        "reply[0]",
+        "reply[0].class",
+        "reply[0].hosts",
+    ]
+
+
+def test_each_recipient_gets_the_reading_of_its_own_reply_and_a_client_cannot_choose_it() -> None:
+    addresses = ("ok@example.org", "daily.limit@spamhaus.org", "gone@example.org")
+    ok, gone = Reply(250, "ok"), Reply(550, "gone", "5.1.1")
+    echo = Reply(550, "<daily.limit@spamhaus.org>: 'daily.limit' at spamhaus.org refused")
+    result = add_readings(
+        AttemptResult(OutcomeKind.ACCEPTED, (ok, echo, gone), ok, stage=Stage.DOT),
+        DeliveryTarget(Hop.parse("host:a"), "a", 25),
+        Envelope("", tuple(map(Recipient, addresses))),
+        SHIPPED_READER,
+    )
+    assert [reading and (reading.about, reading.stage) for reading in result.readings] == [
+        None,
+        (About.UNKNOWN, Stage.RCPT),
+        (About.RECIPIENT, Stage.RCPT),
+    ]
+
+
+WORDS = st.sampled_from(["virus", "per", "9" * 12, "hours", "retry", "mailbox", "<", "a@b", '"', "*", "|", "::1", "~"])
+
+
+@settings(max_examples=100)
+@given(st.lists(WORDS | st.text(max_size=8), max_size=12).map(" ".join), st.sampled_from(Stage))
+def test_any_text_is_read_and_its_suggested_entry_matches_it(text: str, stage: Stage) -> None:
+    reply = Reply(550, text)
+    reading = SHIPPED_READER.read(reply, stage)
+    assert stage is not Stage.CONNECT or reading.about not in ABOUT_THE_MESSAGE
+    if entry := suggest_entry(text):
+        assert "reply[0]" in reader_of(**tomllib.loads(entry)["reply"][0]).read(reply, stage).matched

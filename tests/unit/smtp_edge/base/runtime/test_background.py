@@ -1,0 +1,117 @@
+"""Background tasks are restarted however they end, and their failures become problems of the node."""
+
+import asyncio
+
+import pytest
+import uvloop
+from structlog.testing import capture_logs
+
+from smtp_edge.base.monitoring.problems import PROBLEMS_COUNT_MAX, Problem, Problems
+from smtp_edge.base.runtime import background
+from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
+
+
+async def raises() -> None:
+    raise ValueError("a bug")
+
+
+async def returns() -> None:
+    pass
+
+
+async def is_cancelled() -> None:
+    asyncio.current_task().cancel()
+    await asyncio.Event().wait()
+
+
+async def fail_then_run(ending, times: int) -> list[Problem]:
+    """Run a task that ends `times` times and then stays; return the problems after stopping it."""
+    problems, tasks, running, endings = Problems(), BackgroundTasks(), asyncio.Event(), [ending] * times
+    handle_loop_errors(problems)
+
+    async def work() -> None:
+        if endings:
+            await endings.pop()()
+            return
+        assert asyncio.current_task().cancelling() == 0
+        running.set()
+        await asyncio.Event().wait()
+
+    tasks.start("feed", work)
+    await asyncio.wait_for(running.wait(), 30)
+    await tasks.stop()
+    assert len(asyncio.all_tasks()) == 1
+    return problems.current()
+
+
+@pytest.mark.parametrize(
+    ("ending", "reason"),
+    [
+        (raises, "a bug"),
+        (returns, "the task returned"),
+        (is_cancelled, "the task was cancelled"),
+    ],
+)
+async def test_task_that_ends_is_logged_restarted_and_shown(ending, reason) -> None:
+    with capture_logs() as logs:
+        found = await fail_then_run(ending, 1)
+    assert found == [Problem("task:feed", f"the background task 'feed' failed and was restarted: {reason}", False)]
+    assert [(line["event"], line["task"]) for line in logs] == [("task.failed", "feed")]
+
+
+async def test_pauses_double_up_to_a_bound_and_repeated_failures_are_critical(monkeypatch) -> None:
+    pauses = []
+
+    async def sleep(pause_s: float) -> None:
+        pauses.append(pause_s)
+
+    monkeypatch.setattr(background.asyncio, "sleep", sleep)
+    (problem,) = await fail_then_run(raises, 9)
+    assert pauses == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 10.0, 10.0]
+    assert problem.critical
+    assert "9 times in a row" in problem.text
+
+
+async def test_stopping_is_no_failure() -> None:
+    assert await fail_then_run(raises, 0) == []
+
+
+async def test_task_that_waits_for_its_restart_is_stopped_too() -> None:
+    tasks, failed = BackgroundTasks(), asyncio.Event()
+    asyncio.get_running_loop().set_exception_handler(lambda *_: failed.set())
+    tasks.start("feed", raises)
+    await failed.wait()
+    await tasks.stop()
+    assert len(asyncio.all_tasks()) == 1
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_exception_in_a_callback_is_a_warning(run) -> None:
+    problems = Problems()
+
+    async def main() -> None:
+        handle_loop_errors(problems)
+        asyncio.get_running_loop().call_soon({}.pop, "x")
+        await asyncio.sleep(0)
+
+    run(main())
+    assert problems.current() == [Problem("callback", "internal error (see the log): 'x' is missing", False)]
+
+
+def test_problem_stands_until_it_is_cleared_or_its_time_is_over() -> None:
+    now = 0.0
+    problems = Problems(lambda: now)
+    problems.report("a", "two\nlines")
+    problems.report("b", "brief", lasts_s=5)
+    problems.report("c", "fixed")
+    problems.clear("c")
+    assert [problem.key for problem in problems.current()] == ["a", "b"]
+    now = 5.0
+    assert problems.current() == [Problem("a", "two lines", True)]
+
+
+def test_oldest_problem_makes_room() -> None:
+    problems = Problems()
+    for number in range(PROBLEMS_COUNT_MAX + 1):
+        problems.report(f"{number:03}", "text")
+    assert problems.current()[0].key == "001"

@@ -1,0 +1,67 @@
+"""Mail that comes back to the cluster is counted, shown and finally deferred."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.smtp.received import build_received
+from smtp_edge.core.dispatch.accept.returned_mail import CIRCLING, ReturnedMail, count_visits
+from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
+from smtp_edge.reply import Reply
+
+ANN, BOB = "ann@example.net", "bob@example.net"
+MEMBERS = {"a.test", "b.test"}
+FOREIGN = b"Received: from a.test\r\n\tby spare.test (Postfix) with ESMTP id 1;\r\n\tThu, 1 Jan 2026 00:00:00 +0000\r\n"
+CLIENT = Client("192.0.2.9", helo="spare.test", protocol="ESMTP")
+
+
+def by(hostname: str, *recipients: str) -> bytes:
+    named = [Recipient(address) for address in recipients or (ANN,)]
+    return build_received(CLIENT, hostname=hostname, queue_id="Q1", at=datetime.now(UTC), recipients=named, tls="")
+
+
+@pytest.mark.parametrize(
+    ("header", "recipients", "visits"),
+    [
+        (FOREIGN + by("B.test") + by("a.test"), [ANN], 1),
+        ((FOREIGN + by("a.test")) * 3, [ANN], 3),
+        ((FOREIGN + by("a.test", ANN, BOB)) * 3, [ANN, BOB], 3),
+        ((by("a.test") + by("b.test")) * 4, [ANN], 2),
+        ((FOREIGN + by("a.test")) * 3, [BOB], 0),
+        (FOREIGN + by("other-cluster.test"), [ANN], 0),
+    ],
+    ids=["two relays", "three rounds", "two recipients", "listener to listener", "forwarded", "another cluster"],
+)
+def test_visits_are_counted_for_the_same_recipients(header: bytes, recipients: list[str], visits: int) -> None:
+    assert count_visits(header, MEMBERS, recipients) == visits
+
+
+@given(st.lists(st.binary(max_size=20) | st.sampled_from([FOREIGN, by("a.test"), b"Received:", b"\r\n\t", b" for <"])))
+def test_no_header_has_more_visits_than_fields_of_members(parts: list[bytes]) -> None:
+    assert count_visits(b"".join(parts), MEMBERS, [ANN]) <= b"".join(parts).count(b"by a.test")
+
+
+@pytest.mark.parametrize(
+    ("rounds", "class_id", "warned", "refusal"),
+    [
+        (1, "mx:example.net", 0, None),
+        (2, "mx:example.net", 1, None),
+        (4, "mx:example.net", 1, CIRCLING),
+        (4, "out", 0, None),
+    ],
+)
+def test_direct_mail_that_circles_is_shown_and_then_deferred(
+    rounds: int, class_id: str, warned: int, refusal: Reply | None
+) -> None:
+    problems = Problems()
+    header = (FOREIGN + by("a.test")) * rounds + b"\r\n"
+    message = ReceivedMessage(
+        CLIENT, Envelope("sue@example.org", (Recipient(ANN),)), MailData(len(header), inline=header, header=header)
+    )
+    assert ReturnedMail(problems, lambda: MEMBERS).check(message, [class_id]) == refusal
+    assert len(problems.current()) == warned

@@ -1,0 +1,88 @@
+"""Mail that needs something which only some exits offer: it bounces only when every exit has turned out to lack it."""
+
+from __future__ import annotations
+
+import pytest
+
+from router.decision import OutcomeKind
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.transaction.parameters import NO_UTF8
+from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.smtp.client import ModelledClient
+
+
+@pytest.fixture(autouse=True)
+def plain_hosts_take_only_bounces(monkeypatch: pytest.MonkeyPatch) -> None:
+    attempt = ModelledClient.attempt
+
+    async def refuse(client: ModelledClient, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
+        if not (target.hop.name.startswith("plain") and job.envelope.sender):
+            return await attempt(client, target, job)
+        replies = (NO_UTF8,) * len(job.envelope.recipients)
+        return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, NO_UTF8, str(NO_UTF8), own_reply=True, unable=True)
+
+    monkeypatch.setattr(ModelledClient, "attempt", refuse)
+
+
+def build(mesh: Mesh, exits: dict[str, list[str]]) -> None:
+    for relay, hosts in exits.items():
+        for host in hosts:
+            mesh.host(host, connections_max=1, reply_delay_s=0.05)
+        mesh.relay(relay, exits=hosts)
+    mesh.load("a", 10, until=1)
+
+
+@pytest.mark.parametrize(
+    "exits",
+    [{"a": ["plain", "able"]}, {"a": ["plain"], "b": ["able"]}, {"a": ["able"], "b": ["plain"]}],
+    ids=["same relay", "able exit at a peer", "plain exit at a peer"],
+)
+def test_mail_waits_while_the_only_able_exit_is_down(exits: dict[str, list[str]]) -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build(mesh, exits)
+        mesh.kill("able")
+        mesh.run(15)
+        assert (mesh.delivered, mesh.bounced) == (0, 0)
+        mesh.restart("able")
+        assert mesh.run_until(lambda: mesh.queued == 0, 60)
+        assert (mesh.delivered, mesh.bounced, mesh.doubled) == (len(mesh.ledger.accepted), 0, 0)
+        assert mesh.delivered > 0
+
+
+def critical_problems(mesh: Mesh, relay: str) -> list[str]:
+    problems = mesh.relays[relay].node.dispatcher._context.problems
+    return [problem.text for problem in problems.current() if problem.critical]
+
+
+def test_the_relay_at_which_mail_waits_for_an_able_exit_says_so_until_the_mail_has_left() -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build(mesh, {"a": ["plain"], "b": ["able"]})
+        mesh.kill("able")
+        mesh.run(15)
+        expected = f"{len(mesh.ledger.accepted)} cannot reach an exit that takes them, such as "
+        for _ in range(20):
+            assert [text[: len(expected)] for text in critical_problems(mesh, "a")] == [expected]
+            mesh.run(2)
+        mesh.kill("a")
+        mesh.restart("a")
+        assert mesh.run_until(lambda: bool(critical_problems(mesh, "a")), 3)
+        mesh.restart("able")
+        assert mesh.run_until(lambda: mesh.queued == 0, 120)
+        assert mesh.run_until(lambda: not critical_problems(mesh, "a"), 3)
+
+
+@pytest.mark.parametrize(
+    ("exits", "limit_s"),
+    [
+        ({"a": ["plain"]}, 3),
+        ({"a": [f"plain{number}" for number in range(7)]}, 5),
+        ({"a": ["plain1"], "b": ["plain2"]}, 30),
+    ],
+    ids=["one exit", "seven exits", "two relays"],
+)
+def test_mail_that_no_exit_can_take_bounces(exits: dict[str, list[str]], limit_s: float) -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build(mesh, exits)
+        mesh.run(1)
+        assert mesh.run_until(lambda: mesh.queued == 0, limit_s)
+        assert mesh.bounced == len(mesh.ledger.accepted) > 0

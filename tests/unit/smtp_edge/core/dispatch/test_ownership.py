@@ -1,0 +1,62 @@
+"""Mail that may be another relay's by now: the dispatcher waits, or forgets it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from router.decision import OutcomeKind
+from smtp_edge.core.dispatch.schedule import scheduler
+from smtp_edge.core.send.attempt import AttemptResult
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused, until
+
+
+async def test_no_attempt_begins_before_the_store_is_sure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "SWEEP_S", 0.02)
+    monkeypatch.setattr(scheduler, "PARK_AFTER_S", 0.04)
+    async with Bench(tmp_path, Ordered("host:a")) as bench:
+        sure = False
+        monkeypatch.setattr(bench.store, "may_attempt", lambda _: sure)
+        for _ in range(20):
+            await bench.acceptor.accept(message())
+        await asyncio.sleep(0.2)
+        assert bench.client.attempts == []
+        assert bench.dispatcher.active_count == 20, "none was deferred meanwhile"
+        sure = True
+        await until(lambda: bench.counters.relayed == 20)
+
+
+async def test_what_others_have_taken_over_is_forgotten(tmp_path: Path) -> None:
+    async with Bench(tmp_path, Ordered("host:a", "host:b"), connections_max=1) as bench:
+        bench.client.gate, bench.client.answer = asyncio.Event(), refused
+        for _ in range(4):
+            await bench.acceptor.accept(message())
+        await until(lambda: len(bench.client.attempts) == 2)
+        under_way = {job.queue_id for _, job in bench.client.attempts}
+        bench.dispatcher.forget(lambda _: True)
+        assert bench.dispatcher.active_count == 2
+        assert not any(job.is_own() for _, job in bench.client.attempts)
+        bench.client.gate.set()
+        await until(lambda: bench.dispatcher.active_count == 0)
+        assert {job.queue_id for _, job in bench.client.attempts} == under_way
+        assert len(bench.client.attempts) == 2, "another hop is not tried"
+
+
+async def test_a_withheld_message_goes_when_the_store_is_sure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "SWEEP_S", 0.02)
+    async with Bench(tmp_path, Ordered("host:a")) as bench:
+        sure, withheld = True, AttemptResult(OutcomeKind.CANCELLED)
+        for name in ("owns", "may_attempt"):
+            monkeypatch.setattr(bench.store, name, lambda _: sure)
+        bench.client.gate = asyncio.Event()
+        bench.client.answer = lambda hop, job: accepted(hop, job) if job.is_own() else withheld
+        await bench.acceptor.accept(message())
+        await until(lambda: len(bench.client.attempts) == 1)
+        sure = False
+        bench.client.gate.set()
+        await until(lambda: bench.observer.ends == [("host:a", OutcomeKind.CANCELLED)])
+        sure = True
+        await until(lambda: bench.counters.relayed == 1)
+        assert bench.counters.deferred == 0

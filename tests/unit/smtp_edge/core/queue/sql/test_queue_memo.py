@@ -1,0 +1,117 @@
+"""Memos of a queue: what they say of restored mail, and when they say nothing."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.sql import queue_memo
+from smtp_edge.core.queue.sql.queue_memo import (
+    MESSAGES_BYTES_MAX,
+    RECIPIENTS_MAX,
+    MemoError,
+    QueueMemo,
+    Run,
+    WaitingList,
+    decode_memo,
+    encode_memo,
+    list_waiting,
+)
+from smtp_edge.envelope import Recipient
+from tests.unit.smtp_edge.core.queue.builders import AT
+
+ANN, BOB, SUE = (Recipient(f"{name}@example.org") for name in ("ann", "bob", "sue"))
+FIRST, SECOND, THIRD = Run(11, 4), Run(22, 7), Run(33, 1)
+IDS = QueueIds("node", random.Random(1))
+OWN = Run(IDS.run, 3)
+
+
+def memo_of(*waiting: tuple[str, Sequence[Recipient] | None], runs: tuple[Run, ...] = (OWN,)) -> QueueMemo:
+    return QueueMemo(runs, list_waiting(waiting))
+
+
+@pytest.mark.parametrize(
+    ("copied", "written", "continues"),
+    [
+        ([FIRST], [FIRST, SECOND], True),  # copied while the node was stopped, and started again
+        ([FIRST, SECOND], [FIRST, SECOND], False),  # nothing was written since: an ordinary start
+        ([FIRST, Run(22, 6)], [FIRST, SECOND], True),  # copied while the node ran
+        ([FIRST, Run(22, 8)], [FIRST, SECOND], False),  # the neighbour has missed the last memo
+        ([Run(11, 5)], [FIRST, SECOND], False),  # its first disk is back: it went on after the backup that was used
+        ([FIRST, THIRD], [FIRST, SECOND], False),  # it has run since it was restored, while nobody could be asked
+        ([], [FIRST], False),
+        ([THIRD], [FIRST, SECOND], False),
+    ],
+)
+def test_a_memo_counts_only_if_it_continues_the_restored_queue(
+    copied: list[Run], written: list[Run], continues: bool
+) -> None:
+    assert QueueMemo(tuple(written), WaitingList({})).continues(copied) is continues
+
+
+def test_what_is_not_listed_had_ended_for_each_recipient() -> None:
+    ended, waits = IDS.new(AT), IDS.new(AT)
+    memo = memo_of((waits, [ANN]), (waits, [SUE]))
+    assert memo.find_left(ended, [ANN]) == ()
+    assert memo.find_left(waits, [ANN, BOB, SUE]) == (ANN, SUE)
+
+
+def test_it_cannot_tell_of_messages_that_it_does_not_know() -> None:
+    """They came to the queue by an import, by a release without memos, or were left out for lack of room."""
+    early, late, many = IDS.new(AT), IDS.new(AT), IDS.new(AT)
+    crowd = [Recipient(f"{number}@example.org") for number in range(RECIPIENTS_MAX + 10)]
+    assert memo_of(runs=(FIRST,)).find_left(early, [ANN]) is None
+    assert QueueMemo((OWN,), WaitingList({}, last_id=early)).find_left(late, [ANN]) is None
+    assert QueueMemo((OWN,), WaitingList({}, last_id=late)).find_left(early, [ANN]) == ()
+    assert memo_of((many, crowd)).find_left(many, [crowd[0]]) is None
+    assert memo_of((many, None)).find_left(many, [ANN]) is None
+
+
+def test_the_oldest_messages_are_listed_as_far_as_there_is_room() -> None:
+    ids = [IDS.new(AT) for _ in range(5000)]
+    read = []
+
+    def deliveries() -> object:
+        for queue_id in ids:
+            read.append(queue_id)
+            yield queue_id, [ANN]
+
+    memo = QueueMemo((OWN,), list_waiting(deliveries()))  # type: ignore[arg-type]
+    count = len(memo.waiting.messages)
+    assert count == MESSAGES_BYTES_MAX // 8
+    assert memo.waiting.last_id == ids[count - 1]
+    assert len(read) <= count + 2
+    assert len(encode_memo(memo)) < 1.1 * MESSAGES_BYTES_MAX
+
+
+def test_two_messages_with_one_digest_both_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_memo, "digest_message", lambda _: 7)
+    first, second = IDS.new(AT), IDS.new(AT)
+    memo = memo_of((first, [ANN]), (second, [BOB]))
+    assert (memo.find_left(first, [ANN]), memo.find_left(second, [BOB])) == ((ANN,), (BOB,))
+
+
+@pytest.mark.slow
+@given(
+    st.lists(st.builds(Run, st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1)), max_size=5),
+    st.dictionaries(
+        st.integers(0, 2**32 - 1), st.none() | st.frozensets(st.integers(0, 2**24 - 1), min_size=1, max_size=4)
+    ),
+    st.sampled_from(["", "0abc"]),
+)
+def test_a_memo_survives_its_bytes(runs: list[Run], messages: dict[int, frozenset[int] | None], last_id: str) -> None:
+    memo = QueueMemo(tuple(runs), WaitingList(messages, last_id))
+    assert decode_memo(encode_memo(memo)) == memo
+
+
+@given(st.binary(max_size=200))
+def test_other_bytes_are_no_memo(noise: bytes) -> None:
+    try:
+        decode_memo(noise)
+    except MemoError:
+        pass

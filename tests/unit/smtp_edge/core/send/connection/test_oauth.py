@@ -1,0 +1,222 @@
+"""OAuth 2.0 towards smart hosts: a token endpoint and an SMTP server of our own."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import sys
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from msgspec import structs
+
+from router.decision import Hop, OutcomeKind
+from smtp_edge.config.settings import OAuthSettings
+from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.connection.access_tokens import RETRY_S, AccessTokens, TokenFault
+from smtp_edge.core.send.delivery_client import DeliveryClient
+from tests.unit.smtp_edge.core.receive.listening import write_certificate
+from tests.unit.smtp_edge.core.send.sending import send_and_wait
+from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
+from tests.unit.smtp_edge.core.send.test_delivery_client import job
+
+SECRET = "very-secret"
+
+
+@dataclass
+class Endpoint:
+    """Gives tokens `t1`, `t2` and so on."""
+
+    settings: OAuthSettings
+    forms: list[dict[str, str]] = field(default_factory=list)
+    answer: dict[str, object] = field(default_factory=lambda: {"expires_in": 3600})
+    status: int = 200
+    headers: dict[str, str] = field(default_factory=dict)
+    issued_at: dict[str, float] = field(default_factory=dict)
+
+    async def handle(self, request: web.Request) -> web.Response:
+        self.forms.append({key: str(value) for key, value in (await request.post()).items()})
+        token = {"access_token": f"t{len(self.forms)}"} if self.status == 200 else {}
+        self.issued_at |= dict.fromkeys(token.values(), time.monotonic())
+        return web.json_response(token | self.answer, status=self.status, headers=self.headers)
+
+
+@pytest.fixture
+async def endpoint(tmp_path: Path) -> AsyncIterator[Endpoint]:
+    async with open_endpoint(tmp_path) as made:
+        yield made
+
+
+@asynccontextmanager
+async def open_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
+    (folder / "secret").write_text(f"{SECRET}\n")
+    made = Endpoint(OAuthSettings(name="m365", client_id="relay", client_secret_file=folder / "secret", scope="mail"))
+    application = web.Application()
+    application.router.add_post("/token", made.handle)
+    runner = web.AppRunner(application)
+    await runner.setup()
+    site = web.TCPSite(runner, "127.0.0.1", 0)
+    await site.start()
+    port = runner.addresses[0][1]
+    made.settings = structs.replace(made.settings, token_url=f"http://127.0.0.1:{port}/token")
+    try:
+        yield made
+    finally:
+        await runner.cleanup()
+
+
+class Clock:
+    """Monotonic seconds that a test moves."""
+
+    now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+async def test_client_credentials_give_one_token_for_many_connections(endpoint: Endpoint) -> None:
+    tokens = AccessTokens(Clock())
+    assert await asyncio.gather(*(tokens.get(endpoint.settings) for _ in range(20))) == ["t1"] * 20
+    expected = {"grant_type": "client_credentials", "client_id": "relay", "client_secret": SECRET, "scope": "mail"}
+    assert endpoint.forms == [expected]
+
+
+async def test_a_token_is_renewed_ahead_and_the_old_one_bridges_an_outage(endpoint: Endpoint) -> None:
+    clock = Clock()
+    tokens = AccessTokens(clock)
+    assert await tokens.get(endpoint.settings) == "t1"
+    clock.now += 3000
+    endpoint.status = 503
+    assert await tokens.get(endpoint.settings) == "t1"
+    assert await tokens.get(endpoint.settings) == "t1"
+    assert len(endpoint.forms) == 2
+    clock.now += 700
+    with pytest.raises(TokenFault, match="the token endpoint answers 503"):
+        await tokens.get(endpoint.settings)
+    endpoint.status = 200
+    clock.now += RETRY_S
+    assert await tokens.get(endpoint.settings) == "t4"
+
+
+async def test_a_new_refresh_token_survives_a_restart_until_the_operator_gives_another(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    file, folder = tmp_path / "refresh", tmp_path / "oauth"
+    file.write_text("r1\n")
+    settings = structs.replace(endpoint.settings, refresh_token_file=file, client_secret_file=None)
+    endpoint.answer = {"refresh_token": "r2", "expires_in": "3600"}
+    assert await AccessTokens(folder=folder).get(settings) == "t1"
+    assert "client_secret" not in endpoint.forms[0]
+    assert (file.read_text(), (folder / "m365").stat().st_mode & 0o777) == ("r1\n", 0o600)
+    await AccessTokens(folder=folder).get(settings)
+    file.write_text(" granted-again \n")
+    await AccessTokens(folder=folder).get(settings)
+    assert [form["refresh_token"] for form in endpoint.forms] == ["r1", "r2", "granted-again"]
+
+
+async def test_a_refresh_token_is_kept_although_the_disk_fails_and_the_attempt_is_cancelled(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    (tmp_path / "refresh").write_text("r1\n")
+    settings = structs.replace(endpoint.settings, refresh_token_file=tmp_path / "refresh")
+    endpoint.answer = {"refresh_token": "r2"}
+    tokens = AccessTokens(folder=tmp_path / "refresh" / "below-a-file")
+    attempt = asyncio.create_task(tokens.get(settings))
+    await asyncio.sleep(0)
+    attempt.cancel()
+    await tokens.get(settings, refused=await tokens.get(settings))
+    assert [form["refresh_token"] for form in endpoint.forms] == ["r1", "r2"]
+
+
+async def test_a_failed_token_request_is_a_refused_login_without_a_session(endpoint: Endpoint) -> None:
+    endpoint.status, endpoint.headers = 429, {"Retry-After": "600"}
+    clock = Clock()
+    tokens = AccessTokens(clock)
+    client = DeliveryClient(hostname="a.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5, tokens=tokens)
+    async with smtp_server() as server:
+        target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, user="a", oauth=endpoint.settings)
+        first = await send_and_wait(client, target, job())
+        clock.now += 599
+        second = await client.probe(target)
+        assert (first.kind, first.retry_after_s) == (OutcomeKind.LOGIN_REFUSED, 600)
+        assert (second.kind, second.retry_after_s) == (OutcomeKind.LOGIN_REFUSED, 1)
+        assert (server.seen.connections, len(endpoint.forms)) == (0, 1)
+
+
+async def test_a_reload_ends_the_pause_and_uses_the_new_secret(endpoint: Endpoint, tmp_path: Path) -> None:
+    endpoint.status, endpoint.headers = 401, {"Retry-After": "600"}
+    tokens = AccessTokens(Clock())
+    with pytest.raises(TokenFault):
+        await tokens.get(endpoint.settings)
+    endpoint.status = 200
+    (tmp_path / "secret").write_text("renewed\n")
+    tokens.configure([endpoint.settings])
+    assert await tokens.get(endpoint.settings) == "t2"
+    assert endpoint.forms[1]["client_secret"] == "renewed"
+
+
+@pytest.mark.slow
+async def test_a_command_prints_the_token() -> None:
+    good = OAuthSettings(name="command", command=(sys.executable, "-c", "print('abc')"))
+    assert await AccessTokens().get(good) == "abc"
+    bad = OAuthSettings(name="command", command=(sys.executable, "-c", "import sys; sys.exit('not logged in')"))
+    with pytest.raises(TokenFault, match="ended with 1: not logged in"):
+        await AccessTokens().get(bad)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead_s", [0.0, 0.6], ids=["right clocks", "the host's clock is ahead"])
+async def test_tokens_that_expire_in_the_middle_of_a_burst_refuse_nothing(
+    endpoint: Endpoint, tmp_path: Path, ahead_s: float
+) -> None:
+    """Every message has a connection of its own. The host takes a token for a second, minus what its clock is ahead."""
+    endpoint.answer = {"expires_in": 1}
+    certificate, key, _ = write_certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+
+    def is_valid(token: str) -> bool:
+        return time.monotonic() + ahead_s < endpoint.issued_at[token] + 1
+
+    script = Script(keywords=("STARTTLS",), keywords_tls=("AUTH XOAUTH2",), context=context, token=is_valid)
+    client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
+    async with smtp_server(script) as server:
+        target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
+        target = replace(target, oauth=endpoint.settings)
+        while len(endpoint.forms) < 4:
+            results = await asyncio.gather(*(send_and_wait(client, target, job()) for _ in range(5)))
+            client.forget(target.hop)
+            assert {result.kind for result in results} == {OutcomeKind.ACCEPTED}, results
+    await client.close()
+
+
+@pytest.mark.parametrize("mechanism", ["XOAUTH2", "OAUTHBEARER"])
+async def test_a_revoked_token_is_replaced_once(endpoint: Endpoint, tmp_path: Path, mechanism: str) -> None:
+    certificate, key, _ = write_certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    good = {"t1"}
+    keywords = ("PIPELINING", f"AUTH {mechanism}")
+    script = Script(keywords=("STARTTLS",), keywords_tls=keywords, context=context, token=good.__contains__)
+    client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
+    async with smtp_server(script) as server:
+        target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
+        target = replace(target, oauth=endpoint.settings)
+        assert (await send_and_wait(client, target, job())).kind is OutcomeKind.ACCEPTED
+        good.clear()
+        good.add("t2")
+        client.forget(target.hop)
+        assert (await send_and_wait(client, target, job())).kind is OutcomeKind.ACCEPTED
+        good.clear()
+        client.forget(target.hop)
+        result = await send_and_wait(client, target, job())
+        assert result.kind is not OutcomeKind.ACCEPTED
+        assert "535" in result.reason
+        assert len(endpoint.forms) == 3
+        assert not any("t3" in str(part) for part in (result.reason, result.reply))
+    await client.close()

@@ -1,0 +1,89 @@
+"""Odd mail for next hops that lack something: it arrives, changed only where it must be, or is refused aloud."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from router.decision import Hop, OutcomeKind
+from smtp_edge.base.smtp.dot_stuffing import DotStuffing
+from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.delivery_client import DeliveryClient
+from smtp_edge.envelope import BodyType, Envelope, MailData, Recipient
+from tests.e2e.test_corpora import FOLDERS, files_of
+from tests.unit.smtp_edge.core.send.sending import send_and_wait
+from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
+
+LINE_REFUSED = "550 5.6.0 maximum line length exceeded"
+
+
+def judge(body: bytes) -> str:
+    """Like the servers of some providers."""
+    return LINE_REFUSED if max(map(len, body.split(b"\r\n"))) > 998 else "250 2.0.0 Ok"
+
+
+def build_job(content: bytes, *, smtputf8: bool = False, recipient: str = "ann@example.org") -> DeliveryJob:
+    data = DotStuffing().feed(content)
+    body_type = BodyType.SEVEN_BIT if content.isascii() else BodyType.EIGHT_BIT_MIME
+    envelope = Envelope("sue@example.net", (Recipient(recipient),), body_type, smtputf8)
+    header = data[: data.find(b"\r\n\r\n") + 4]
+    return DeliveryJob("Q1", envelope, MailData(len(data), inline=data, header=header), last_resort=True)
+
+
+def build_client() -> DeliveryClient:
+    return DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=30)
+
+
+def target(server: SmtpServer) -> DeliveryTarget:
+    return DeliveryTarget(Hop.parse("host:sink"), "127.0.0.1", server.port, tls="none")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keywords", list(itertools.product(("", "8BITMIME"), ("", "SMTPUTF8"))), ids="-".join)
+@pytest.mark.parametrize("patient", [True, False])
+async def test_odd_messages_arrive_or_are_refused_with_a_reason(keywords: tuple[str, ...], patient: bool) -> None:
+    script = Script(keywords=tuple(filter(None, ("PIPELINING", *keywords))), judge=None if patient else judge)
+    client, outcomes = build_client(), Counter[str]()
+    async with smtp_server(script) as server:
+        for path in (path for name in FOLDERS for path in files_of(name)):
+            content = re.sub(rb"\r\n|\r|\n", b"\r\n", path.read_bytes()).rstrip(b"\r\n") + b"\r\n"
+            job = build_job(content, smtputf8=not content.partition(b"\r\n\r\n")[0].isascii())
+            result = await send_and_wait(client, target(server), job)
+            taken = server.seen.bodies[-1] if server.seen.bodies else b""
+            if result.kind is OutcomeKind.ACCEPTED:
+                assert "8BITMIME" in keywords or taken.isascii(), path
+                assert result.converted or taken == job.data.inline, path
+                outcomes["converted" if result.converted else "unchanged"] += 1
+            else:
+                assert result.reason.partition("; ")[2], path
+                outcomes["refused"] += 1
+    await client.close()
+    assert outcomes["refused"] <= outcomes["unchanged"] / 50
+    if keywords == ("8BITMIME", "SMTPUTF8") and patient:
+        assert set(outcomes) <= {"unchanged"}
+
+
+async def test_another_hop_is_asked_before_a_message_is_converted() -> None:
+    client = build_client()
+    async with smtp_server(Script(keywords=())) as server:
+        result = await send_and_wait(
+            client, target(server), replace(build_job("Grüße\r\n".encode()), last_resort=False)
+        )
+        assert (result.unable, server.seen.bodies) == (True, [])
+    await client.close()
+
+
+async def test_domains_of_the_envelope_become_a_labels() -> None:
+    client = build_client()
+    async with smtp_server(Script(keywords=())) as server:
+        job = build_job(b"Subject: x\r\n\r\nx\r\n", smtputf8=True, recipient="ann@straße.example")
+        assert (await send_and_wait(client, target(server), job)).kind is OutcomeKind.ACCEPTED
+        assert server.seen.said("RCPT") == ["RCPT TO:<ann@xn--strae-oqa.example>"]
+        job = build_job(b"Subject: x\r\n\r\nx\r\n", smtputf8=True, recipient="jürgen@example.org")
+        result = await send_and_wait(client, target(server), job)
+        assert result.reason.endswith("; jürgen@example.org has no form in ASCII")
+    await client.close()

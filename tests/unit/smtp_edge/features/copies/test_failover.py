@@ -1,0 +1,398 @@
+"""The real feed, keeper and queue under combined faults, on the simulated machines of a mesh.
+
+The only smart host defers all mail until a test calls `deliver`, so the mail of relay `a` waits and has copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.queue.selection import Selection
+from smtp_edge.features.copies import kept_queue
+from smtp_edge.features.copies.kept_queue import SUFFIX, KeptQueue
+from smtp_edge.features.copies.second_copies import FOLDER, SecondCopies
+from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.machine.calls import SimulatedCluster
+from smtp_edge.simulation.machine.disk import Backup, DiskFault
+from smtp_edge.simulation.node import SimulatedNode
+from smtp_edge.simulation.relay_configuration import QUEUE
+from smtp_edge.simulation.smtp.host import HostReply
+
+pytestmark = pytest.mark.slow
+
+
+class Site:
+    """A mesh whose relays all have `copies = 2`."""
+
+    def __init__(self, names: str, **settings: Any) -> None:
+        queue = replace(QUEUE, copies=2, retry_first_s=5, retry_max_s=5, in_doubt_hold_s=8, cut_through=False)
+        self.mesh = mesh = Mesh(queue=replace(queue, **settings), sample_s=0)
+        mesh.host("out")
+        for name in names:
+            mesh.relay(name, exits=["out"])
+        mesh.answer("out", HostReply(450))
+        mesh.run(1)
+        self.relays = mesh.relays
+
+    def until(self, condition: Callable[[], object]) -> None:
+        for _ in range(600):
+            if condition():
+                return
+            self.mesh.run(0.1)
+        pytest.fail("the condition did not hold within a virtual minute")
+
+    def keeper_of(self, name: str, *, unless: str = "") -> str:
+        def find() -> str:
+            return self.relays[name].node.copies.status().keeper if self.relays[name].alive else ""
+
+        self.until(lambda: find() not in ("", unless))
+        return find()
+
+    def others(self, *names: str) -> list[str]:
+        return [name for name in self.relays if name not in names]
+
+    def send(self) -> None:
+        """Offer five messages to `a`."""
+        now, offered = self.mesh.now, self.mesh.ledger.offered
+        self.mesh.load("a", 10, since=now, until=now + 0.55, even=True)
+        self.mesh.run(1)
+        assert self.mesh.ledger.offered > offered
+        assert not any(self.waiting(name) for name in self.others("a"))
+
+    def start_with(self, name: str, backup: Backup | None) -> None:
+        self.mesh.kill(name)
+        self.relays[name].replace_disk(backup)
+        self.mesh.restart(name)
+
+    def waiting(self, name: str) -> list[str]:
+        """Return the states of the mail in a relay's queue."""
+        return [item.state for item in self.relays[name].read_queue()]
+
+    def problems(self, name: str) -> str:
+        return "; ".join(problem.text for problem in self.relays[name].node.problems.current())
+
+    def remove_all(self) -> str:
+        """Remove all mail at `a`. Returns the error that the operator sees, if any."""
+        answers = list[str]()
+
+        async def remove(node: SimulatedNode) -> None:
+            try:
+                await node.commands.carry_out(QueueOrder(OrderAction.REMOVE, Selection(), "ann", all=True))
+                answers.append("")
+            except QueueOrderError as error:
+                answers.append(str(error))
+
+        self.mesh._runner.spawn(self.relays["a"].call(remove))
+        self.until(lambda: bool(answers))
+        return answers[0]
+
+    def deliver(self) -> list[int]:
+        """Let the smart host accept mail, and return how often each accepted message has arrived in the end."""
+        self.mesh.answer("out")
+        self.mesh.run(20)
+        assert self.mesh.accepted
+        return sorted({self.mesh.ledger.deliveries.get(name, 0) for name in self.mesh.ledger.accepted})
+
+
+@pytest.fixture
+def build() -> Iterator[Callable[..., Site]]:
+    with ExitStack() as stack:
+
+        def build(names: str = "abc", **settings: Any) -> Site:
+            site = Site(names, **settings)
+            stack.enter_context(site.mesh)
+            return site
+
+        yield build
+
+
+# -- takeovers ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_relay_that_once_died_with_an_empty_queue_is_taken_over_again(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.mesh.kill("a")
+    site.mesh.run(10)
+    site.mesh.restart("a")
+    assert site.keeper_of("a") == keeper
+    site.send()
+    site.mesh.destroy("a")
+    assert site.deliver() == [1]
+
+
+def test_the_heir_has_a_second_copy_before_the_returning_owner_gives_the_mail_up(build) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.waiting("b"))
+    site.mesh.restart("a")
+    site.until(lambda: not site.waiting("a"))
+    site.mesh.destroy("b")
+    assert site.deliver() == [1]
+
+
+def test_two_relays_that_took_the_same_mail_from_each_other_do_not_both_give_it_up(build, monkeypatch) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.waiting("b"))
+    connect = SimulatedCluster.connect
+
+    def connect_one_way(cluster: SimulatedCluster, node: Any) -> Any:
+        if cluster.node_id == site.relays["a"].node_id:
+            raise ConnectionRefusedError
+        return connect(cluster, node)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SimulatedCluster, "connect", connect_one_way)
+        site.mesh.restart("a")
+        site.until(site.relays["a"].read_copies)
+        site.mesh.kill("b")
+        site.until(lambda: site.relays["a"].counters.takeovers)
+    site.mesh.restart("b")
+    site.mesh.run(10)
+    assert site.deliver() == [1]
+
+
+@pytest.mark.parametrize("fails", ["before the queue has the step", "before the file has the step"])
+def test_a_takeover_that_stops_half_way_is_shown_and_doubles_nothing(build, monkeypatch, fails) -> None:
+    monkeypatch.setattr(kept_queue, "STEP_COUNT", 2)
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    adopt = SecondCopies.adopt
+
+    async def adopt_and_fail(copies: SecondCopies, *values: Any) -> None:
+        first = not site.waiting(keeper)
+        if first or "file" in fails:
+            await adopt(copies, *values)
+        if not first:
+            raise StoreError("the disk is full")
+
+    monkeypatch.setattr(SecondCopies, "adopt", adopt_and_fail)
+    site.mesh.kill("a")
+    site.until(lambda: site.problems(keeper))
+    assert site.problems(keeper) == "the mail of a cannot be taken over: the disk is full"
+    site.mesh.restart("a")
+    site.mesh.run(10)
+    assert (len(site.waiting(keeper)), site.problems(keeper)) == (4 if "file" in fails else 2, "")
+    assert site.deliver() == [1]
+
+
+def test_an_heir_with_a_full_disk_still_tells_the_returning_owner_what_it_has_taken(build) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.relays[heir].counters.takeovers)
+    site.relays[heir].disk.fault = DiskFault.FULL
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
+def test_mail_that_one_keeper_has_taken_over_is_not_taken_over_again_by_the_next(build) -> None:
+    site = build("abcd", in_doubt_hold_s=30)
+    heir = site.keeper_of("a")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.relays[heir].counters.takeovers)
+    site.mesh.partition(["a"], [heir])
+    site.mesh.restart("a")
+    site.keeper_of("a", unless=heir)
+    site.mesh.destroy("a")
+    assert site.deliver() == [1]
+
+
+def test_a_returning_owner_asks_its_keeper_even_if_it_holds_nothing_in_doubt(build) -> None:
+    site = build("ab", copies_takeover="alone", in_doubt_hold_s=0)
+    site.send()
+    site.mesh.kill("a")
+    assert site.deliver() == [1]
+    site.relays["b"].disk.commit_s = 0.2
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
+def test_a_damaged_file_is_reported_and_its_owner_makes_new_copies(build) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    site.mesh.kill("b")
+    (path,) = (site.relays["b"].disk.folder / FOLDER).glob(f"*{SUFFIX}")
+    path.write_bytes(b"\xff" * 4096)
+    path.with_name(f"{path.name}-wal").unlink()
+    site.mesh.restart("b")
+    site.mesh.run(10)
+    assert ".damaged is damaged" in site.problems("b")
+    next((site.relays["b"].disk.folder / FOLDER).glob("*.damaged")).unlink()
+    site.mesh.destroy("a")
+    assert (site.deliver(), site.problems("b")) == ([1], "")
+
+
+def test_without_a_majority_the_copies_wait_and_health_says_so(build) -> None:
+    site = build("ab")
+    site.send()
+    site.mesh.destroy("a")
+    assert site.deliver() == [0]
+    assert "messages of a are not delivered: too few relays confirm that it is dead" in site.problems("b")
+
+
+def test_a_keeper_opens_no_session_with_an_owner_that_it_considers_dead(build, monkeypatch) -> None:
+    site = build("ab", copies_takeover="alone")
+    owner, opened, open_session = site.relays["a"].node_id, list[Any](), KeptQueue.open
+    site.keeper_of("a")
+    monkeypatch.setattr("smtp_edge.features.copies.keeper.is_dead", lambda _standing, node: node == owner)
+    monkeypatch.setattr(
+        KeptQueue, "open", lambda kept, node, *rest: opened.append(node) or open_session(kept, node, *rest)
+    )
+    site.mesh.restart("a")
+    site.mesh.run(10)
+    assert set(opened) == {site.relays["b"].node_id}
+
+
+# -- restored backups --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_mail_that_came_after_a_backup_is_delivered_by_the_keeper(build, restarts) -> None:
+    site = build("ab")
+    site.send()
+    backup = site.relays["a"].disk.back_up()
+    for _ in range(restarts):
+        site.mesh.restart("a")
+        site.mesh.run(3)
+    site.send()
+    site.start_with("a", backup)
+    site.mesh.run(10)
+    assert site.deliver() == [1]
+
+
+def test_a_restored_relay_also_asks_a_keeper_that_its_backup_does_not_name(build) -> None:
+    site = build()
+    former = site.keeper_of("a")
+    site.send()
+    backup = site.relays["a"].disk.back_up()
+    site.mesh.restart(former)
+    keeper = site.keeper_of("a", unless=former)
+    site.send()
+    site.mesh.run(5)
+    site.mesh.kill("a")
+    site.until(lambda: site.waiting(keeper))
+    assert site.deliver() == [1]
+    site.start_with("a", backup)
+    site.mesh.run(20)
+    assert site.mesh.doubled == 0
+
+
+# -- old copies --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("then", ["new disk", "restored", "dead"])
+def test_a_former_keeper_does_not_send_what_was_removed_while_it_was_away(build, then) -> None:
+    site = build()
+    former = site.keeper_of("a")
+    backup = site.relays["a"].disk.back_up()
+    site.send()
+    site.relays[former].stop()
+    site.keeper_of("a", unless=former)
+    assert site.remove_all() == ""
+    if then == "dead":
+        site.mesh.destroy("a")
+    else:
+        site.start_with("a", backup if then == "restored" else None)
+    site.mesh.run(15)
+    site.mesh.restart(former)
+    assert site.deliver() == [0]
+    assert (site.relays[former].read_copies(), site.waiting(former), site.problems(former)) == (set(), [], "")
+
+
+def test_old_copies_that_nobody_can_vouch_for_are_held(build) -> None:
+    site = build("ab")
+    site.send()
+    site.relays["b"].stop()
+    site.mesh.run(10)
+    assert site.remove_all() == ""
+    site.start_with("a", None)
+    site.mesh.restart("b")
+    assert site.deliver() == [0]
+    assert set(site.waiting("b")) == {"held"}
+    assert "5 are held because they came from old copies" in site.problems("b")
+
+
+def test_mail_that_was_held_for_old_copies_is_shown_by_whoever_has_it(build) -> None:
+    site = build("ab")
+    site.send()
+    site.relays["b"].stop()
+    site.mesh.run(10)
+    site.start_with("a", None)
+    site.mesh.restart("b")
+    site.until(lambda: site.waiting("b"))
+    site.keeper_of("b")
+    site.mesh.run(2)
+    site.start_with("b", None)
+    site.until(lambda: site.waiting("a"))
+    site.mesh.run(5)
+    assert set(site.waiting("a")) == {"held"}
+    assert "are held because they came from old copies" in site.problems("a")
+
+
+def test_a_keeper_that_died_with_the_owner_delivers_when_all_others_deny_a_later_keeper(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    site.mesh.destroy("a")
+    site.mesh.restart(keeper)
+    assert site.deliver() == [1]
+
+
+def test_an_order_to_remove_mail_fails_on_a_relay_that_is_cut_off(build) -> None:
+    site = build()
+    site.send()
+    site.mesh.partition(["a"], site.others("a"))
+    assert "has not confirmed" in site.remove_all(), "before it has noticed"
+    site.mesh.run(20)
+    assert "has not confirmed" in site.remove_all()
+
+
+def test_an_order_to_remove_mail_fails_while_a_stopped_keeper_has_no_successor(build) -> None:
+    site = build()
+    site.send()
+    for name in site.others("a"):
+        site.relays[name].stop()
+    site.mesh.run(20)
+    assert "has not confirmed" in site.remove_all()
+
+
+# -- the choice of the keeper ------------------------------------------------------------------------------------------
+
+
+def test_mail_that_got_451_for_lack_of_a_keeper_is_not_delivered(build) -> None:
+    site = build("ab", copies_missing="defer")
+    site.send()
+    accepted = site.mesh.accepted
+    site.mesh.kill("b")
+    site.send()
+    site.mesh.run(10)
+    site.mesh.restart("b")
+    assert site.deliver() == [1]
+    assert (site.mesh.accepted, len(site.mesh.ledger.deliveries)) == (accepted, accepted)
+
+
+@pytest.mark.parametrize(("wanted", "zones"), [("other", "xxyx"), ("same", "xyxy")])
+def test_copies_move_to_the_preferred_zone_whenever_it_has_a_relay(build, monkeypatch, wanted, zones) -> None:
+    zone_of = dict(zip("abcd", zones, strict=True))
+    monkeypatch.setattr(SimulatedCluster, "zone_of", lambda cluster, node: zone_of[cluster.name_of(node)])
+    site = build("abcd", copies_zone=wanted)
+    assert site.keeper_of("a") == "c"
+    site.mesh.kill("c")
+    other = site.keeper_of("a", unless="c")
+    site.mesh.restart("c")
+    assert site.keeper_of("a", unless=other) == "c"

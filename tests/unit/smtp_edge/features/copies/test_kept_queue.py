@@ -1,0 +1,387 @@
+"""What a keeper has equals what waits at the owner, whatever happens there; and it can be taken over."""
+
+from __future__ import annotations
+
+import sqlite3
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossip.linkstate import NodeId
+from smtp_edge.base.storage.errors import StoreDoubt, StoreError
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote
+from smtp_edge.core.queue.folder.layout import DATABASE
+from smtp_edge.core.queue.sql.moved import TAKEN_OVER
+from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers, read_messages
+from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.envelope import MailData
+from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges, merge
+from smtp_edge.features.copies.kept_queue import KeptMessage, KeptQueue, SessionOverError
+from smtp_edge.features.copies.parts import build_parts, encode_mark
+from smtp_edge.features.copies.states import KeeperState
+from smtp_edge.features.copies.store import CopiedStore
+from smtpmesh.copies.v1 import copies_pb2 as pb
+from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note
+from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store, spooled
+from tests.unit.smtp_edge.core.queue.store_contract import ENTRIES_MAX, HISTORY, MakeStore, StoreContract
+
+OWNER = NodeId("a" * 32)
+
+
+def build_opening(session: int, *lineage: Mark) -> pb.Opening:
+    return pb.Opening(session=session, owner_name="relay-a", lineage=[encode_mark(mark) for mark in lineage])
+
+
+def build_part(*names: str, number: int = 1, **fields: Any) -> pb.Part:
+    messages = [pb.Message(queue_id=name, columns=f'{{"queue_id": "{name}"}}') for name in names]
+    return pb.Part(number=number, messages=messages, **fields)
+
+
+def open_kept(folder: Path, opening: pb.Opening, *parts: pb.Part) -> KeptQueue:
+    kept = KeptQueue(folder, "q")
+    kept.open(OWNER, opening)
+    for part in parts:
+        kept.add(opening, part)
+    return kept
+
+
+class Keeper:
+    """Implements CopyFeed. It has the copies in a file, as soon as it is asked for them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.directory, self.changes = folder / "queue", list[QueueChanges]()
+        self.opening, self.lineage = build_opening(1), list[Mark]()
+        self.kept = open_kept(folder / "copies", self.opening)
+        self.answer, self.refusing, self.defers = True, False, False
+
+    def begin(self, lineage: list[Mark]) -> None:
+        self.lineage = lineage
+
+    def add(self, changes: QueueChanges) -> None:
+        self.changes.append(changes)
+
+    async def wait_kept(self) -> bool:
+        return self.answer
+
+    def refuses(self) -> bool:
+        return self.refusing
+
+    def may_send(self) -> bool:
+        return True
+
+    async def read(self) -> list[KeptMessage]:
+        """All copies."""
+        for number, changes in enumerate(self.changes, 1):
+            async for part in build_parts(number, changes, self.directory / "spool"):
+                self.kept.add(self.opening, part)
+        self.changes.clear()
+        return self.kept.read()
+
+
+def build_copied(folder: Path, keeper: Keeper, entries_max: int = 100_000) -> CopiedStore:
+    settings = QueueSettings(history_s=HISTORY.total_seconds(), entries_max=entries_max, cut_through=False)
+    store = CopiedStore(folder / "queue", settings, incarnation=uuid.uuid4().hex, clock=lambda: AT)
+    store.feed = keeper
+    return store
+
+
+def compare(messages: list[Any]) -> list[Any]:
+    """What has to be equal: all but claims."""
+    return [
+        (
+            {name: value for name, value in message["entry"].items() if name != "spool"},
+            [
+                (item["copy"], item["class_id"], item["recipients"], item["transfer_token"])
+                for item in message["delivery"]
+            ],
+            message["note"],
+        )
+        for message in messages
+    ]
+
+
+class TestCopiedStore(StoreContract):
+    """It does what every store does, and the keeper follows."""
+
+    @pytest.fixture
+    async def make_store(self, tmp_path: Path) -> AsyncIterator[MakeStore]:
+        keeper = Keeper(tmp_path)
+
+        async def make() -> MessageStore:
+            store = build_copied(tmp_path, keeper, ENTRIES_MAX)
+            await store.open()
+            return store
+
+        yield make
+        copies = await keeper.read()
+        with sqlite3.connect(tmp_path / "queue" / DATABASE) as connection:
+            there = read_messages(connection, "", 1000, lambda name: tmp_path / "queue" / "spool" / name)
+        assert compare([copy.message for copy in copies]) == compare(there)
+
+
+@pytest.fixture
+async def keeper(tmp_path: Path) -> Keeper:
+    return Keeper(tmp_path)
+
+
+@pytest.fixture
+async def store(tmp_path: Path, keeper: Keeper) -> AsyncIterator[CopiedStore]:
+    store = build_copied(tmp_path, keeper)
+    await store.open()
+    yield store
+    await store.close()
+
+
+def as_data(item: KeptMessage) -> MailData:
+    return MailData(len(item.content), item.content, header=item.content[: item.header_bytes])
+
+
+async def adopt(folder: Path, messages: list[KeptMessage]) -> list[Claim]:
+    """Put the copies into a store of another relay, and claim them."""
+    heir = build_store(folder)
+    await heir.open()
+    for item in messages:
+        assert await heir.adopt([(item.message, as_data(item))], build_note("adopted"))
+        assert not await heir.adopt([(item.message, as_data(item))], build_note("adopted")), "a repeat changes nothing"
+    claims = await heir.claim(100, AT)
+    await heir.close()
+    return claims
+
+
+async def test_copies_become_the_mail_of_another_relay(store: CopiedStore, keeper: Keeper, tmp_path: Path) -> None:
+    small, large = build_new("a", "b"), build_new(data=await spooled(tmp_path / "queue"))
+    deferred, failed = build_new(), build_new()
+    claims = {new.entry.queue_id: (await store.put(new)).claims for new in (small, large, deferred, failed)}
+    report = build_new(addresses=("a@sender.example",), data=MailData(len(HEADER) + 2, HEADER + b"\r\n", header=HEADER))
+    await store.settle(
+        [
+            build_end(claims[small.entry.queue_id][0]),
+            build_deferral(claims[deferred.entry.queue_id][0], 5),
+            build_end(claims[failed.entry.queue_id][0], DeliveryState.FAILED, reports=(report,)),
+        ]
+    )
+    adopted = {claim.entry.queue_id: claim for claim in await adopt(tmp_path / "heir", await keeper.read())}
+    assert adopted.keys() == {small.entry.queue_id, large.entry.queue_id, report.entry.queue_id}
+    assert [claim.delivery.class_id for claim in adopted.values() if claim.entry.queue_id == small.entry.queue_id] == [
+        "b"
+    ]
+    received = adopted[large.entry.queue_id].entry
+    assert received.data.path is not None
+    assert received.data.path.read_bytes() == large.entry.data.path.read_bytes()  # type: ignore[union-attr]
+    assert received.envelope == large.entry.envelope
+
+
+async def test_a_report_is_copied_in_the_same_step_as_its_message_ends(store: CopiedStore, keeper: Keeper) -> None:
+    (claim,) = (await store.put(build_new())).claims
+    keeper.changes.clear()
+    report = build_new()
+    await store.settle([build_end(claim, DeliveryState.FAILED, reports=(report,))])
+    (changes,) = keeper.changes
+    assert ([item.queue_id for item in changes.messages], changes.ended) == (
+        [report.entry.queue_id],
+        [claim.entry.queue_id],
+    )
+
+
+async def test_mail_from_before_is_copied_when_it_is_asked_for(tmp_path: Path, keeper: Keeper) -> None:
+    before = build_store(tmp_path / "queue")
+    await before.open()
+    ids = [new.entry.queue_id for new in (build_new(), build_new(), build_new()) if await before.put(new)]
+    await before.close()
+    store = build_copied(tmp_path, keeper)
+    await store.open()
+    assert not await keeper.read()
+    after = ""
+    while after := await store.copy_again(after, 2):
+        pass
+    assert [item.queue_id for item in await keeper.read()] == sorted(ids)
+    await store.close()
+
+
+@pytest.mark.parametrize("claim", [True, False])
+async def test_a_message_that_is_refused_for_lack_of_a_copy_is_taken_back(store, keeper, claim) -> None:
+    keeper.answer, keeper.defers = False, True
+    with pytest.raises(StoreError, match="no other relay has a copy"):
+        await store.put(build_new(), claim=claim)
+    assert (store.entries_count, await store.claim(10, AT), await keeper.read()) == (0, [], [])
+    keeper.refusing = True
+    with pytest.raises(StoreError, match="no other relay is there"):
+        await store.put(build_new())
+
+
+async def test_a_message_cannot_be_claimed_while_it_may_yet_be_refused(store, keeper, monkeypatch) -> None:
+    async def wait_kept() -> bool:
+        assert not await store.claim(10, AT)
+        return True
+
+    keeper.defers = True
+    monkeypatch.setattr(keeper, "wait_kept", wait_kept)
+    assert not (await store.put(build_new(), claim=False)).claims
+    assert [claim.delivery.attempts for claim in await store.claim(10, AT)] == [0]
+
+
+async def test_a_transfer_without_a_copy_stays_and_its_repeat_is_recognised(store, keeper) -> None:
+    keeper.answer, keeper.defers, new = False, True, build_new()
+    with pytest.raises(StoreDoubt):
+        await store.put(new, accept_token="token")
+    keeper.answer = True
+    assert (await store.put(build_new(), accept_token="token")).duplicate_of == new.entry.queue_id
+
+
+async def test_a_raised_custody_number_reaches_the_keeper(store: CopiedStore, keeper: Keeper) -> None:
+    await store.put(build_new())
+    (copy,) = await keeper.read()
+    await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
+    assert [count_adoptions(item.message) for item in await keeper.read()] == [1]
+
+
+async def test_the_lineage_counts_starts_and_stored_messages(tmp_path: Path, keeper: Keeper) -> None:
+    for count in (2, 0, 1, 0):
+        store = build_copied(tmp_path, keeper)
+        await store.open()
+        for _ in range(count):
+            await store.put(build_new())
+        await store.close()
+    assert [mark.stored for mark in keeper.lineage] == [2, 0, 1, 0]
+    assert keeper.changes[-1].mark == keeper.lineage[2]
+
+
+def test_after_a_takeover_no_session_changes_the_copies(tmp_path: Path) -> None:
+    first, second = build_opening(1), build_opening(2)
+    kept = open_kept(tmp_path, first, build_part("taken", "left"))
+    kept.begin_takeover(held=False)
+    with pytest.raises(SessionOverError):
+        kept.add(first, pb.Part(number=9, ended=["taken"]))
+    kept.finish_step({"taken": 3})
+    assert kept.open(OWNER, second) == {"taken": 3}, "the owner learns what was taken before the takeover stopped"
+    kept.add(second, pb.Part(taken_noted=True))
+    assert (kept.count_taken(), [item.queue_id for item in kept.read()]) == (0, ["left"])
+
+
+@pytest.mark.parametrize(
+    ("columns", "phase", "taken"), [("", KeeperState.TAKEN, {"x": 1}), ("{}", KeeperState.KEEPING, {})]
+)
+def test_a_file_of_an_earlier_release_opens(tmp_path: Path, columns, phase, taken) -> None:
+    """It stayed in the state "done" after an empty takeover, although new copies came."""
+    with closing(sqlite3.connect(tmp_path / "q.copies")) as connection:
+        connection.executescript(
+            "CREATE TABLE state (owner, name, session, taken);"
+            "CREATE TABLE message (queue_id TEXT PRIMARY KEY, session, header_bytes, columns);"
+            f"INSERT INTO state VALUES ('{OWNER}', 'relay-a', 4, 'done');"
+            f"INSERT INTO message VALUES ('x', 4, 0, '{columns}');"
+        )
+    kept = KeptQueue(tmp_path, "q")
+    assert (kept.state.phase, kept.state.members) == (phase, (OWNER,))
+    assert kept.open(OWNER, build_opening(5)) == taken
+
+
+def test_while_copies_move_each_message_has_one_heir(tmp_path: Path) -> None:
+    """Two relays have a part each. One knows more about those that were sent to it since."""
+    before = open_kept(tmp_path / "b", build_opening(1), build_part("copied", "delivered", "left", whole=True))
+    since = open_kept(tmp_path / "c", build_opening(2), build_part("copied", "new", ended=["delivered"]))
+    assert (before.state.session, before.latest, since.state.session, since.latest) == (1, 1, 0, 2)
+
+    def ask(asking: KeptQueue, other: KeptQueue) -> list[str]:
+        return other.find_newer({item.queue_id: item.session for item in asking.read()}, None)
+
+    assert ask(before, since) == ["copied", "delivered"]
+    assert not ask(since, before)
+    since.begin_takeover(held=False)
+    since.finish_step({"copied": 1, "new": 1})
+    since.retire()
+    before.finish_step({}, ask(before, since))
+    assert [item.queue_id for item in before.read()] == ["left"]
+    since.close()
+    assert KeptQueue(tmp_path / "c", "q").latest == 2, "also after a restart"
+
+
+def test_no_keeper_relies_on_a_group_that_is_not_committed(tmp_path: Path) -> None:
+    assert open_kept(tmp_path, build_opening(2), build_part("x", number=0)).find_newer({"x": 1}, None) == []
+
+
+def test_a_whole_copy_replaces_only_what_it_descends_from(tmp_path: Path) -> None:
+    kept = open_kept(tmp_path, build_opening(9, Mark(1, 5), Mark(2, 0)), build_part(whole=True))
+    assert kept.find_newer({"x": 1}, Mark(1, 5)) == ["x"], "it has ended"
+    assert kept.find_newer({"x": 1}, Mark(3, 1)) == [], "it came after a restore, which set the session back"
+    restored = build_opening(2, Mark(1, 2), Mark(4, 0))
+    kept.open(OWNER, restored)
+    kept.add(restored, build_part(whole=True))
+    kept.close()
+    state = KeptQueue(tmp_path, "q").state
+    assert [state.find_whole(mark) for mark in (Mark(1, 5), Mark(4, 0), Mark(4, 1))] == [9, 2, 0]
+
+
+@pytest.mark.parametrize(
+    ("opening", "ahead"),
+    [
+        (build_opening(6, Mark(1, 3), Mark(2, 0)), False),
+        (build_opening(6, Mark(1, 2), Mark(2, 9)), True),  # a snapshot that was taken during the last session
+        (build_opening(99, Mark(7, 9)), True),
+        (build_opening(6), False),  # an earlier release
+        (build_opening(5), True),
+    ],
+)
+def test_a_keeper_recognises_a_restored_queue(tmp_path: Path, opening: pb.Opening, ahead: bool) -> None:
+    kept = open_kept(tmp_path, build_opening(5, Mark(1, 0)), build_part("x", mark=encode_mark(Mark(1, 3))))
+    assert kept.is_ahead_of(opening) is ahead
+
+
+async def test_what_others_have_received_is_not_sent_again(store: CopiedStore, keeper: Keeper, tmp_path: Path) -> None:
+    here, there, nowhere = build_new(), build_new(), build_new()
+    for new in (here, there, nowhere):
+        await store.put(new)
+    copies = {copy.queue_id: copy for copy in await keeper.read()}
+    heir = build_store(tmp_path / "heir")
+    await heir.open()
+    arrived = build_new()
+    arrived = replace(arrived, entry=replace(arrived.entry, trace=(*here.entry.trace, "relay-a")))
+    await heir.put(arrived, accept_token=here.deliveries[0].transfer_token, claim=False)
+    (key,) = list_transfers(copies[there.entry.queue_id].message)
+    for copy in copies.values():
+        assert await heir.adopt([(copy.message, as_data(copy))], build_note("adopted"), {key: "X by relay-c"})
+    waiting = {claim.entry.queue_id for claim in await heir.claim(100, AT)}
+    assert waiting == {arrived.entry.queue_id, nowhere.entry.queue_id}
+    history = await heir.history(there.entry.queue_id)
+    assert history is not None
+    assert history.notes[-1].detail == "was received before as X by relay-c"
+    await heir.close()
+
+
+async def test_mail_that_another_relay_had_taken_over_can_come_back(
+    store: CopiedStore, keeper: Keeper, tmp_path: Path
+) -> None:
+    """Its heir dies in turn, and this relay has the copies."""
+    new = build_new()
+    await store.put(new)
+    (copy,) = await keeper.read()
+    await store.give_up({copy.queue_id: 1}, HistoryNote(AT, "moved", detail=f"{TAKEN_OVER}relay-b"))
+    assert not store.entries_count
+    assert await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
+    assert [claim.entry.queue_id for claim in await store.claim(100, AT)] == [new.entry.queue_id]
+
+
+def test_commits_are_merged_to_what_is_left_of_them() -> None:
+    first, second = (CopiedMessage(name, "{}", 0, b"") for name in "ab")
+    again = CopiedMessage("a", "{}", 1, b"x")
+    commits = [
+        QueueChanges([first, second], [("a", 0, "1"), ("b", 0, "1")]),
+        QueueChanges(deliveries=[("b", 0, "2")], histories=[("b", "2")], ended=["a"]),
+        QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], whole=True),
+    ]
+    assert merge(commits) == QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], whole=True)
+
+
+async def test_while_another_relay_may_have_taken_over_only_passing_mail_is_its_own(store, monkeypatch):
+    monkeypatch.setattr(store, "_settings", QueueSettings(cut_through=True))
+    stored, passing = build_new(), build_new()
+    await store.put(stored)
+    assert store.begin(passing) is not None
+    for asks in (False, True):
+        monkeypatch.setattr(store.feed, "asks", asks, raising=False)
+        assert (store.owns(stored.entry.queue_id), store.owns(passing.entry.queue_id)) == (not asks, True)

@@ -1,0 +1,120 @@
+"""Who may take over, and until when an owner may be sure that nobody does."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from gossip.linkstate import NodeId
+from gossip.status import Standing
+from smtp_edge.features.copies.capture import QueueChanges
+from smtp_edge.features.copies.owner import Owner
+from smtp_edge.features.copies.states import (
+    AWAY_S,
+    STOPPED_S,
+    SURE_S,
+    Orphans,
+    Verdict,
+    Vote,
+    find_sure_until,
+    is_dead,
+    judge_orphans,
+)
+
+A, B, C, D, E = (NodeId(name) for name in "ABCDE")
+
+
+@pytest.mark.parametrize(
+    ("members", "heard", "until"),
+    [
+        (1, {}, math.inf),
+        (2, {}, math.inf),  # two relays have no majority without this one
+        (3, {B: 10.0, C: 20.0}, 20 + SURE_S),
+        (3, {}, -math.inf),
+        (4, {B: 10.0}, 10 + SURE_S),
+        (5, {B: 10.0, C: 20.0, D: 30.0}, 20 + SURE_S),
+        (5, {B: 10.0}, -math.inf),
+    ],
+)
+def test_an_owner_is_sure_while_too_few_others_could_miss_it(
+    members: int, heard: dict[NodeId, float], until: float
+) -> None:
+    assert find_sure_until(Standing(members, heard), alone=False) == until
+
+
+def test_with_a_keeper_that_asks_nobody_the_other_one_of_two_has_to_answer() -> None:
+    assert find_sure_until(Standing(2, {B: 10.0}), alone=True) == 10 + SURE_S
+    assert find_sure_until(Standing(2), alone=True) == math.inf
+
+
+def test_a_relay_that_was_stopped_has_more_time_to_return() -> None:
+    standing = Standing(3, {B: 1.0}, {C: AWAY_S, D: AWAY_S}, frozenset({D}), age_s=STOPPED_S - 1)
+    assert [is_dead(standing, node) for node in (B, C, D, E)] == [False, True, False, False]
+
+
+AWAY = Vote(away=True)
+
+
+@pytest.mark.parametrize(
+    ("votes", "away", "expired", "facts", "verdict"),
+    [
+        ({B: AWAY}, "A", "", "current", Verdict.TAKE_OVER),
+        ({B: Vote()}, "A", "", "current", Verdict.AWAIT_MAJORITY),
+        ({}, "AB", "", "current", Verdict.AWAIT_MAJORITY),
+        ({}, "A", "", "current", Verdict.AWAIT_MAJORITY),
+        ({}, "A", "", "alone", Verdict.TAKE_OVER),
+        ({B: AWAY}, "AC", "", "current", Verdict.AWAIT_MAJORITY),
+        ({B: Vote(away=True, session=6)}, "A", "", "current", Verdict.DROP),
+        ({}, "", "AB", "current", Verdict.AWAIT_MAJORITY),  # members count after gossip has forgotten them
+        ({B: AWAY}, "", "ACD", "current", Verdict.AWAIT_MAJORITY),
+        ({B: AWAY}, "A", "", "", Verdict.TAKE_OVER),  # all others say that there was no later keeper
+        ({B: AWAY, C: AWAY}, "AD", "", "", Verdict.AWAIT_WITNESSES),
+        ({B: AWAY, C: AWAY}, "AD", "", "current", Verdict.TAKE_OVER),
+        ({}, "", "", "abandoned current", Verdict.TAKE_OVER),
+        ({}, "", "", "abandoned", Verdict.HOLD),
+        ({B: Vote()}, "C", "", "abandoned", Verdict.HOLD),
+    ],
+)
+def test_a_keeper_takes_over_with_a_majority_and_copies_that_are_up_to_date(votes, away, expired, facts, verdict):
+    away_s = dict.fromkeys(map(NodeId, away), AWAY_S)
+    standing = Standing(1 + len(votes) + len(away), dict.fromkeys(votes, 0.0), away_s)
+    orphans = Orphans(A, 5, {*votes, *away_s, *expired}, "current" in facts, "abandoned" in facts)
+    assert judge_orphans(orphans, votes, standing, alone="alone" in facts) is verdict
+
+
+def test_a_relay_that_was_stopped_in_an_orderly_way_does_not_count_for_the_majority() -> None:
+    standing = Standing(1, {}, {A: STOPPED_S}, frozenset({A}))
+    orphans = Orphans(A, 5, {A}, current=True, abandoned=False)
+    assert judge_orphans(orphans, {}, standing, alone=False) is Verdict.TAKE_OVER
+
+
+def test_the_next_keeper_is_not_told_that_it_has_all_mail_when_the_last_one_was_about_to() -> None:
+    owner = Owner([], 30, now=0)
+    owner.open(B)
+    owner.add(QueueChanges(ended=["x"], whole=True))
+    owner.lose(now=1)
+    owner.open(C)
+    assert [group.changes for group in owner.groups] == [QueueChanges(ended=["x"])]
+
+
+def test_a_keeper_in_the_preferred_zone_is_chosen_unless_it_has_just_failed() -> None:
+    owner = Owner([C], 30, now=0)
+    assert (owner.choose([B, C, D], [], now=0), owner.choose([B, C, D], [D], now=0)) == (C, D)
+    owner.avoid(D, now=0)
+    assert (owner.choose([B, C, D], [D], now=29), owner.choose([B, C, D], [D], now=30)) == (C, D)
+
+
+def test_a_keeper_that_cannot_be_asked_stops_the_sending_only_once() -> None:
+    owner, may_send = Owner([], 30, now=0), []
+    for now in (0, 30, 31):
+        owner.suspect(B)
+        owner.judge(math.inf, now)
+        may_send.append(owner.may_send(now))
+    assert may_send == [False, True, True]
+
+
+def test_a_keeper_that_the_operator_has_forgotten_is_not_waited_for() -> None:
+    owner = Owner([B, C], hold_s=30, now=0)
+    owner.forget({B, D})
+    assert (owner.keepers, list(owner.unasked)) == ([C], [C])

@@ -1,0 +1,89 @@
+"""Which delivery events an outcome has, and what they say."""
+
+import json
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.config.sections.events import EventSettings
+from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
+from smtp_edge.envelope import Envelope, MailData, Recipient
+from smtp_edge.features.events.writer import Event, EventWriter, encode_event, list_events
+
+AT = datetime(2026, 3, 2, tzinfo=UTC)
+ANN, BOB = Recipient("ann@example.net"), Recipient("bob@example.net")
+
+
+def make_entry(queue_id="q"):
+    envelope = Envelope("s@example.org", (ANN, BOB))
+    return QueueEntry(queue_id, AT, AT, envelope, MailData(0, inline=b""), origin="n/first")
+
+
+def list_types(state, hop, *, attempts=0, fates=(), delivered=False):
+    claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN, BOB), attempts=attempts), 1)
+    settlement = Settlement("q", 0, 1, state, hop=hop, fates=fates)
+    return [event.type for event in list_events(claim, settlement, delivered=delivered)]
+
+
+def test_only_the_relay_at_which_mail_ends_has_a_final_event() -> None:
+    assert list_types(DeliveryState.RELAYED, "peer:b") == []
+    assert list_types(DeliveryState.RELAYED, "host:a") == ["relayed"] * 2
+    assert list_types(DeliveryState.RELAYED, "host:a", delivered=True) == ["delivered"] * 2
+    assert list_types(DeliveryState.EXPIRED, "peer:b") == ["failed"] * 2
+
+
+def test_only_the_first_deferral_has_an_event_and_recipients_fare_separately() -> None:
+    fates = RecipientFate(DeliveryState.FAILED, "550", (ANN,)), RecipientFate(DeliveryState.DEFERRED, "451", (BOB,))
+    assert list_types(DeliveryState.DEFERRED, "host:a", fates=fates) == ["failed", "deferred"]
+    assert list_types(DeliveryState.DEFERRED, "host:a", fates=fates, attempts=1) == ["failed"]
+    assert list_types(DeliveryState.QUEUED, "") == []
+
+
+@pytest.mark.parametrize(("due_at", "wanted"), [(None, ["deferred"]), (AT, [])])
+def test_a_refusal_before_the_first_deferral_does_not_hide_it(due_at, wanted) -> None:
+    delivery = QueuedDelivery("q", 0, "default", (ANN,), next_attempt_at=due_at, last_reply="451 account paused")
+    events = list_events(Claim(make_entry(), delivery, 1), Settlement("q", 0, 1, DeliveryState.DEFERRED, hop="host:b"))
+    assert [event.type for event in events] == wanted
+
+
+def test_the_event_of_expired_mail_says_so() -> None:
+    claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN,)), 1)
+    (event,) = list_events(claim, Settlement("q", 0, 1, DeliveryState.EXPIRED, reply="450 busy"))
+    assert (event.type, event.reply) == ("failed", "expired in the queue; last: 450 busy")
+
+
+def test_an_event_has_the_same_id_on_every_relay_and_the_queue_id_that_the_client_got() -> None:
+    here, there = (json.loads(encode_event(Event("relayed", "a@b", name), make_entry(name), "", AT)) for name in "xy")
+    assert here["id"] == there["id"]
+    assert there["data"]["queue_id"] == "first"
+    assert json.loads(encode_event(Event("failed", "a@b", ""), make_entry(), "", AT))["id"] != here["id"]
+
+
+@pytest.mark.parametrize(
+    ("reply", "wanted"),
+    [
+        ("250 2.0.0 Ok: queued as 4Xk9Lm2Pq", "4Xk9Lm2Pq"),
+        ("250 OK id=1tK3xQ-0000aB-7Z", "1tK3xQ-0000aB-7Z"),
+        ("250 Ok 0100018f2a3b4c5d-0a1b2c3d-1111-2222-3333-444455556666-000000", None),
+        ("250 2.0.0 accepted\r\n\udcff", ""),
+        ("550 5.1.1 not queued as x", ""),
+    ],
+)
+def test_the_id_of_the_provider_is_taken_from_its_reply(reply, wanted) -> None:
+    line = encode_event(Event("relayed", "a@b", reply), make_entry(), "", AT)
+    assert json.loads(line)["data"]["provider_id"] == (reply.split()[-1] if wanted is None else wanted)
+    assert line.isascii()
+    assert b"\n" not in line
+
+
+@pytest.mark.parametrize(
+    ("waiting", "is_disk_low", "stored"), [(99_999, False, 1), (100_000, False, 0), (999, True, 1), (1000, True, 0)]
+)
+def test_events_are_dropped_before_they_take_the_last_disk_space(waiting, is_disk_low, stored) -> None:
+    reporter = SimpleNamespace(new_queue_id=lambda at: "e", node_id="n", lifetime=timedelta(days=1))
+    writer = EventWriter(EventSettings(), lambda: waiting, lambda: is_disk_low, reporter, Problems(lambda: 0.0))
+    claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN,)), 1)
+    settlement = writer.add_to(Settlement("q", 0, 1, DeliveryState.RELAYED, hop="host:a"), claim, AT)
+    assert [new.entry.has_events for new in settlement.reports] == [True] * stored

@@ -1,0 +1,385 @@
+"""A listener with `protocol = "http"`, on loopback, in front of an acceptor that remembers."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import dataclasses
+import email
+import email.policy
+import json
+import random
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from smtp_edge.auth.users import hash_password
+from smtp_edge.config.checks.listeners import find_problems
+from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
+from smtp_edge.config.settings import NodeSettings, Settings
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.config.workers import share
+from smtp_edge.core.queue.entry import KnownRequest
+from smtp_edge.core.queue.sql.requests import build_token
+from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
+from smtp_edge.core.receive.session.options import HttpOptions
+from smtp_edge.envelope import BodyType
+from smtp_edge.reply import NO_SPACE
+from smtp_edge.sinks.api import Reject, Sink
+from tests.bench import http_fuzz
+from tests.unit.smtp_edge.core.receive.listening import (
+    HOSTNAME,
+    QUEUE,
+    OpenListener,
+    RawClient,
+    chain_of,
+    open_listener,
+    write_certificate,
+)
+
+MESSAGE = {"from": "me@example.org", "to": ["ann@example.net"], "subject": "Hello", "text": "Hi"}
+RAW = {"Content-Type": "message/rfc822"}
+
+
+class RefusesBob(Sink):
+    async def data(self, message: Any) -> Reject:
+        return Reject("not for Bob")
+
+
+@asynccontextmanager
+async def open_http(folder: Path, shared: dict[str, Any] | None = None, **settings: Any) -> AsyncIterator[OpenListener]:
+    async def find(key: str) -> KnownRequest | None:
+        tokens = (message.request_token for message in door.acceptor.messages)
+        return next((KnownRequest(token, "Q1") for token in tokens if token.startswith(build_token(key, ""))), None)
+
+    options = SharedListenerOptions(HOSTNAME, QUEUE, http=HttpOptions("relay", folder, find), **shared or {})
+    async with open_listener(folder, options, protocol="http", **settings) as door:
+        yield door
+
+
+def build_head(length: int | None, headers: dict[str, str] | None = None, query: str = "") -> bytes:
+    framing = {"Transfer-Encoding": "chunked"} if length is None else {"Content-Length": str(length)}
+    fields = {"Host": "relay.test", "Content-Type": "application/json", **framing, **(headers or {})}
+    return "\r\n".join([f"POST /v1/messages{query} HTTP/1.1", *map(": ".join, fields.items()), "", ""]).encode()
+
+
+async def read_response(client: RawClient) -> tuple[int, Any]:
+    first, *lines = (await client.reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+    length = int(dict(line.split(": ", 1) for line in lines).get("Content-Length", 0))
+    return int(first.split()[1]), json.loads(await client.reader.readexactly(length) or "null")
+
+
+async def post(
+    door: OpenListener,
+    body: Any = MESSAGE,
+    headers: dict[str, str] | None = None,
+    query: str = "",
+    tls: ssl.SSLContext | None = None,
+) -> tuple[int, Any]:
+    content = body if isinstance(body, bytes) else json.dumps(body).encode()
+    client = await door.dial(tls)
+    client.write(build_head(len(content), headers, query) + content)
+    return await read_response(client)
+
+
+async def wait_until_idle(door: OpenListener) -> None:
+    async with asyncio.timeout(30):
+        while door.listener.session_count:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+def login(password: str) -> dict[str, str]:
+    return {"Authorization": "Basic " + base64.b64encode(f"ann:{password}".encode()).decode()}
+
+
+async def test_json_arrives_as_it_was_written_and_without_bcc(tmp_path: Path) -> None:
+    content = random.Random(1).randbytes(100_000)
+    name, subject, text = "Jörg, eve@example.com", "Grüße =?utf-8?q?x?= " + "y" * 1200, ".\nä \n" + "z" * 2000
+    given = {
+        "from": f"{name} <me@example.org>",
+        "to": ['"=?utf-8?q?a?= \\"<x@y>" <ann@example.net>'],
+        "bcc": ["secret@example.net", "ann@example.net"],
+        "subject": subject,
+        "text": text,
+        "html": "<p>日本語</p>",
+        "headers": {"Reply-To": "help@example.org"},
+        "attachments": [
+            {"name": 'ä"; x=.pdf', "type": "application/pdf", "content": base64.b64encode(content).decode()}
+        ],
+    }
+    async with open_http(tmp_path) as door:
+        status, answer = await post(door, given)
+    (stored,) = door.acceptor.bodies()
+    parsed = email.message_from_bytes(stored.replace(b"\r\n.", b"\r\n"), policy=email.policy.default)
+    assert (status, answer) == (202, {"id": "Q1", "message_id": parsed["Message-ID"], "node": "relay"})
+    recipients = door.acceptor.messages[0].envelope.recipients
+    assert [item.address for item in recipients] == ["ann@example.net", "secret@example.net"]
+    assert b"secret" not in stored
+    assert stored.isascii()
+    assert max(map(len, stored.split(b"\r\n"))) <= 998
+    assert [(item.display_name, item.addr_spec) for item in parsed["From"].addresses] == [(name, "me@example.org")]
+    assert [item.addr_spec for item in parsed["To"].addresses] == ["ann@example.net"]
+    assert (parsed["Subject"], parsed["Reply-To"]) == (subject, "help@example.org")
+    assert parsed.get_body(("plain",)).get_content() == text.replace("\n", "\r\n")
+    assert parsed.get_body(("html",)).get_content() == "<p>日本語</p>"
+    assert [(part.get_filename(), part.get_content()) for part in parsed.iter_attachments()] == [
+        ('ä"; x=.pdf', content)
+    ]
+
+
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf", b"From me Mon Jan  5 10:00:00 2026\n"])
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+async def test_a_raw_message_may_be_saved_in_any_usual_way(tmp_path: Path, start: bytes, end: bytes) -> None:
+    kept = b"From: Me <me@example.org>\nDate: today\nMessage-ID: <1@x>\nTo: ann@example.net\n"
+    async with open_http(tmp_path) as door:
+        status, answer = await post(
+            door, start + (kept + b"BCC: a@b.test,\n c@d.test\n\n.\n\xc3\xa4").replace(b"\n", end), RAW
+        )
+    assert (status, answer["message_id"]) == (202, "<1@x>")
+    assert door.acceptor.bodies() == [(kept + b"\n..\n\xc3\xa4\n").replace(b"\n", b"\r\n")]
+    envelope = door.acceptor.messages[0].envelope
+    assert (envelope.sender, envelope.body_type) == ("me@example.org", BodyType.EIGHT_BIT_MIME)
+    assert [item.address for item in envelope.recipients] == ["ann@example.net", "a@b.test", "c@d.test"]
+
+
+async def test_parameters_replace_the_addresses_of_the_header(tmp_path: Path) -> None:
+    async with open_http(tmp_path) as door:
+        assert (await post(door, b"To: a@b.test\nBcc: e@f.test\n\nhi\n", RAW, "?from=%3C%3E&to=j%C3%B6@d.test"))[
+            0
+        ] == 202
+    envelope = door.acceptor.messages[0].envelope
+    assert (envelope.sender, envelope.recipients[0].address, envelope.smtputf8) == ("", "jö@d.test", True)
+    assert b"e@f.test" not in door.acceptor.bodies()[0]
+
+
+async def test_bad_requests_are_refused_with_their_status(tmp_path: Path) -> None:
+    cases: list[tuple[int, Any, dict[str, str]]] = [
+        (400, MESSAGE | {"subject": "a\r\nBcc: eve@example.com"}, {}),
+        (400, MESSAGE | {"headers": {"bCC": "eve@example.com"}}, {}),
+        (400, MESSAGE | {"headers": {"X: y\r\nBcc": "eve@example.com"}}, {}),
+        (400, MESSAGE | {"to": ["A <a@example.net>, B <b@example.net>"]}, {}),
+        (400, MESSAGE | {"to": ["a@example.net, b@example.net"]}, {}),
+        (400, MESSAGE | {"from": "me@example.org> ENVID=x"}, {}),
+        (400, MESSAGE | {"to": []}, {}),
+        (400, MESSAGE | {"txt": ""}, {}),
+        (400, json.dumps(MESSAGE).encode("utf-16"), {}),
+        (400, b'{"to":' + b"[" * 50_000, {}),
+        (400, b"From: a@b.test\nTo: c@d.test\nbroken\nBcc: e@f.test\n\n", RAW),
+        (400, b"From: a@b.test\r\r\nTo: c@d.test\r\r\n\r\r\n", RAW),
+        (400, MESSAGE, {"X-Long": "x" * 5000}),
+        (403, MESSAGE, {"Origin": "null"}),
+        (403, MESSAGE, login("secret")),
+        (413, MESSAGE | {"bcc": ["a@b.test", "c@d.test"]}, {}),
+        (413, MESSAGE | {"cc": [""] * 100_000}, {}),
+        (415, MESSAGE, {"Content-Type": "text/plain"}),
+        (415, MESSAGE, {"Content-Encoding": "gzip"}),
+    ]
+    async with open_http(tmp_path, recipients_max=2) as door:
+        answers = [await post(door, body, headers) for _, body, headers in cases]
+    assert [(status, answer["status"]) for status, answer in answers] == [(case[0], case[0]) for case in cases]
+    assert door.acceptor.messages == []
+
+
+async def test_one_refused_recipient_refuses_the_message(tmp_path: Path) -> None:
+    rule = parse_section(AccessSettings, {"action": "defer", "recipient": ["later@example.net"]})
+    sinks = chain_of(tmp_path, {"use": f"{__name__}:RefusesBob", "rule": "rcpt to=bob@example.net"})
+    logged: list[Any] = []
+    async with open_http(tmp_path, {"access": [rule], "sinks": sinks, "on_refusal": logged.append}) as door:
+        status, answer = await post(door, MESSAGE | {"cc": ["later@example.net", "x@nowhere.test"]})
+        assert (status, [item["reply"][:3] for item in answer["refused"]]) == (403, ["450", "550"])
+        assert (await post(door, MESSAGE | {"cc": ["later@example.net"]}))[0] == 503
+        assert (await post(door, MESSAGE | {"cc": ["bob@example.net"]}))[0] == 403
+        assert door.acceptor.messages == []
+        assert (await post(door))[0] == 202
+    assert [item.stage for item in logged] == ["rcpt", "rcpt", "rcpt", "data"]
+
+
+async def test_logins_need_tls_and_guessing_is_limited(tmp_path: Path) -> None:
+    certificate, key, tls = write_certificate(tmp_path)
+    tls.check_hostname = False
+    (tmp_path / "users").write_text(f"ann:{hash_password('right')}\n")
+    settings = {"auth_users": str(tmp_path / "users"), "allow_networks": [], "limits": {"auth_failures_per_client": 1}}
+    async with open_http(tmp_path, **settings) as door:
+        assert (await post(door, headers=login("right")))[0] == 403
+    async with open_http(tmp_path, tls="implicit", certificate=str(certificate), key=str(key), **settings) as door:
+        assert (await post(door, tls=tls))[0] == 401
+        client, body, statuses = await door.dial(tls), json.dumps(MESSAGE).encode(), []
+        for headers in (login("right"), {}, login("right"), login("wrong"), login("again")):
+            client.write(build_head(len(body), headers) + body)
+            statuses.append((await read_response(client))[0])
+        assert statuses == [202, 401, 202, 401, 503]
+        door.listener.drain(True)
+        assert (await post(door, tls=tls))[0] == 503
+    assert [(item.client.user, item.client.protocol) for item in door.acceptor.messages] == [("ann", "HTTPS")] * 2
+
+
+async def test_networks_may_be_in_a_table(tmp_path: Path) -> None:
+    async with open_http(tmp_path, allow_networks=["cidr:{ {127.0.0.0/8 OK} }"]) as door:
+        assert (await post(door, MESSAGE | {"text": "x" * 100_000}))[0] == 202
+
+
+async def test_a_key_is_for_one_request(tmp_path: Path) -> None:
+    key, body = {"Idempotency-Key": "k"}, json.dumps(MESSAGE).encode()
+    async with open_http(tmp_path) as door:
+        assert (await post(door, MESSAGE | {"to": ["x@nowhere.test"]}, key))[0] == 403
+        slow = await door.dial()
+        slow.write(build_head(len(body), key | {"Expect": "100-continue"}))
+        assert await read_response(slow) == (100, None)
+        assert (await post(door, headers=key))[0] == 409
+        slow.write(body)
+        first = await read_response(slow)
+        door.acceptor.admission = NO_SPACE
+        assert (first[0], await post(door, headers=key)) == (202, first)
+        assert (await post(door, MESSAGE | {"text": "Ho"}, key))[0] == 422
+        assert (await post(door))[0] == 503
+    assert len(door.acceptor.messages) == 1
+
+
+async def test_a_drained_relay_answers_a_repeat_but_takes_nothing_new(tmp_path: Path) -> None:
+    key, large = {"Idempotency-Key": "k"}, MESSAGE | {"text": "x" * 100_000}
+    async with open_http(tmp_path) as door:
+        first = await post(door, large, key)
+        door.listener.drain(True)
+        assert (first[0], await post(door, large, key)) == (202, first)
+        assert (await post(door, headers=key))[0] == 422
+        assert (await post(door, headers={"Idempotency-Key": "new"}))[0] == 503
+        assert (await post(door))[0] == 503
+    assert len(door.acceptor.messages) == 1
+
+
+async def test_a_client_beyond_the_limit_on_connections_gets_the_answer_to_a_repeat(tmp_path: Path) -> None:
+    key, body = {"Idempotency-Key": "k"}, json.dumps(MESSAGE).encode()
+    async with open_http(tmp_path, connections_max=1) as door:
+        first = await post(door, headers=key)  # its connection stays open
+        assert (first[0], await post(door, headers=key)) == (202, first)
+        new = await door.dial()
+        new.write(build_head(len(body), {"Idempotency-Key": "new", "Expect": "100-continue"}))
+        assert (await read_response(new))[0] == 503
+    assert len(door.acceptor.messages) == 1
+
+
+@pytest.mark.parametrize(
+    ("changed", "status", "words"),
+    [
+        ({"listener": {"size_bytes_max": 1500}}, 422, "was accepted as Q1"),
+        ({"shared": {"limits": LimitsSettings(header_bytes_max=1500)}}, 422, "was accepted as Q1"),
+        ({"headers": login("old")}, 403, "an earlier request with this Idempotency-Key may have been accepted"),
+    ],
+)
+async def test_the_refusal_of_a_repeat_does_not_deny_the_first_request(tmp_path: Path, changed, status, words) -> None:
+    key, body = RAW | {"Idempotency-Key": "k"}, b"From: a@example.org\nTo: b@example.net\n" + b"X-A: b\n" * 300 + b"\n"
+    async with open_http(tmp_path) as door:
+        assert (await post(door, body, key))[0] == 202
+        shared = dataclasses.replace(door.listener._shared_options, **changed.get("shared", {}))
+        settings = replace(door.listener.settings, **changed.get("listener", {}))
+        door.listener.configure(door.listener.prepare(settings, shared))
+        found, problem = await post(door, body, key | changed.get("headers", {}))
+    assert (found, words in problem["detail"]) == (status, True)
+
+
+async def test_a_drained_relay_closes_idle_connections_but_waits_for_the_body_of_a_repeat(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtp_edge.features.http.session.LINGER_S", 0.5)
+    key, body = {"Idempotency-Key": "k"}, json.dumps(MESSAGE).encode()
+    async with open_http(tmp_path) as door:
+        first = await post(door, headers=key)
+        door.listener.drain(True)
+        slow = await door.dial()
+        slow.write(build_head(len(body), key | {"Expect": "100-continue"}))
+        assert await read_response(slow) == (100, None)
+        assert await (await door.dial()).reader.read() == b""
+        slow.write(body)
+        assert await read_response(slow) == first
+        assert await slow.reader.read() == b""
+
+
+async def test_large_and_slow_bodies_are_refused_before_they_end(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_http(tmp_path, size_bytes_max=2000, idle_timeout_s=0.2) as door:
+        for status, start in (
+            (413, build_head(10**12, {"Expect": "100-continue"})),
+            (413, build_head(None) + b"fffff\r\n" + b"x" * 2001),
+            (408, build_head(100) + b"{"),
+        ):
+            client = await door.dial()
+            client.write(start)
+            assert (await read_response(client))[0] == status
+            client.close()
+    assert [record for record in caplog.records if record.name.startswith("aiohttp")] == []
+
+
+async def test_a_client_that_leaves_frees_its_key(tmp_path: Path) -> None:
+    key = {"Idempotency-Key": "k"}
+    async with open_http(tmp_path) as door:
+        client = await door.dial()
+        client.write(build_head(100, key | {"Expect": "100-continue"}))
+        await read_response(client)
+        client.close()
+        await wait_until_idle(door)
+        assert (await post(door, headers=key))[0] == 202
+
+
+async def test_a_reload_closes_idle_connections_and_applies_to_new_ones(tmp_path: Path) -> None:
+    async def find_nothing(key: str) -> None:
+        return None
+
+    async with open_http(tmp_path) as door:
+        assert (await post(door))[0] == 202
+        shared = SharedListenerOptions(HOSTNAME, QUEUE, http=HttpOptions("relay", tmp_path, find_nothing))
+        door.listener.configure(door.listener.prepare(replace(door.listener.settings, allow_networks=()), shared))
+        await wait_until_idle(door)
+        assert (await post(door))[0] == 403
+
+
+def test_http_has_no_starttls() -> None:
+    listener = ListenerSettings(protocol="http", tls="starttls", certificate=Path("tls.crt"))
+    assert ["HTTP has no STARTTLS" in str(problem) for problem in find_problems([listener], (), ())] == [True]
+
+
+def test_the_worker_that_serves_http_has_the_whole_limits() -> None:
+    listeners = ListenerSettings(), ListenerSettings(name="api", protocol="http")
+    own = share(
+        Settings(node=NodeSettings(name="a"), listener=listeners, limits=LimitsSettings(messages_per_minute=100)), 4
+    )
+    found = [(item.connections_max, own.limits.overridden_by(item.limits).messages_per_minute) for item in own.listener]
+    assert found == [(250, 25), (1000, 100)]
+
+
+async def test_a_stranger_cannot_upload_a_large_body(tmp_path: Path) -> None:
+    async with open_http(tmp_path, allow_networks=["192.0.2.0/24"]) as door:
+        client = await door.dial()
+        client.write(build_head(10**6))
+        assert (await read_response(client))[0] == 403
+
+
+async def test_connections_are_limited_and_a_drain_lets_a_request_finish(tmp_path: Path) -> None:
+    body = json.dumps(MESSAGE).encode()
+    async with open_http(tmp_path, connections_max=1) as door:
+        first = await door.dial()
+        first.write(build_head(len(body), {"Expect": "100-continue"}))
+        await read_response(first)
+        assert (await post(door))[0] == 503
+        door.listener.drain(True)
+        first.write(body)
+        assert (await read_response(first))[0] == 202
+        assert await first.reader.read() == b""
+        await wait_until_idle(door)
+
+
+def test_damaged_requests_are_refused_or_give_a_clean_header() -> None:
+    rng = random.Random(45)
+    for _ in range(500):
+        data = bytearray(rng.choice(http_fuzz.SEEDS))
+        for _ in range(rng.randrange(3)):
+            at = rng.randrange(len(data))
+            data[at : at + rng.randrange(2)] = rng.choice(
+                [b"\\n", b"\n", b"\r", b'\\"', b"<", b",", b"\xc3\xa4", b"\xff"]
+            )
+        http_fuzz.one_input(bytes(data))

@@ -1,0 +1,72 @@
+"""The stops of a single relay with a real store, when mail is taken over and when the store fails."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.features.senders import control
+from smtp_edge.features.senders.control import SenderControl
+from smtp_edge.node.takeovers import Takeovers
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
+from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new
+
+SENDER = "a@sender.example"
+ALONE: Any = SimpleNamespace(
+    node_id="a", standing=lambda: SimpleNamespace(heard_at={}, away_s={}), snapshot=lambda: SimpleNamespace(nodes=())
+)
+"""The identity and the gossip of a relay that has no peers."""
+
+
+@pytest.fixture
+async def parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
+    """Return the parts of a node whose dispatcher does not run, so that only the reviews hold mail."""
+    monkeypatch.setattr(control, "REVIEW_SOON_S", 3600)
+    bench = Bench(tmp_path, Ordered("host:a"))
+    shared = {"store": bench.store, "dispatcher": bench.dispatcher, "counters": bench.counters, "gossip": ALONE}
+    senders = SenderControl(
+        tmp_path,
+        identity=ALONE,
+        acceptor=bench.acceptor,
+        commands=QueueCommands(bench.store, bench.dispatcher, bench.reporting),
+        problems=bench.problems,
+        publish=lambda _: None,
+        rights_of=lambda _: "none",
+        **shared,
+    )
+    await bench.store.open()
+    reviews = asyncio.create_task(senders.run_reviews())
+    yield SimpleNamespace(senders=senders, table=SimpleNamespace(digest=lambda: None), **shared)
+    reviews.cancel()
+    await asyncio.gather(reviews, return_exceptions=True)
+    await bench.store.close()
+
+
+async def test_deferred_mail_that_is_taken_over_during_a_stop_is_held_before_it_is_due(parts: Any) -> None:
+    await parts.senders.stop_sender(SENDER, "sue", "")
+    (claim,) = (await parts.store.put(build_new())).claims
+    await parts.store.settle([build_deferral(claim, 10)])
+    Takeovers(parts).taken_over("dead", 1, done=False)
+    counts, _ = await parts.senders.count()
+    assert counts.stopped == {SENDER: 1}
+
+
+async def test_an_order_says_whether_it_is_in_force_although_the_queue_cannot_be_read(
+    parts: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail() -> None:
+        raise StoreError("the database is away")
+
+    monkeypatch.setattr(parts.store, "count_held", fail)
+    with pytest.raises(StoreError, match=f"^{SENDER} is stopped, .*the database is away$"):
+        await parts.senders.stop_sender(SENDER, "sue", "")
+    with pytest.raises(StoreError, match=f"^{SENDER} is not resumed; .*the database is away$"):
+        await parts.senders.resume_sender(SENDER, "sue", "")
+    assert [order.name for order in parts.senders.stops.active] == [SENDER]

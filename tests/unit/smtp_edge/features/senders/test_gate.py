@@ -1,0 +1,179 @@
+"""What happens to a message because of its sender: names, limits and stops at one relay."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from router.policy import Submission
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
+from smtp_edge.config.sections.senders import SenderLimitSettings, find_problems
+from smtp_edge.config.values.section import parse_section
+from smtp_edge.config.values.sender_names import SenderNames, identify, parse_name
+from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
+from smtp_edge.features.senders.gate import Gate
+from smtp_edge.features.senders.ledger import Ledger
+from smtp_edge.features.senders.stops import FILE, Stop, Stops
+
+TOKEN = f"{'a' * 32}/Q/0"
+
+
+def build_gate(*sections: dict[str, Any], stopped: str = "") -> Gate:
+    stops = Stops(Path(), Problems())
+    stops.merge([Stop(stopped, 1.0, True)])
+    gate = Gate(Ledger("run"), stops, cast(Any, None), lambda *_: None)  # a relay that is alone asks nobody
+    gate.configure([parse_section(SenderLimitSettings, section) for section in sections])
+    return gate
+
+
+async def submit(
+    gate: Gate, sender: str = "a@x.test", count: int = 1, *, stranger: bool = False, via: str = "", **client: str
+) -> str:
+    """Return the code of the refusal, the reason for which the message is held, or "" if it passes."""
+    envelope = Envelope(sender, tuple(Recipient(f"r{number}@y.test") for number in range(count)))
+    who = Client(**{"address": "192.0.2.1", "listener": "smtp", "peer_id": via and "peer", **client})  # type: ignore[arg-type]
+    transfer = Transfer(TOKEN, submitter=via) if via else None
+    waiting = gate.check(ReceivedMessage(who, envelope, MailData(0, b""), transfer, stranger=stranger))
+    verdict = "" if waiting is None else await waiting
+    return verdict if isinstance(verdict, str) else str(verdict.code)
+
+
+@pytest.mark.parametrize(
+    ("action", "above"), [("defer", "450"), ("refuse", "550"), ("hold", "the sender user:ann was above its limit")]
+)
+async def test_case_tags_and_other_addresses_do_not_evade_a_limit_on_a_user(action: str, above: str) -> None:
+    gate = build_gate({"limits": ["5 recipients/day"], "action": action})
+    assert await submit(gate, "a@x.test", 3, user="ann") == ""
+    assert await submit(gate, "b@z.test", 3, user="ANN+2") == above
+    assert await submit(gate, "", 2, user="Ann") == ""
+    assert await submit(gate, user="bob") == await submit(gate, count=9) == ""
+    early = gate.check_recipient(Client("192.0.2.1", user="ann"), Submission("c@x.test", "ann"))
+    assert (early and str(early.code)) == (None if action == "hold" else above)
+
+
+@pytest.mark.parametrize(("login", "claimed"), [("news@x.test", "news@x.test"), ("ann.lee", "a@ann.lee")])
+async def test_a_login_cannot_claim_the_exception_of_another_by_its_envelope_address(login: str, claimed: str) -> None:
+    gate = build_gate({"limits": ["1/day"], "except": [login]}, {"limits": ["1/hour"], "only": [login]})
+    assert [await submit(gate, claimed, user="bob") for _ in range(2)] == ["", "450"]
+    assert {(use.name, str(use.rule.limit)) for use in gate.list_uses(9)} == {("user:bob", "1/day")}
+    gate = build_gate({"limits": ["1/day"], "except": [login]})
+    assert [await submit(gate, claimed, user="bob") for _ in range(2)] == ["", "450"]
+    assert [await submit(gate, claimed, user=login) for _ in range(2)] == ["", ""]
+
+
+async def test_a_login_that_looks_like_an_excepted_address_does_not_free_other_addresses() -> None:
+    gate = build_gate({"limits": ["1/day"], "by": "sender", "except": ["news@x.test"]})
+    assert [await submit(gate, "a@x.test", user="news@x.test") for _ in range(2)] == ["", "450"]
+    assert [await submit(gate, "news@x.test", user="bob") for _ in range(2)] == ["", ""]
+
+
+async def test_a_sender_cannot_fill_the_queue_with_held_mail() -> None:
+    gate = build_gate({"limits": ["1/day"], "action": "hold"})
+    answers = [(await submit(gate, user="ann"))[:3] for _ in range(12)]
+    assert answers == ["", *["the"] * 10, "450"]
+
+
+async def test_mail_from_a_peer_is_not_counted_and_a_stranger_uses_up_nobodys_limit() -> None:
+    gate = build_gate({"limits": ["1/day"], "by": "sender"})
+    assert [await submit(gate, via="192.0.2.1 ") for _ in range(2)] == ["", ""]
+    assert [await submit(gate, stranger=True) for _ in range(2)] == ["", "450"]
+    assert [await submit(gate, sender) for sender in ("a@x.test", '"A+1"@X.test')] == ["", "450"]
+
+
+async def test_all_matching_sections_apply_and_the_strictest_action_wins() -> None:
+    gate = build_gate(
+        {"limits": ["1/day"], "except": ["news"]},
+        {"limits": ["2/day"], "action": "refuse", "listeners": ["smtp"]},
+        {"limits": ["1/hour"], "action": "refuse", "only": ["bob"]},
+    )
+    assert [await submit(gate, user="news") for _ in range(3)] == ["", "", "550"]
+    assert await submit(gate, user="news", listener="other") == ""
+    assert [await submit(gate, user=user) for user in ("ann", "ann", "bob", "bob")] == ["", "450", "", "550"]
+    uses = [(use.name, use.used, str(use.rule.limit)) for use in gate.list_uses(9)]
+    assert [use for use in uses if use[0] == "user:news"] == [("user:news", 2, "2/day")]
+    assert uses[-1] == ("user:bob", 1, "2/day")
+
+
+@pytest.mark.parametrize(
+    ("typed", "name"),
+    [
+        ("Ann@Corp.test", "ann@corp.test"),
+        ("user:ann+x@corp.test", "user:ann@corp.test"),
+        ("<News@X.test>", "sender:news@x.test"),
+        ("@X.test", "domain:x.test"),
+        ("x.test", "x.test"),
+        ("::ffff:192.0.2.1", "client:192.0.2.1"),
+        (" 192.0.2.9/24 ", "client:192.0.2.0/24"),
+    ],
+)
+async def test_a_stop_finds_the_sender_at_the_first_relay_and_at_a_peer(typed: str, name: str) -> None:
+    assert parse_name(typed) == name
+    gate, held = build_gate(stopped=name), f"the sender {name} is stopped"
+    assert await submit(gate, "news+7@x.test", user="ANN@corp.test") == held
+    assert await submit(gate, "news+7@x.test", via="192.0.2.1 ANN@corp.test", address="10.0.0.2") == held
+    assert await submit(gate, "bob@sub.x.test", via="198.51.100.1 bob") == ""
+
+
+@pytest.mark.parametrize(
+    "typed",
+    ["", "@", "user:", "*@x.test", "client:host", "sender:ann", "a\nb", "x" * 400, "@ a", "a +b", '""@', "<<1@"],
+)
+def test_what_names_no_sender_is_refused(typed: str) -> None:
+    with pytest.raises(ValueError, match=r"must be|is n"):
+        parse_name(typed)
+
+
+@pytest.mark.parametrize("typed", ["192.0.2.256", "192.0.2", "192.0.2.", "192.0.2.7:25", "192.0.2/24"])
+def test_a_mistyped_ip_address_is_not_taken_for_a_login(typed: str) -> None:
+    with pytest.raises(ValueError, match="neither an IP address nor a network"):
+        parse_name(typed)
+    assert parse_name(f"user:{typed}") == f"user:{typed}"
+
+
+@given(st.lists(st.sampled_from([*'aB.@+:/<>" 1é', "user:", "client:", "domain:", "sender:"]), max_size=8).map("".join))
+def test_a_parsed_name_is_canonical_and_can_be_looked_up(typed: str) -> None:
+    name = ""
+    with contextlib.suppress(ValueError):
+        name = parse_name(typed)
+    if name:
+        assert parse_name(name) == name
+        assert SenderNames([name]).find(identify("nobody", "no@body.test", "")) == ""
+
+
+def test_a_peer_learns_the_submitter_only_if_it_asks_for_it() -> None:
+    transfer = Transfer(TOKEN, submitter="2001:db8::1 anné lee=x")
+    for features, submitter in (("SUBMITTER", transfer.submitter), ("STATE", "")):
+        received = parse_transfer(dict(word.split("=", 1) for word in build_parameters(transfer, features)))
+        assert received == Transfer(TOKEN, submitter=submitter)
+
+
+def test_names_and_listeners_that_can_match_nothing_are_mistakes() -> None:
+    section = parse_section(SenderLimitSettings, {"limits": [], "only": ["10.0.0.0/8"], "listeners": ["smpt"]})
+    assert [str(problem).partition(":")[0] for problem in find_problems([section], ["smtp"])] == [
+        "sender_limit[0].limits",
+        "sender_limit[0].only",
+        "sender_limit[0].listeners",
+    ]
+
+
+async def test_the_later_order_wins_also_after_a_restart_and_with_a_clock_that_is_behind(tmp_path: Path) -> None:
+    stops, stop = Stops(tmp_path, Problems()), Stop("user:ann", 1000.0, True)
+    assert stops.merge([stop, Stop("client:nonsense", 1.0, True)]) == [stop]
+    stops.merge([stops.build_order("user:ann", 900.0, stopped=False, by="root", reason="")])
+    await stops.save()
+    restarted = Stops(tmp_path, Problems())
+    restarted.load()
+    assert (restarted.merge([stop]), restarted.active) == ([], [])
+
+
+def test_a_damaged_file_of_stops_shows_in_health(tmp_path: Path) -> None:
+    (tmp_path / FILE).write_text("[{")
+    problems = Problems()
+    Stops(tmp_path, problems).load()
+    assert "senders stay stopped only if other nodes know" in problems.current()[0].text

@@ -1,0 +1,23 @@
+"""Which queued mail a stop holds, in a real store."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.features.senders.held_mail import HeldMail
+from smtp_edge.features.senders.stops import Stop, Stops
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
+from tests.unit.smtp_edge.core.queue.builders import build_new
+
+
+def test_a_stop_of_the_empty_address_holds_bounces_but_not_delivery_events(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, Ordered("host:a"))
+    stops = Stops(tmp_path, bench.problems)
+    stops.merge([Stop("sender:<>", 1.0, True)])
+    held = HeldMail(bench.store, QueueCommands(bench.store, bench.dispatcher, bench.reporting), stops)
+    entry = build_new().entry
+    bounce = replace(entry, envelope=replace(entry.envelope, sender=""))
+    assert held.find_reason(bounce) == "the sender sender:<> is stopped"
+    assert held.find_reason(replace(bounce, has_events=True)) == ""

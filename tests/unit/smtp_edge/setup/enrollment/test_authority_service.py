@@ -1,0 +1,298 @@
+"""A node and the authority talk over loopback: who gets a certificate, and what the others are told."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import threading
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+from structlog.testing import capture_logs
+
+from gossip.pki.identity import Authority, Identity, new_key, node_id_of
+from gossip.pki.revocation_files import build_text
+from smtp_edge.config.settings import ClusterSettings
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.setup.enrollment import client
+from smtp_edge.setup.enrollment.authority_service import AuthorityService, ClusterPart, IssuedCertificate, authority_id
+from smtp_edge.setup.enrollment.inheritance import Inheritance
+from smtp_edge.setup.enrollment.invitation import Invitation, InvitationError, Token
+from smtp_edge.setup.enrollment.names import NodeNames
+from smtp_edge.setup.enrollment.renewal import CertificateRenewal, find_end, is_due
+
+NOW = datetime.now(UTC).replace(microsecond=0)
+SECRET = bytes(range(16))
+AUTHORITY = Authority.create("east", at=NOW)
+PART = ClusterPart(
+    ["192.0.2.1:7946"],
+    "192.0.2.1:7900",
+    Inheritance(["192.0.2.0/24"], {"route": [{"name": "default"}]}, {"name": "in"}, ["mx.helo"], peers="read"),
+)
+
+
+class Serving:
+    """An authority that serves one test, and what it reported."""
+
+    def __init__(
+        self, folder: Path, invitation: Invitation | None, authority: Authority = AUTHORITY, *, replaces: bool = False
+    ) -> None:
+        self.signed: list[IssuedCertificate] = []
+        self.refused: list[str] = []
+        self.now = NOW
+        self.authority = authority
+        self.service = AuthorityService(
+            authority,
+            invitation,
+            PART,
+            names=NodeNames(folder, own=["mx1"], members=["mx2", "big-2"], operators=["desk"], replace=replaces),
+            revocations=folder / "revocations",
+            days=90,
+            on_signed=self.signed.append,
+            on_refused=lambda _client, reason: self.refused.append(reason),
+            clock=lambda: self.now,
+        )
+
+    def run(self, talk: Callable[[str], Awaitable[None]]) -> None:
+        async def main() -> None:
+            address = await self.service.start(Endpoint("127.0.0.1", 0))
+            ends = asyncio.create_task(self.service.run())
+            await asyncio.sleep(0)  # `run` has read the clock
+            await talk(str(address))
+            ends.cancel()
+
+        asyncio.run(main())
+
+
+def invitation(**changes: object) -> Invitation:
+    return replace(Invitation(SECRET, "*", 1, NOW + timedelta(minutes=15)), **changes)  # type: ignore[arg-type]
+
+
+def token(address: str) -> Token:
+    return Token(authority_id(AUTHORITY), NOW + timedelta(minutes=15), SECRET, address)
+
+
+async def join(token: Token, name: str = "", keys: list[tuple[bytes, bytes]] | None = None) -> client.Admission:
+    made = keys if keys is not None else [new_key()]
+    return await asyncio.to_thread(client.join, token, name, "mx4", lambda *_: [key for _, key in made], at=NOW)
+
+
+def test_a_new_node_gets_a_certificate_for_its_own_key(tmp_path: Path) -> None:
+    serving, keys = Serving(tmp_path, invitation()), [new_key(), new_key()]
+
+    async def talk(address: str) -> None:
+        found = await join(token(address), keys=keys)
+        assert (found.name, found.cluster) == ("mx4", "east")
+        assert (found.join, found.renew_at, found.inheritance) == (PART.join, PART.renew_at, PART.inheritance)
+        own = [Identity(found.ca, pem, key) for pem, (key, _) in zip(found.certificates, keys, strict=True)]
+        assert [identity.name for identity in own] == ["mx4-1", "mx4-2"]
+        assert [signed.node_id for signed in serving.signed] == [identity.node_id for identity in own]
+
+    serving.run(talk)
+
+
+def test_a_second_node_is_not_let_in_by_the_same_token(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation())
+
+    async def talk(address: str) -> None:
+        await join(token(address))
+        with pytest.raises(InvitationError, match="used"):
+            await join(token(address))
+
+    serving.run(talk)
+    assert len(serving.signed) == 1
+
+
+def test_an_authority_that_closes_the_connection_has_ended() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        address = f"127.0.0.1:{listening.getsockname()[1]}"
+        closing = threading.Thread(target=lambda: listening.accept()[0].close())
+        closing.start()
+        with pytest.raises(InvitationError, match="the invitation was used, or its `smtpmesh invite` has ended"):
+            client.join(token(address), "", "mx4", lambda *_: [], at=NOW)
+        closing.join()
+
+
+def test_two_nodes_at_once_and_one_place(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation())
+
+    async def talk(address: str) -> None:
+        found = await asyncio.gather(*(join(token(address)) for _ in range(4)), return_exceptions=True)
+        assert sorted(isinstance(one, InvitationError) for one in found) == [False, True, True, True]
+
+    serving.run(talk)
+
+
+def test_a_token_with_another_secret_is_refused(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation())
+
+    async def talk(address: str) -> None:
+        with pytest.raises(InvitationError, match="the invitation is not known here"):
+            await join(replace(token(address), secret=bytes(16)))
+
+    serving.run(talk)
+    assert serving.signed == []
+    assert "not known here" in serving.refused[0]
+
+
+def test_the_authority_decides_by_its_own_clock(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation())
+
+    async def talk(address: str) -> None:
+        serving.now = NOW + timedelta(minutes=16)
+        with pytest.raises(InvitationError, match=r"ended at .* make a new one with `smtpmesh invite`"):
+            await join(token(address))
+
+    serving.run(talk)
+
+
+def test_nothing_is_sent_to_another_cluster(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation(), Authority.create("west", at=NOW))
+
+    async def talk(address: str) -> None:
+        keys: list[tuple[bytes, bytes]] = []
+        with pytest.raises(InvitationError, match=r"belongs to the cluster 'west'.* nothing was sent"):
+            await join(token(address), keys=keys)
+
+    serving.run(talk)
+    assert serving.signed == []
+
+
+@pytest.mark.parametrize("name", ["", "a b", "mx4\nroot", "x" * 64, "../mx"])
+def test_a_node_needs_a_name_that_commands_can_take(tmp_path: Path, name: str) -> None:
+    serving = Serving(tmp_path, invitation())
+
+    async def talk(address: str) -> None:
+        with pytest.raises(InvitationError, match="is no name for a node"):
+            await asyncio.to_thread(client.join, token(address), name, name, lambda *_: [new_key()[1]], at=NOW)
+
+    serving.run(talk)
+
+
+def try_names(serving: Serving, *names: str, workers: int = 1) -> list[str]:
+    """Try to join under each name, and return the names that were given out."""
+    given = []
+
+    async def talk(address: str) -> None:
+        for name in names:
+            with contextlib.suppress(InvitationError):
+                given.append((await join(token(address), name, [new_key() for _ in range(workers)])).name)
+
+    serving.run(talk)
+    return given
+
+
+def test_names_in_use_are_not_given_out(tmp_path: Path) -> None:
+    names = ("mx1", "MX1", "mx2", "desk", "ab" * 16, "mx3", "mx3")
+    assert try_names(Serving(tmp_path, invitation(nodes_max=9)), *names) == ["mx3"]
+    assert try_names(Serving(tmp_path, invitation()), "mx3", "big", "mx4", workers=2) == ["mx4"]
+
+
+def test_an_operators_name_is_given_out_once_and_only_by_name(tmp_path: Path) -> None:
+    assert try_names(Serving(tmp_path, invitation(names="desk")), "desk") == ["desk"]
+    assert try_names(Serving(tmp_path, invitation(names="desk")), "desk") == []
+
+
+def test_a_reinstalled_machine_may_replace_a_member(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, invitation(nodes_max=9), replaces=True)
+    assert try_names(serving, "mx1", "desk", "mx2", "mx2") == ["mx2"]
+
+
+def test_an_older_inviter_gives_no_clients_because_it_hides_their_restrictions() -> None:
+    found = client._read_inheritance({"clients": ["192.0.2.0/24"], "shared": {"mx": {"helo": "mx1", "port": 26}}})
+    assert (found.clients, found.shared, found.left_out) == ([], {"mx": {"port": 26}}, ["mx.helo"])
+    assert "add 192.0.2.0/24 to allow_networks" in found.closed
+    assert found.peers == "none"
+
+
+# -- renewal -----------------------------------------------------------------------------------------------------------
+
+
+def member(folder: Path, authority: Authority, days: int) -> tuple[Identity, ClusterSettings]:
+    certificate, key = authority.issue("mx1", at=NOW, days=days)
+    (folder / "node.crt").write_bytes(certificate)
+    return Identity(authority.trust.pem, certificate, key), ClusterSettings(certificate=folder / "node.crt")
+
+
+def renew(folder: Path, serving: Serving, days_left: int, identity: Identity, settings: ClusterSettings) -> bool:
+    done = []
+
+    async def talk(address: str) -> None:
+        told = structs.replace(settings, authority=address)
+        at = find_end(identity.certificate_pem) - timedelta(days=days_left)
+        renewal = CertificateRenewal(identity, lambda: told, lambda: None, clock=lambda: at)
+        done.append(await renewal.renew_if_due())
+
+    serving.run(talk)
+    return done[0]
+
+
+def test_a_certificate_is_due_when_a_third_of_its_life_is_left() -> None:
+    certificate, _ = AUTHORITY.issue("mx1", at=NOW, days=90)
+    ends_at = find_end(certificate)
+    assert not is_due(certificate, ends_at - timedelta(days=31))
+    assert is_due(certificate, ends_at - timedelta(days=29))
+
+
+def test_a_member_renews_its_certificate_ahead_of_time(tmp_path: Path) -> None:
+    identity, settings = member(tmp_path, AUTHORITY, days=30)
+    node_id, before = identity.node_id, identity.certificate_pem
+    assert not renew(tmp_path, Serving(tmp_path, None), 20, identity, settings)
+    assert identity.certificate_pem == before
+    assert renew(tmp_path, Serving(tmp_path, None), 5, identity, settings)
+    written = (tmp_path / "node.crt").read_bytes()
+    assert (written, identity.node_id) == (identity.certificate_pem, node_id)
+    assert find_end(written) - NOW == timedelta(days=90)
+
+
+def test_a_revoked_member_and_a_stranger_get_no_certificate(tmp_path: Path) -> None:
+    identity, settings = member(tmp_path, AUTHORITY, days=30)
+    revocation = AUTHORITY.revoke(node_id_of(identity.certificate_der), at=NOW)
+    (tmp_path / "revocations").mkdir()
+    text = build_text(revocation.encode(), AUTHORITY.sign_revocation(revocation))
+    (tmp_path / "revocations" / "mx1.revoked").write_text(text)
+    serving = Serving(tmp_path, None)
+    assert not renew(tmp_path, serving, 5, identity, settings)
+    assert len(serving.refused) == 1
+    assert "revoked" in serving.refused[0]
+    stranger, settings = member(tmp_path, Authority.create("west", at=NOW), days=30)
+    assert not renew(tmp_path, serving := Serving(tmp_path, None), 5, stranger, settings)
+    assert serving.signed == []
+
+
+def test_without_a_certificate_nothing_is_renewed(tmp_path: Path) -> None:
+    serving = Serving(tmp_path, None)
+
+    async def talk(address: str) -> None:
+        host, _, port = address.rpartition(":")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        reader, writer = await asyncio.open_connection(host, int(port), ssl=context)
+        writer.write(b'{"request": "renew"}\n')
+        await reader.readline()
+        assert b'"refused"' in await reader.readline()
+        writer.close()
+
+    serving.run(talk)
+    assert serving.signed == []
+
+
+async def test_an_operator_who_has_to_renew_is_reminded_once_a_day(tmp_path: Path) -> None:
+    identity, settings = member(tmp_path, AUTHORITY, days=30)
+    hours = iter(range(49))
+    first = find_end(identity.certificate_pem) - timedelta(days=5)
+    renewal = CertificateRenewal(
+        identity, lambda: settings, lambda: None, clock=lambda: first + timedelta(hours=next(hours))
+    )
+    with capture_logs() as entries:
+        for _ in range(49):
+            await renewal.renew_if_due()
+    assert [(entry["event"], entry["days_left"]) for entry in entries] == [
+        ("certificate.renewal_due", days) for days in (5, 4, 3)
+    ]

@@ -1,0 +1,84 @@
+"""A node is set up from environment variables alone, or by `init` with a smart host's login."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from smtp_edge.cli.setup.provision import init
+from smtp_edge.config.load import load_configuration
+from smtp_edge.config.settings import Settings
+from smtp_edge.setup.new_node.container import find_misspelt, write_configuration
+from smtp_edge.setup.new_node.node_plan import ProvisionError
+
+
+def configure(folder: Path, **variables: str) -> Settings:
+    environment = {f"SMTPMESH_{name}": value for name, value in {"SMART_HOSTS": "a.example", **variables}.items()}
+    write_configuration(folder / "container" / "node.toml", environment, at=datetime.now(UTC))
+    return load_configuration(folder / "container" / "node.toml")[0]
+
+
+def test_nobody_may_relay_by_default(tmp_path: Path) -> None:
+    (listener,) = configure(tmp_path, NETWORKS="").listener
+    assert (listener.allow_networks, listener.relay_domains, listener.auth_users) == ((), (), None)
+
+
+def test_each_smart_host_gets_its_login_and_verified_tls(tmp_path: Path) -> None:
+    (tmp_path / "second").write_text("two\n")
+    first, second = configure(
+        tmp_path,
+        SMART_HOSTS="[a.example]:587, b.example:465",
+        SMART_HOST_USER='o"ne${X}',
+        SMART_HOST_PASSWORD="pass word",
+        SMART_HOST_USER_2="two",
+        SMART_HOST_PASSWORD_2_FILE=f"{tmp_path}/second",
+    ).smart_host
+    assert (first.host, first.port, first.tls, first.user) == ("a.example", 587, "starttls", 'o"ne${X}')
+    assert (first.password_file.read_text(), first.password_file.stat().st_mode & 0o777) == ("pass word", 0o600)
+    assert (second.tls, second.user, second.password_file) == ("implicit", "two", tmp_path / "second")
+
+
+def test_a_later_start_keeps_the_key_and_forgets_old_settings(tmp_path: Path) -> None:
+    before = configure(tmp_path, NETWORKS="10.0.0.0/8 [::1]/128", SMART_HOST_USER="u", SMART_HOST_PASSWORD="p")
+    key = before.cluster.key.read_bytes()
+    after = configure(tmp_path, SMART_HOSTS="mx")
+    assert list(map(str, before.listener[0].allow_networks)) == ["10.0.0.0/8", "::1/128"]
+    assert (after.cluster.key.read_bytes(), after.listener[0].allow_networks, after.route[0].via) == (key, (), ("mx",))
+    assert not before.smart_host[0].password_file.exists()
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"NETWORKS": "10.0.0.1/8"}, "SMTPMESH_NETWORKS: .* did you mean 10.0.0.0/8"),
+        ({"RELAY_DOMAINS": "*"}, "SMTPMESH_RELAY_DOMAINS: .* open relay"),
+        ({"SMART_HOST_USER": "u"}, "must be set together"),
+        ({"SMART_HOST_TLS": "yes"}, "SMTPMESH_SMART_HOST_TLS: must be one of"),
+        ({"SMART_HOSTS": "a:99999"}, "SMTPMESH_SMART_HOSTS: "),
+        ({"USERS": "u:p"}, "needs SMTPMESH_TLS_CERTIFICATE"),
+        ({"SENDERS": ","}, "names no sender"),
+        ({"HOSTNAME_FILE": "/no/such/file"}, "SMTPMESH_HOSTNAME_FILE: /no/such/file: No such file"),
+    ],
+)
+def test_a_mistake_names_its_variable(tmp_path: Path, variables: dict[str, str], message: str) -> None:
+    with pytest.raises(ProvisionError, match=message):
+        configure(tmp_path, **variables)
+
+
+def test_a_misspelt_variable_is_pointed_out() -> None:
+    names = ["SMTPMESH_SENDER", "SMTPMESH_SERVICE_HOST", "SMTPMESH_SMART_HOST_PASSWORD_2_FILE"]
+    assert list(find_misspelt(dict.fromkeys(names, "x"))) == [
+        "SMTPMESH_SENDER is ignored; did you mean SMTPMESH_SENDERS?"
+    ]
+
+
+def test_init_asks_for_the_password_and_keeps_it_out_of_node_toml(tmp_path: Path) -> None:
+    words = [f"{tmp_path}/n", "--smart-host", "a.example:587", "--smart-host-user", "sue"]
+    assert CliRunner().invoke(init, [*words, "--smart-host-tls", "none"]).exit_code == 2
+    assert CliRunner().invoke(init, words, input="s3cret\n").exit_code == 0
+    (host,) = load_configuration(tmp_path / "n" / "node.toml")[0].smart_host
+    assert (host.user, host.tls, host.password_file.read_text()) == ("sue", "starttls", "s3cret")
+    assert "s3cret" not in (tmp_path / "n" / "node.toml").read_text()

@@ -1,0 +1,126 @@
+"""From the answers of relays to the state that the console shows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from smtp_edge.admin.client.health import CRITICAL, WARNING, Finding
+from smtp_edge.tools.web.events import find_events
+from smtp_edge.tools.web.page_data import build_page, split_numbers
+from smtp_edge.tools.web.sample import RelayAnswers, Sample
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+
+def node(name: str, state: str = "up", **words: object) -> pb.Node:
+    return pb.Node(node_id=name * 2, name=name, state=state, **words)  # type: ignore[arg-type]
+
+
+def link(origin: str, host: str, state: str = "up") -> pb.Link:
+    return pb.Link(origin_name=origin, hop=f"host:{host}", state=state, latency_s=0.2, classes=["default"])
+
+
+def answers(name: str, waiting: int = 0, routes: pb.GetRoutesResponse | None = None) -> RelayAnswers:
+    return RelayAnswers(
+        pb.GetStatusResponse(name=name, cluster_id="east"),
+        pb.GetQueueResponse(classes=[pb.ClassBacklog(class_id="default", count=waiting, oldest_s=7)]),
+        routes or pb.GetRoutesResponse(),
+    )
+
+
+def sample(*links: pb.Link, second: str = "up") -> Sample:
+    relays = {"mx1": answers("mx1"), "mx2": answers("mx2")}
+    return Sample(100.0, "mx1", [node("mx1", "this node"), node("mx2", second)], links, relays)
+
+
+def test_the_totals_of_mail_omit_delivery_events() -> None:
+    name = "delivery-events"
+    seen = sample(link("mx1", name))
+    seen.relays["mx1"].queue.classes.add(class_id=name, count=5, oldest_s=900)
+    totals = build_page(seen, {("mx1", name, f"host:{name}", end): 4.0 for end in ("accepted", "timeout")})["totals"]
+    assert [totals[key] for key in ("waiting", "oldest_s", "delivered_mps", "failed_mps")] == [0, 0, 0, 0]
+
+
+def test_flows_name_relays_and_smart_hosts_and_only_what_was_accepted() -> None:
+    rates = {
+        ("mx1", "default", "host:a", "accepted"): 4.0,
+        ("mx1", "default", "host:a", "timeout"): 1.0,
+        ("mx2", "default", "peer:mx1mx1", "accepted"): 2.0,
+        ("mx2", "default", "mx:example.org", "accepted"): 0.5,
+        ("mx2", "default", "mx:example.net", "accepted"): 0.5,
+    }
+    page = build_page(sample(link("mx1", "a"), link("mx2", "a")), rates)
+    assert [(flow["from"], flow["to"], flow["mps"]) for flow in page["flows"]] == [
+        ("mx1", "a", 4.0),
+        ("mx2", "MX hosts", 1.0),
+        ("mx2", "mx1", 2.0),
+    ]
+    assert [(host["name"], host["mps"]) for host in page["exits"]] == [("a", 4.0), ("MX hosts", 1.0)]
+    assert (page["totals"]["delivered_mps"], page["totals"]["failed_mps"], page["findings"]) == (5.0, 1.0, [])
+
+
+def test_nothing_flows_to_a_host_that_is_down_although_the_rate_is_a_mean() -> None:
+    rates = {("mx1", "default", "host:s", "accepted"): 5.0, ("mx1", "default", "host:t", "accepted"): 4.0}
+    page = build_page(sample(link("mx1", "s", "down"), link("mx1", "t")), rates)
+    assert [(flow["to"], flow["mps"]) for flow in page["flows"]] == [("t", 4.0)]
+    assert page["totals"]["delivered_mps"] == 4.0
+
+
+def test_deferred_mail_counts_also_at_a_relay_that_cannot_be_asked() -> None:
+    nodes = [node("mx1", "this node"), node("mx2", waiting=[pb.ClassBacklog(count=4, deferred=4)])]
+    page = build_page(Sample(100.0, "mx1", nodes, [], {"mx1": answers("mx1", waiting=3)}), {})
+    assert page["totals"]["waiting"] == 7
+    assert [relay["status"]["text"] for relay in page["relays"]] == ["in use", "cannot be asked"]
+
+
+def test_a_host_that_answers_but_refuses_mail_is_not_shown_as_good() -> None:
+    hop = pb.NextHop(hop="host:a", state="refusing", reason="554 listed")
+    routes = pb.GetRoutesResponse(routes=[pb.RouteEntry(class_id="default", next_hops=[hop])])
+    both = sample(link("mx1", "a"), link("mx2", "a"))
+    one = build_page(replace(both, relays={**both.relays, "mx1": answers("mx1", routes=routes)}), {})
+    assert one["exits"][0]["status"] == {
+        "tone": "warn",
+        "text": "refusing mail for some relays",
+        "detail": "mx1: 554 listed",
+    }
+    page = build_page(replace(both, relays={name: answers(name, routes=routes) for name in both.relays}), {})
+    assert page["exits"][0]["status"] == {"tone": "bad", "text": "refusing mail", "detail": "554 listed"}
+    assert page["totals"]["hosts_in_use"] == 0
+
+
+def test_every_finding_of_health_is_shown_once_with_its_nodes() -> None:
+    findings = [
+        Finding(CRITICAL, "the disk fails", "replace it", node="mx2"),
+        Finding(WARNING, "down: a", node="mx1"),
+        Finding(WARNING, "down: a", node="mx2"),
+    ]
+    assert build_page(replace(sample(), findings=findings), {})["findings"] == [
+        {"level": "critical", "text": "the disk fails", "advice": "replace it", "nodes": ["mx2"]},
+        {"level": "warning", "text": "down: a", "advice": "", "nodes": ["mx1", "mx2"]},
+    ]
+
+
+def test_the_use_of_a_quota_is_not_added_up_since_each_relay_reports_the_whole_cluster() -> None:
+    def routes(used: int, part: int) -> pb.GetRoutesResponse:
+        quota = pb.ExitLimit(hop="host:a", label="a", limit="500/day", count=500, used=used)
+        rate = pb.ExitLimit(hop="host:a", label="a", limit="14/second", count=14, part=part)
+        return pb.GetRoutesResponse(limits=[quota, rate])
+
+    relays = {"mx1": answers("mx1", routes=routes(120, 10)), "mx2": answers("mx2", routes=routes(118, 4))}
+    limits = build_page(replace(sample(), relays=relays), {})["limits"]
+    assert [(limit["used"], limit["parts"]) for limit in limits] == [(120, {}), (None, {"mx1": 10, "mx2": 4})]
+
+
+def test_names_with_numbers_stand_in_their_order() -> None:
+    names = ["mx10", "mx2", "a", "mx2-1", "10.0.0.9"]
+    assert sorted(names, key=split_numbers) == ["10.0.0.9", "a", "mx2", "mx2-1", "mx10"]
+
+
+def test_events_are_the_changes_between_two_pages() -> None:
+    before = build_page(sample(link("mx1", "a"), link("mx1", "b", "down")), {})
+    after = build_page(sample(link("mx1", "a", "down"), link("mx1", "b"), second="unreachable"), {})
+    assert [(event["name"], event["text"]) for event in find_events(before, after)] == [
+        ("mx2", "is unreachable"),
+        ("a", "is down"),
+        ("b", "is in use again"),
+    ]
+    assert list(find_events(after, after)) == []

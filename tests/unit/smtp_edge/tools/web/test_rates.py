@@ -1,0 +1,24 @@
+"""Messages a second from counters."""
+
+from __future__ import annotations
+
+from smtp_edge.tools.web.rates import Rates
+
+KEY = ("mx1", "default", "host:a", "accepted")
+
+
+def test_rates_are_means_of_the_last_seconds() -> None:
+    rates = Rates()
+    for at, count in ((0.0, 1000), (2.0, 1020), (4.0, 1060)):
+        rates.record(at, {"mx1": {KEY: count}})
+    assert rates.read() == {KEY: 15.0}
+    for at in (6.0, 8.0, 10.0, 12.0, 14.0):
+        rates.record(at, {"mx1": {KEY: 1060}})
+    assert rates.read() == {}
+
+
+def test_a_relay_that_started_again_counts_from_nothing() -> None:
+    rates = Rates()
+    rates.record(0.0, {"mx1": {KEY: 500}})
+    rates.record(2.0, {"mx1": {KEY: 10}})
+    assert rates.read() == {KEY: 5.0}

@@ -1,0 +1,254 @@
+"""The page's server in front of a relay's admin service: who gets in, what it shows, what it orders."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from aiohttp import ClientSession, CookieJar, web
+
+from smtp_edge.admin.client.cluster import Cluster, Entry
+from smtp_edge.admin.client.queue_pages import change_queue
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.tools.web import orders, queries
+from smtp_edge.tools.web.live import LivePage
+from smtp_edge.tools.web.nodes import Nodes
+from smtp_edge.tools.web.server import STATIC, build_application
+from tests.unit.smtp_edge.admin.views import Served
+from tests.unit.smtp_edge.cli.mail.test_queue import put, state
+from tests.unit.smtp_edge.core.queue.builders import build_new
+
+TOKEN = "t0ken"
+
+
+@pytest.fixture
+def read_only() -> bool:
+    return False
+
+
+@pytest.fixture
+async def address(served: Served, read_only: bool) -> AsyncIterator[str]:
+    """Where the page is."""
+    cluster = Cluster([Entry(served.address)])
+    live = LivePage(Nodes(cluster), read_only=read_only)
+    runner = web.AppRunner(build_application(live, TOKEN), shutdown_timeout=0.1)
+    await runner.setup()
+    site = web.TCPSite(runner, "127.0.0.1", 0)
+    await site.start()
+    yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+    await runner.cleanup()
+    cluster.close()
+
+
+@pytest.fixture
+async def browser(address: str) -> AsyncIterator[ClientSession]:
+    """One that has opened the printed address."""
+    async with ClientSession(f"{address}/{TOKEN}/", cookie_jar=CookieJar(unsafe=True)) as session:
+        async with session.get("/", params={"token": TOKEN}) as answer:
+            assert answer.status == 200
+            assert answer.url.path == f"/{TOKEN}/"
+        yield session
+
+
+async def read_page(browser: ClientSession) -> dict[str, object]:
+    """The first data that shows the cluster."""
+    async with browser.get("events") as events, asyncio.timeout(30):
+        async for line in events.content:
+            if line.startswith(b"data: ") and "relays" in (page := json.loads(line[6:])):
+                return page  # type: ignore[no-any-return]
+    raise AssertionError("the stream ended")
+
+
+async def ask(browser: ClientSession, path: str, body: dict[str, Any] | None = None) -> Any:
+    """Make a query, or send an order if there is a body. Return the result, or the text of the error."""
+    async with browser.request("GET" if body is None else "POST", path, json=body) as answer:
+        found = await answer.json()
+    return found.get("result") or found["error"]
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["/", "/main.js", "/events", "/forecast?down=a", "/?token=wrong", "/wrong/", "/wrong/events", "/?token=%C3%A9"],
+)
+async def test_nobody_gets_in_without_the_token(address: str, path: str) -> None:
+    async with ClientSession(address) as stranger, stranger.get(path) as answer:
+        assert answer.status == 403
+
+
+async def test_another_name_for_this_machine_is_refused(browser: ClientSession) -> None:
+    async with browser.get("main.js", headers={"Host": "rebound.example.org"}) as answer:
+        assert answer.status == 403
+
+
+async def test_the_page_shows_what_the_relay_says(browser: ClientSession, served: Served) -> None:
+    page = await read_page(browser)
+    assert page["cluster"] == served.view.identity.cluster
+    assert page["seen_by"] == "relay-a"
+    assert page["error"] == ""
+
+
+async def test_an_order_reaches_the_relay_and_its_refusal_the_page(browser: ClientSession, served: Served) -> None:
+    await read_page(browser)
+    async with browser.post("order", json={"order": "drain", "kind": "relay", "name": "relay-a"}) as answer:
+        assert await answer.json() == {"result": {"done": ["relay-a"], "missing": []}}
+    assert served.view.overrides.draining
+    async with browser.post("order", json={"order": "drain", "kind": "host", "name": "nothing"}) as answer:
+        assert "nothing" in (await answer.json())["error"]
+
+
+@pytest.mark.parametrize("body", [b"", b"[]", b'{"order": "bounce", "kind": "relay", "name": "relay-a"}'])
+async def test_other_orders_are_refused(browser: ClientSession, body: bytes) -> None:
+    async with browser.post("order", data=body, headers={"Content-Type": "application/json"}) as answer:
+        assert answer.status == 400
+
+
+async def test_the_token_is_in_no_cookie_that_other_servers_would_get(browser: ClientSession) -> None:
+    async with browser.get("main.js") as answer:
+        assert answer.content_type == "text/javascript"
+    assert list(browser.cookie_jar) == []
+
+
+@pytest.mark.parametrize(("origin", "status"), [("", 200), ("http://127.0.0.1:1", 403), ("null", 403)])
+async def test_only_the_page_itself_may_give_orders(
+    browser: ClientSession, address: str, served: Served, origin: str, status: int
+) -> None:
+    await read_page(browser)
+    order = {"order": "drain", "kind": "relay", "name": "relay-a"}
+    async with browser.post("order", json=order, headers={"Origin": origin or address}) as answer:
+        assert answer.status == status
+    assert bool(served.view.overrides.draining) == (status == 200)
+
+
+@pytest.mark.parametrize("read_only", [True])
+@pytest.mark.parametrize("path", ["order", "sender", "count", "act"])
+async def test_a_read_only_console_refuses_every_order(browser: ClientSession, served: Served, path: str) -> None:
+    async with browser.post(path, json={"order": "drain", "kind": "relay", "name": "relay-a"}) as answer:
+        assert answer.status == 403
+    assert not served.view.overrides.draining
+
+
+async def test_only_the_files_of_the_front_end_are_served(browser: ClientSession) -> None:
+    for path, status in (("views/queue.js", 200), ("views", 404), ("..%2Fserver.py", 404)):
+        async with browser.get(path) as answer:
+            assert answer.status == status
+
+
+def test_the_front_end_parses_no_text_as_markup_and_names_no_other_site() -> None:
+    forbidden = re.compile(r"innerHTML|outerHTML|insertAdjacentHTML|DOMParser|https?://(?!www\.w3\.org/2000/svg)")
+    assert [path.name for path in STATIC.rglob("*.*") if forbidden.search(path.read_text("utf-8"))] == []
+
+
+async def test_an_act_changes_only_what_was_counted_and_works_once(
+    browser: ClientSession, served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(orders, "IDS_MAX", 2)
+    counted = [put(served).entry.queue_id for _ in range(3)]
+    count = await ask(browser, "count", {"action": "hold", "filter": {}})
+    later = put(served).entry.queue_id
+    assert (count["total"], state(served, counted[0])) == (3, "queued")
+    assert (await ask(browser, "act", {"ticket": count["ticket"]}))["nodes"] == [{"name": "relay-a", "count": 3}]
+    assert [state(served, queue_id) for queue_id in (*counted, later)] == ["held", "held", "held", "queued"]
+    assert "no longer valid" in await ask(browser, "act", {"ticket": count["ticket"]})
+
+
+@pytest.mark.parametrize(
+    ("late_age_s", "states", "missing"),
+    [(0, ["held", "held", "queued"], 0), (60, ["queued"] * 3, 1)],
+    ids=["new mail", "mail with an old id, as after a takeover"],
+)
+async def test_a_large_queue_is_counted_from_its_totals_and_later_mail_is_still_left_alone(
+    browser: ClientSession,
+    served: Served,
+    monkeypatch: pytest.MonkeyPatch,
+    late_age_s: int,
+    states: list[str],
+    missing: int,
+) -> None:
+    def put_aged(age_s: int) -> str:
+        new = build_new(queue_id=QueueIds("web").new(datetime.now(UTC) - timedelta(seconds=age_s)))
+        served.run(served.view.store.put(new, claim=False))
+        return new.entry.queue_id
+
+    def change_and_receive(client: Any, request: dict[str, Any]) -> dict[str, Any]:
+        done = change_queue(client, request)
+        if request.get("count_only"):  # the console may still be waiting for a slow node
+            queue_ids.append(put_aged(late_age_s))
+        return done
+
+    monkeypatch.setattr("smtp_edge.control.queue_commands.PAGE", 1)
+    monkeypatch.setattr(orders, "change_queue", change_and_receive)
+    queue_ids = [put_aged(7200), put_aged(3600)]
+    count = await ask(browser, "count", {"action": "hold", "filter": {}})
+    assert count["total"] == 2
+    done = await ask(browser, "act", {"ticket": count["ticket"]})
+    assert [state(served, queue_id) for queue_id in queue_ids] == states
+    assert (done["total"], len(done["missing"])) == (states.count("held"), missing)
+
+
+async def test_an_act_leaves_the_deliveries_of_a_message_that_the_filter_left_out(
+    browser: ClientSession, served: Served
+) -> None:
+    put(served, "default", "partners")
+    count = await ask(browser, "count", {"action": "hold", "filter": {"class": "partners"}})
+    await ask(browser, "act", {"ticket": count["ticket"]})
+    rows = (await ask(browser, "queue"))["rows"]
+    assert [(row["class_id"], row["state"]) for row in rows] == [("default", "queued"), ("partners", "held")]
+
+
+async def test_mail_that_has_left_since_the_count_is_no_error(browser: ClientSession, served: Served) -> None:
+    picked = {"relay-a": [put(served).entry.queue_id]}
+    first, second = [await ask(browser, "count", {"action": "remove", "filter": {}, "picked": picked}) for _ in "12"]
+    assert (await ask(browser, "act", {"ticket": first["ticket"]}))["total"] == 1
+    assert (await ask(browser, "act", {"ticket": second["ticket"]}))["total"] == 0
+
+
+async def test_an_empty_selection_never_means_all_mail(browser: ClientSession, served: Served) -> None:
+    put(served)
+    assert await ask(browser, "count", {"action": "remove", "filter": {}, "picked": {}}) == "no mail is selected"
+    assert (await ask(browser, "count", {"action": "remove", "filter": {}, "picked": {"relay-a": []}}))["total"] == 0
+
+
+async def test_the_pages_of_the_queue_list_each_delivery_once(
+    browser: ClientSession, served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queries, "PAGE_ROWS", 2)
+    queue_ids = [put(served).entry.queue_id for _ in range(4)]
+    first = await ask(browser, "queue")
+    second = await ask(browser, f"queue?after={first['after']}")
+    assert [row["queue_id"] for row in first["rows"] + second["rows"]] == queue_ids
+    assert second["after"] == ""
+
+
+async def test_a_recipient_narrows_the_routing_table_to_its_route(browser: ClientSession) -> None:
+    (route,) = (await ask(browser, "routes?to=ann@partner.example"))["routes"]
+    assert (route["class_id"], route["next_hops"][0]["label"]) == ("partners", "a")
+
+
+async def test_the_counts_by_age_have_a_row_for_each_domain(browser: ClientSession, served: Served) -> None:
+    for address in ("ann@a.example", "bob@b.example", "eve@b.example"):
+        put(served, addresses=(address,))
+    rows = (await ask(browser, "shape?by=recipient"))["rows"]
+    assert [(row["name"], row["total"], row["counts"][0]) for row in rows] == [("b.example", 2, 2), ("a.example", 1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("query", "reason"),
+    [
+        ("queue?state=lost", "there is no state 'lost'"),
+        ("queue?older=soon", "'soon' is not a whole number"),
+        ("queue?from=*.example.org", "use Search to look for *.example.org"),
+        ("queue?from=shop*@example.org", "one whole address or domain"),
+        ("queue?to=ann@", "one whole address or domain"),
+        ("queue?node=nowhere", "no such node"),
+        ("shape?by=colour", "there is no grouping 'colour'"),
+        ("routes?to=not an address", "is not an address"),
+        ("search?since=whenever&zone=../x", "whenever"),
+    ],
+)
+async def test_a_bad_query_is_answered_with_the_reason(browser: ClientSession, query: str, reason: str) -> None:
+    assert reason in await ask(browser, query)
