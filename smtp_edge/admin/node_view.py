@@ -1,6 +1,6 @@
 """Defines `NodeView`, the interface through which the admin service and the metrics access a running node.
 
-`smtp_edge.node.view.RunningNodeView` implements the interface, and tests use fakes.
+`smtp_edge.admin.running_view.RunningNodeView` implements the interface, and tests use fakes.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class NodeView(Protocol):
     def store(self) -> MessageStore: ...
     @property
     def finder(self) -> MailFinder: ...
+    @property
+    def closed_because(self) -> str: ...
     @property
     def table(self) -> RouteTable: ...
     @property

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-EVENTS_CLASS = "delivery-events"
-"""Equals `config.event_settings.NAME`. Importing that module would slow down the start of every command."""
+from smtp_edge.config.own_classes import EVENTS_CLASS
+
 _SENDER_KIND = re.compile(r"\bthe sender (sender|user|domain|client):")
 RULES = {
     "planned share": "it is next in turn for its share of the mail",

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from smtp_edge.config.sections.events import CLIENT, DOMAIN, NAME, EventSettings
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.sections.events import CLIENT, DOMAIN, EventSettings
 from smtp_edge.config.settings import RouteSettings, Settings, SinkSettings, SmartHostSettings, sink_names
 from smtp_edge.config.values.problem import Problem
 
@@ -22,14 +23,15 @@ def find_problems(settings: Settings) -> Iterator[Problem]:
     if events.url and events.secret_file is None:
         yield Problem("events.secret_file", "is required: a file with the signing secret, `whsec_` and base64")
     names = [*(item.name for item in settings.route), *(item.name for item in settings.smart_host)]
-    if events.url and NAME in (*names, *sink_names(settings.sink)):
-        yield Problem("events", f'needs the name "{NAME}"; rename the route, smart host or sink that has it')
+    if events.url and EVENTS_CLASS in (*names, *sink_names(settings.sink)):
+        yield Problem("events", f'needs the name "{EVENTS_CLASS}"; rename the route, smart host or sink that has it')
 
 
 def find_warnings(settings: Settings) -> Iterator[str]:
     """Yield a warning for a route whose name makes its mail count as events. Earlier releases allow that name."""
-    if any(route.name == NAME for route in settings.route):
-        yield f'rename the route "{NAME}": the totals of the queue and `smtpmesh health` count its mail as events'
+    if any(route.name == EVENTS_CLASS for route in settings.route):
+        effect = "the totals of the queue and `smtpmesh health` count its mail as events"
+        yield f'rename the route "{EVENTS_CLASS}": {effect}'
 
 
 def add_event_route(settings: Settings) -> Settings:
@@ -39,9 +41,11 @@ def add_event_route(settings: Settings) -> Settings:
         return settings
     files = {"secret_file": str(events.secret_file), "ca_file": str(events.ca_file or "")}
     options = {"client": CLIENT, "url": events.url, "timeout_s": events.timeout_s, **files}
-    sink = SinkSettings(use=SINK, name=NAME, timeout=f"{2 * events.timeout_s:f}s", with_=options)
-    host = SmartHostSettings(name=NAME, sink=NAME, connections_max=events.connections_max, recipients_max=1)
-    route = RouteSettings(name=NAME, domains=(DOMAIN,), via=(NAME,), transit=False)
+    sink = SinkSettings(use=SINK, name=EVENTS_CLASS, timeout=f"{2 * events.timeout_s:f}s", with_=options)
+    host = SmartHostSettings(
+        name=EVENTS_CLASS, sink=EVENTS_CLASS, connections_max=events.connections_max, recipients_max=1
+    )
+    route = RouteSettings(name=EVENTS_CLASS, domains=(DOMAIN,), via=(EVENTS_CLASS,), transit=False)
     return replace(
         settings, sink=(*settings.sink, sink), smart_host=(*settings.smart_host, host), route=(*settings.route, route)
     )

@@ -16,11 +16,11 @@ import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
-from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, find_culprit
-from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.queue.entry import DeliveryState, QueueEntry
 from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.store import MessageStore, StoreError
+from smtp_edge.core.queue.store import StoreError
 
 log = structlog.get_logger()
 
@@ -36,8 +36,8 @@ CHECK_S = 1.0
 class CrashingMail:
     """Counts how often each message has crashed the node, so that it can be held. `folder` is the data directory."""
 
-    def __init__(self, folder: Path, store: MessageStore, problems: Problems) -> None:
-        self._folder, self._store, self._problems = folder, store, problems
+    def __init__(self, folder: Path, context: Context) -> None:
+        self._folder, self._store, self._problems, self._hooks = folder, context.store, context.problems, context.hooks
         self._counts: dict[str, int] = {}
         """The number of crashes for each queue id. The message that crashed the node most recently comes last."""
 
@@ -52,6 +52,7 @@ class CrashingMail:
             self._counts[culprit] = self._counts.pop(culprit, 0) + 1
             self._counts = dict(list(self._counts.items())[-COUNTED_MAX:])
             self._save()
+        self._attach()
         if culprit or traceback:
             log.warning("node.crashed", queue_id=culprit, count=self._counts.get(culprit, 0), traceback=traceback)
         try:
@@ -59,16 +60,24 @@ class CrashingMail:
         except (OSError, ValueError) as error:  # a node with a full disk must start, to deliver its mail
             log.warning("node.no_breadcrumbs", reason=str(error))
 
-    def find_reason(self, queue_id: str) -> str:
-        """Return why this message must be held, or "" if it may be delivered."""
-        return REASON if self._counts.get(queue_id, 0) >= CRASHES_MAX else ""
+    def _attach(self) -> None:
+        """Have deliveries checked only while there is a message that must be held."""
+        self._hooks.hold.attach(self._find_hold, when=any(map(self._is_crashing, self._counts)))
+        self._hooks.released.attach(self._forget)
 
-    def forget(self, queue_ids: Collection[str]) -> None:
+    def _is_crashing(self, queue_id: str) -> bool:
+        return self._counts.get(queue_id, 0) >= CRASHES_MAX
+
+    def _find_hold(self, entry: QueueEntry) -> str:
+        return REASON if self._is_crashing(entry.queue_id) else ""
+
+    def _forget(self, queue_ids: Collection[str]) -> None:
         """Reset the counts of messages that the operator releases."""
         counted = self._counts.keys() & queue_ids
         for queue_id in counted:
             del self._counts[queue_id]
         if counted:
+            self._attach()
             self._save()
 
     async def run(self) -> None:
@@ -82,7 +91,7 @@ class CrashingMail:
 
     async def check(self) -> None:
         """Report the crashing messages that are in the queue, or clear the problem if there are none."""
-        crashing, held = tuple(filter(self.find_reason, self._counts)), list[str]()
+        crashing, held = tuple(filter(self._is_crashing, self._counts)), list[str]()
         if crashing:
             waiting = tuple(state for state in DeliveryState if not state.final)
             page = await self._store.find(Selection(queue_ids=crashing, states=waiting), COUNTED_MAX)

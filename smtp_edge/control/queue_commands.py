@@ -13,21 +13,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
 from itertools import compress
 
 import structlog
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.config.sections import events as event_settings
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTransition, decide
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.dsn import complete_bounces
-from smtp_edge.core.dispatch.settle.settlement import Reporting
-from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, OperatorDecision, utc_now
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, OperatorDecision
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.core.queue.store import MessageStore
 
 log = structlog.get_logger()
 
@@ -105,32 +103,25 @@ class QueueOrder:
 class QueueCommands:
     """Carries out an operator's queue commands: hold, release, retry, bounce, remove and move. Use it on one loop."""
 
-    def __init__(
-        self,
-        store: MessageStore,
-        dispatcher: Dispatcher,
-        reporting: Reporting,
-        on_late: Callable[[], None] = lambda: None,
-        *,
-        clock: Callable[[], datetime] = utc_now,
-    ) -> None:
-        self._store, self._dispatcher, self.reporting, self._clock = store, dispatcher, reporting, clock
-        self._on_late = on_late
-        self.on_release: Callable[[Sequence[str]], None] = lambda _: None
-        """Called with the queue ids of held messages just before they are released."""
+    def __init__(self, context: Context, dispatcher: Dispatcher) -> None:
+        self._context, self._dispatcher = context, dispatcher
+        self._store, self._hooks, self._clock = context.store, context.hooks, context.clock
 
     async def carry_out(self, order: QueueOrder, after: SearchPosition = FIRST) -> QueueOrderResult:
         """Apply an order to one page of the selected deliveries. Raises QueueOrderError or StoreError."""
         if order.selection.everything and not order.all:
             kinds = "ids, a class, a domain, a sender, a state, an age, or all"
             raise QueueOrderError(f"select deliveries: {kinds}")
-        if order.action is OrderAction.MOVE and event_settings.NAME in (order.class_id, *order.selection.class_ids):
-            raise QueueOrderError(f"the class {event_settings.NAME} is only for delivery events, which cannot be moved")
+        if order.action is OrderAction.MOVE and EVENTS_CLASS in (order.class_id, *order.selection.class_ids):
+            raise QueueOrderError(f"the class {EVENTS_CLASS} is only for delivery events, which cannot be moved")
         # A stop would hold released mail again at once. Stops and moves are decided by the whole message.
-        find_stop = self._dispatcher.find_stop_reason if order.action is OrderAction.RELEASE else None
+        find_stop = self._hooks.find_hold if order.action is OrderAction.RELEASE and self._hooks.hold else None
         if order.dry_run and order.action is not OrderAction.MOVE and find_stop is None:
             return await self._count(order, after)
         page = await self._store.find(order.selection, PAGE, after=after, with_data=order.action is OrderAction.BOUNCE)
+        if order.action is OrderAction.RELEASE and not order.dry_run:
+            for forget in self._hooks.released:
+                forget([claim.delivery.queue_id for claim in page.found])
         found = [claim for claim in page.found if find_stop is None or not find_stop(claim.entry)]
         done = await self._change(order, found)
         changed = set(done.changed)
@@ -184,9 +175,7 @@ class QueueCommands:
             return QueueOrderResult(tuple(_key(claim) for claim in todo), unfit=unfit, other_route=other_route)
         if order.hop:
             return replace(await self._hand_over(order, todo), unfit=unfit, other_route=other_route)
-        if order.action is OrderAction.RELEASE:
-            self.on_release([claim.delivery.queue_id for claim in todo])
-        if self.reporting.events is not None and order.action in (OrderAction.HOLD, OrderAction.REMOVE):
+        if self._hooks.settling and order.action in (OrderAction.HOLD, OrderAction.REMOVE):
             with_data = {_key(claim): claim for claim in await self._find_again(order, todo, ())}
             todo = [with_data.get(_key(claim), claim) for claim in todo]  # events need the header, for the Message-ID
         changed: list[Key] = []
@@ -202,13 +191,13 @@ class QueueCommands:
     async def _change_once(self, order: QueueOrder, claims: Sequence[Claim]) -> list[Key]:
         """Try the order once, and return the keys of the deliveries that were changed."""
         transition = QueueTransition(order.action, order.by, self._clock(), order.reason, order.class_id, order.reply)
-        taken, reporting = self._take_out(claims), self.reporting
+        taken, reporting = self._take_out(claims), self._context.configuration.reporting
         try:
             decided = [
                 (claim, decision)
                 for claim in claims
                 if (claim.delivery.state is not DeliveryState.CLAIMED or _key(claim) in taken)
-                and (decision := decide(transition, claim, reporting)) is not None
+                and (decision := decide(transition, claim, reporting, self._hooks)) is not None
             ]
             outcomes = (
                 await self._store.change([await _complete(decision) for _, decision in decided]) if decided else []
@@ -225,8 +214,8 @@ class QueueCommands:
         self._dispatcher.take_back([waiting for key, waiting in taken.items() if key not in set(changed)])
         if changed:
             self._dispatcher.note_unclaimed()
-        if changed and reporting is not self.reporting:  # routes have changed, and bounces may be stored under old ones
-            self._on_late()
+        if changed and reporting is not self._context.configuration.reporting:
+            self._context.reclassify()  # routes have changed, and bounces may be stored under old ones
         return changed
 
     def _take_out(self, claims: Sequence[Claim]) -> dict[Key, WaitingDelivery]:
@@ -240,7 +229,7 @@ class QueueCommands:
         if not left:
             return []
         ids = tuple(sorted({queue_id for queue_id, _ in left}))
-        with_data = order.action is OrderAction.BOUNCE or self.reporting.events is not None
+        with_data = order.action is OrderAction.BOUNCE or bool(self._hooks.settling)
         page = await self._store.find(Selection(queue_ids=ids), 2 * PAGE, with_data=with_data)
         return [claim for claim in page.found if _key(claim) in left]
 
@@ -296,7 +285,7 @@ class QueueCommands:
 def _concerns_events(order: QueueOrder) -> bool:
     """Return True if an order applies to queued delivery events. `--all` and `--sender '<>'` must not lose them."""
     if order.action in STOPPING_ACTIONS:
-        return bool(order.selection.queue_ids) or event_settings.NAME in order.selection.class_ids
+        return bool(order.selection.queue_ids) or EVENTS_CLASS in order.selection.class_ids
     return order.action is not OrderAction.MOVE
 
 

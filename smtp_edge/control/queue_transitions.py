@@ -17,7 +17,9 @@ import enum
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from smtp_edge.core.dispatch.settle.settlement import Reporting, plan_parking
+from smtp_edge.core.dispatch.dsn import Reporting
+from smtp_edge.core.dispatch.settle.settlement import plan_parking
+from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, Settlement
 
 RETURNED = "returned by the administrator of this relay"
@@ -80,15 +82,15 @@ class QueueTransition:
         return HistoryNote(self.at, NOTES[self.action.value], detail=detail)
 
 
-def decide(transition: QueueTransition, claim: Claim, reporting: Reporting) -> OperatorDecision | None:
+def decide(transition: QueueTransition, claim: Claim, reporting: Reporting, hooks: Hooks) -> OperatorDecision | None:
     """Return the new state of a delivery, or None if the order does not apply to its current state."""
     before = claim.delivery.state
     if before not in APPLIES_TO[transition.action]:
         return None
     settlement = _settle(transition, claim, reporting)
-    if reporting.events is not None and (settlement.state.final or transition.action is OrderAction.HOLD):
+    if hooks.settling and (settlement.state.final or transition.action is OrderAction.HOLD):
         explained = replace(settlement, reply=f"{transition.note.event} {transition.note.detail}")
-        settlement = replace(settlement, reports=reporting.events.add_to(explained, claim, transition.at).reports)
+        settlement = replace(settlement, reports=hooks.complete(claim, explained, transition.at).reports)
     return OperatorDecision(before, settlement)
 
 

@@ -23,7 +23,7 @@ from pathlib import Path
 import structlog
 
 from gossip.transport.recall import Recalled
-from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,

@@ -17,6 +17,7 @@ import structlog
 from gossip.transport.grpc_log import install_core_log
 from smtp_edge.admin.node_view import NodeView
 from smtp_edge.admin.responses.drain_progress import read_progress
+from smtp_edge.admin.running_view import RunningNodeView
 from smtp_edge.base.monitoring.logs import configure_logs, flush_logs
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.busy_loop import end_if_busy
@@ -26,6 +27,7 @@ from smtp_edge.base.runtime.service_manager import notify, report_alive
 from smtp_edge.base.storage.errors import StoreAway
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
+from smtp_edge.daemon.world import RealWorld
 from smtp_edge.node.errors import NodeError
 from smtp_edge.node.running import Node
 
@@ -78,7 +80,7 @@ def _run_loop(main: Coroutine[None, None, int]) -> int:
 
 
 async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
-    node = Node(settings, config_path, worker)
+    node = Node(settings, RealWorld(), config_path, worker)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -95,7 +97,7 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
     notify("READY=1")
     background = BackgroundTasks()
     background.start("busy loop", end_if_busy)
-    background.start("watchdog", lambda: report_alive(lambda: describe(node.view)))
+    background.start("watchdog", lambda: report_alive(lambda: describe(RunningNodeView(node))))
     if worker.retiring:
         await _wait_empty(node, stop)
     else:
@@ -128,9 +130,9 @@ def _tune_garbage_collector() -> None:
 async def _wait_empty(node: Node, stop: asyncio.Event) -> None:
     """Wait until the node holds no mail, or until `stop` is set."""
     while not stop.is_set():
-        progress = await read_progress(node.view, datetime.now(UTC))
+        progress = await read_progress(RunningNodeView(node), datetime.now(UTC))
         if progress.done:
-            log.info("worker.empty", data_dir=str(node.view.settings.node.data_dir))
+            log.info("worker.empty", data_dir=str(node.settings.node.data_dir))
             return
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stop.wait(), EMPTY_CHECK_S)

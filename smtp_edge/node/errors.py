@@ -8,7 +8,6 @@ from typing import TypeVar
 from gossip.pki.identity import IdentityError
 from gossip.pki.revocation import RevocationError
 from gossip.transport.service import GossipError
-from smtp_edge.admin.server.server import AdminError
 from smtp_edge.auth.api import AuthError
 from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.core.queue.store import StoreError
@@ -24,7 +23,6 @@ START_ERRORS = (
     GossipError,
     ListenerError,
     StoreError,
-    AdminError,
     SinkError,
     OrdersError,
     OSError,

@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -35,6 +36,7 @@ from smtp_edge.base.storage.errors import StoreFaultKind
 from smtp_edge.base.storage.spool import Spool, read_whole
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_exits, build_router_settings, build_site_policy, build_table, find_classes
+from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.endpoints import find_advertised
 from smtp_edge.config.workers import Worker
@@ -46,17 +48,16 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.routing.drain import DrainHandover, may_leave
 from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
 from smtp_edge.core.dispatch.routing.routing_shell import DeliveryTargets, RoutingShell
 from smtp_edge.core.dispatch.routing.site_shell import SiteShell
-from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.receive.inbound import Inbound
-from smtp_edge.core.receive.session.options import HttpOptions
 from smtp_edge.core.send.dns.own_hosts import OwnHosts, find_own_hosts, list_receiving
 from smtp_edge.core.send.outbound import Outbound
 from smtp_edge.features.copies.record import CopiesRecord, load_record
@@ -66,25 +67,18 @@ from smtp_edge.node.errors import blame
 from smtp_edge.node.events import EventFeed
 from smtp_edge.node.route_events import DrainWatch, describe_transition
 from smtp_edge.node.services import Services
+from smtp_edge.node.world import World
 from smtp_edge.sinks.engine.bindings import check_alone, check_exits, digest_of, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
-
-@dataclass(frozen=True, slots=True)
-class Reactions:
-    """The callbacks through which the components of a node report changes that concern the whole node."""
-
-    on_overload: Callable[[Overload], None]
-    """Called when the amount of mail that the node can accept has changed."""
-    on_drain: Callable[[bool], Awaitable[None]]
-    """Called when the operator begins (True) or ends a drain of this node."""
-    on_gossip_event: Callable[[GossipEvent], None]
-    add_calls: Callable[[grpc.aio.Server], None]
-    """Called with the gRPC server of gossip, to register further services that other relays may call."""
+if TYPE_CHECKING:
+    from smtp_edge.features.events.writer import EventWriter
+    from smtp_edge.features.http.options import HttpOptions
+    from smtp_edge.features.provider_apis.client import ApiClient
 
 
-class NodeParts:
+class NodeParts(ABC):
     """Creates the components of a node (queue, listeners, dispatcher, gossip and others) and connects them.
 
     They are available as attributes. This class does not start them; `running.Node` does. If the node has several
@@ -92,8 +86,9 @@ class NodeParts:
     components in place.
     """
 
-    def __init__(self, settings: Settings, worker: Worker, reactions: Reactions) -> None:
-        self.settings, self.worker, self._reactions = settings, worker, reactions
+    def __init__(self, settings: Settings, world: World, worker: Worker) -> None:
+        self.settings, self.world, self.worker = settings, world, worker
+        self.hooks = Hooks()
         self.identity = blame("cluster", lambda: Identity.load(*cluster_files(settings)))
         self.identity_files = blame("cluster", lambda: self.watch_identity(settings))
         self.counters = Counters()
@@ -101,6 +96,8 @@ class NodeParts:
         self.addresses: dict[str, str] = {}
         """Where the node listens for peers, metrics and admin calls: name -> host:port. Filled as it starts."""
         self.events = EventFeed(lambda node: self.gossip.name_of(node), lambda: datetime.now(UTC))
+        self._http: HttpOptions | None = None
+        self._event_writer: EventWriter | None = None
         self._drain_watch = DrainWatch()
         self._snapshot = Snapshot("")
         self.hostname = find_hostname(settings)
@@ -109,6 +106,21 @@ class NodeParts:
         self._build_routing()
         self._build_dispatch()
         self._build_senders()
+        self._apis: ApiClient | None = None
+        self.configure_apis(settings)
+
+    # -- changes that concern the whole node ---------------------------------------------------------------------------
+
+    @abstractmethod
+    def _on_overload(self, overload: Overload) -> None: ...
+    @abstractmethod
+    async def _on_drain(self, draining: bool) -> None: ...
+    @abstractmethod
+    def _on_gossip_event(self, event: GossipEvent) -> None: ...
+    @abstractmethod
+    def _add_calls(self, server: grpc.aio.Server) -> None: ...
+
+    # -- built once ----------------------------------------------------------------------------------------------------
 
     def _build_queue(self) -> None:
         data_dir, queue = self.settings.node.data_dir, self.settings.queue
@@ -131,7 +143,7 @@ class NodeParts:
             entries=lambda: self.store.entries_count,
             trouble=lambda: self.store.trouble.reason if self.store.trouble is not None else "",
             refusing=lambda: self.store.trouble is None or self.store.trouble.kind is not StoreFaultKind.AWAY,
-            on_change=self._reactions.on_overload,
+            on_change=self._on_overload,
             now=time.monotonic,
         )
 
@@ -155,7 +167,7 @@ class NodeParts:
             rng=random.Random(),
             token_folder=self.worker.shared_dir(settings.node.data_dir) / "oauth",
             own_hosts=self._find_own_hosts,
-            on_limits=self._apply_reported_limits,
+            exits=self.hooks.exits,
         )
         self.engine.configure_sites(build_site_policy(settings))
         self.targets = DeliveryTargets(settings, self.engine.sites)
@@ -185,7 +197,7 @@ class NodeParts:
             self.engine,
             hosts=[host.name for host in settings.smart_host],
             act=self.routing.act,
-            on_drain=self._reactions.on_drain,
+            on_drain=self._on_drain,
             publish=self.publish_order,
             now=time.monotonic,
         )
@@ -196,9 +208,9 @@ class NodeParts:
             state_path=settings.node.data_dir / "gossip.state",
             on_change=self._on_snapshot,
             on_session=self.routing.on_session,
-            on_event=self._reactions.on_gossip_event,
+            on_event=self._on_gossip_event,
             find_waiting=self._find_waiting,
-            add_calls=self._reactions.add_calls,
+            add_calls=self._add_calls,
         )
         self.memos = MemoWriter(self.store.runs, lambda: self.store.commits_count, self.gossip.leave_memo)
 
@@ -233,7 +245,7 @@ class NodeParts:
             self.table, self.sinks, hostname=self.hostname, queue=queue, reporting=reporting
         )
         self.configuration.reader = ReplyReader(settings.reply)
-        context = Context(
+        self.context = context = Context(
             node_id=self.identity.node_id,
             configuration=self.configuration,
             store=self.store,
@@ -243,11 +255,12 @@ class NodeParts:
             target_of=self.targets.find,
             new_queue_id=self.queue_ids.new,
             counters=self.counters,
+            hooks=self.hooks,
             problems=self.problems,
             reclassify=self._reclassify,
         )
         self.dispatcher = Dispatcher(context)
-        self.queue_commands = QueueCommands(self.store, self.dispatcher, reporting, on_late=self._reclassify)
+        self.queue_commands = QueueCommands(context, self.dispatcher)
         self.routing.connect(self.dispatcher, self.gossip)
         self.sites = SiteShell(self.engine, self.outbound.client, self.dispatcher, self.problems, time.monotonic)
         self.routing.after_mx_attempts = self.sites.after_attempts
@@ -259,7 +272,8 @@ class NodeParts:
         )
         self.reclassifier = Reclassifier(context, self.dispatcher, settings.node.data_dir / ROUTES_FILE)
         # Each worker has its own queue, so only one may serve HTTP: another would not know an Idempotency-Key.
-        http = HttpOptions(settings.node.name, settings.node.data_dir, self.store.find_request)
+        if self.worker.number == 1:
+            self.hooks.listeners["http"] = self._build_http_sessions
         self.inbound = Inbound(
             settings,
             self.acceptor,
@@ -268,8 +282,18 @@ class NodeParts:
             identity=self.identity,
             sinks=self.sinks,
             on_refusal=self.store.finder.record_refusal,
-            http=http if self.worker.number == 1 else None,
+            protocols=self.hooks.listeners,
         )
+        self.configure_events()
+
+    def _build_http_sessions(self, listener: ListenerSettings) -> Callable[..., Any]:
+        """Return the function that builds the sessions of an HTTP listener. Blocks, because it imports aiohttp."""
+        from smtp_edge.features.http.options import HttpOptions
+        from smtp_edge.features.http.session import build_sessions
+
+        if self._http is None:
+            self._http = HttpOptions(self.settings.node.name, self.settings.node.data_dir, self.store.find_request)
+        return build_sessions(self._http, listener)
 
     def _build_senders(self) -> None:
         self._worker_ids = frozenset(self._read_worker_ids())
@@ -277,12 +301,9 @@ class NodeParts:
             self.settings.node.data_dir,
             identity=self.identity,
             gossip=self.gossip,
-            store=self.store,
-            acceptor=self.acceptor,
+            context=self.context,
             dispatcher=self.dispatcher,
             commands=self.queue_commands,
-            problems=self.problems,
-            counters=self.counters,
             publish=lambda text: self.events.publish(GossipEvent(EventKind.SENDER, self.identity.node_id, text)),
             rights_of=self._find_rights,
         )
@@ -303,7 +324,7 @@ class NodeParts:
     # -- built again when the configuration changes --------------------------------------------------------------------
 
     def build_reporting(self) -> Reporting:
-        """Build the retry policy and the settings for bounces and delivery events from the current configuration."""
+        """Build the retry policy and the settings for bounces from the current configuration."""
         settings, queue = self.settings, self.settings.queue
         reporter = Reporter(
             hostname=self.hostname,
@@ -314,14 +335,39 @@ class NodeParts:
             read=lambda data: read_whole(data, settings.dsn.return_bytes_max),
             double_bounces_to=settings.dsn.double_bounces_to,
         )
-        events = None
-        if settings.events.url:
+        return Reporting(RetryPolicy.from_settings(queue), reporter)
+
+    def configure_events(self) -> None:
+        """Attach a writer of delivery events for the current settings, if they ask for events."""
+        if self._event_writer is not None:
+            self.hooks.settling.attach(self._event_writer.add_to, when=False)
+        if self.settings.events.url:
             from smtp_edge.features.events.writer import EventWriter
 
-            events = EventWriter(
-                settings.events, self.store.count_event_entries, self.overload.is_disk_low, reporter, self.problems
+            self._event_writer = EventWriter(
+                self.settings.events,
+                self.store.count_event_entries,
+                self.overload.is_disk_low,
+                self.configuration.reporting.reporter,
+                self.problems,
             )
-        return Reporting(RetryPolicy.from_settings(queue), reporter, events)
+            self.hooks.settling.attach(self._event_writer.add_to)
+
+    def configure_apis(self, settings: Settings) -> None:
+        """Configure the client for the APIs of providers, or attach it if the settings have the first such exit."""
+        if self._apis is not None:
+            self._apis.configure(settings)
+        elif uses_apis(settings):
+            from smtp_edge.features.provider_apis.client import ApiClient  # it needs aiohttp, which is large
+
+            self._apis = ApiClient(settings, self.outbound.tokens, self.outbound.files, self._apply_reported_limits)
+            self.hooks.exits.attach(self._apis)
+
+    def reconnect(self) -> None:
+        """Send further mail on new connections, because a password, certificate or authority has changed."""
+        self.outbound.reconnect(self.settings, hostname=self.hostname)
+        if self._apis is not None:
+            self._apis.transport.configure(self.settings)
 
     def build_sinks(self, settings: Settings) -> SinkChain:
         """Build the chain of a configuration's sinks, with the mesh's own router as the last one. Raises SinkError."""
@@ -404,6 +450,11 @@ class NodeParts:
     def publish_order(self, text: str) -> None:
         """Publish a line about an operator's command, such as a drain, as an event for `smtpmesh monitor`."""
         self.events.publish(GossipEvent(EventKind.ORDER, self.identity.node_id, text))
+
+
+def uses_apis(settings: Settings) -> bool:
+    """Return True if this node reaches a smart host by a provider's HTTP API."""
+    return any(host.is_api and not host.elsewhere for host in settings.smart_host)
 
 
 def cluster_files(settings: Settings) -> tuple[Path, Path, Path]:

@@ -9,11 +9,12 @@ from contextlib import AsyncExitStack
 from gossip.pki.revocation_files import load_revocations
 from smtp_edge.base.monitoring.logs import configure_logs
 from smtp_edge.base.replies.reader import ReplyReader
+from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.config.load import find_hostname
 from smtp_edge.config.routes import build_exits, build_site_policy, build_table, find_other_machines
 from smtp_edge.config.settings import Settings
 from smtp_edge.node.errors import START_ERRORS, describe
-from smtp_edge.node.parts import NodeParts
+from smtp_edge.node.parts import NodeParts, uses_apis
 from smtp_edge.setup.reload import ReloadError
 from smtp_edge.sinks.engine.chain import SinkChain
 
@@ -49,12 +50,15 @@ class Reconfiguration:
                 sinks = await self._prepare_sinks(settings, undo)
                 change = await parts.inbound.prepare(settings, build_table(settings), hostname=hostname, sinks=sinks)
                 undo.push_async_callback(parts.inbound.discard, change)
+                if uses_apis(settings):
+                    await import_late("smtp_edge.features.provider_apis.client")
                 policies = await parts.outbound.prepare(settings)
                 parts.identity_files = identity_files
                 parts.renew_identity()
             except START_ERRORS as error:
                 raise ReloadError(describe(error)) from error
             parts.outbound.configure(settings, hostname=hostname, cache=policies)
+            parts.configure_apis(settings)
             undo.pop_all()
         rerouted = self._switch(settings, hostname)
         parts.inbound.switch(change)
@@ -110,8 +114,8 @@ class Reconfiguration:
         parts.senders.configure(settings.sender_limit)
         parts.configuration.reader = ReplyReader(settings.reply)
         parts.overload.configure(queue)
-        parts.queue_commands.reporting = reporting = parts.build_reporting()
-        parts.configuration.update(parts.table, hostname=hostname, queue=queue, reporting=reporting)
+        parts.configuration.update(parts.table, hostname=hostname, queue=queue, reporting=parts.build_reporting())
+        parts.configure_events()
         if rerouted:
             parts.targets.configure(settings)
         self._reroute(before)
@@ -120,7 +124,7 @@ class Reconfiguration:
     def _use_new_credentials(self) -> None:
         """Log in anew after a password or certificate has changed, also at hosts that have refused the previous one."""
         parts = self._parts
-        parts.outbound.reconnect(parts.settings, hostname=parts.hostname)
+        parts.reconnect()
         self._reroute(parts.settings)
 
     def _reroute(self, before: Settings) -> None:

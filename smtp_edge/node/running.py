@@ -7,7 +7,6 @@ order, so that no mail is accepted that will not be delivered.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import time
 from datetime import UTC, datetime
@@ -19,7 +18,6 @@ import structlog
 
 from gossip.pki.revocation_files import load_revocations
 from gossip.status import EventKind, GossipEvent
-from smtp_edge.admin.server.server import AdminServer
 from smtp_edge.auth.api import AuthError
 from smtp_edge.base.monitoring.overload import Overload
 from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
@@ -27,23 +25,24 @@ from smtp_edge.base.runtime.clock_steps import watch_clock
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.crashing_mail import CrashingMail
+from smtp_edge.control.refusal_watch import watch_refusals
 from smtp_edge.control.restored_queue import begin_run
+from smtp_edge.control.stuck_mail import watch_stuck_mail
 from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.features.copies.network import CopiesService
 from smtp_edge.node.errors import NodeError, blame, blame_async
-from smtp_edge.node.parts import NodeParts, Reactions
+from smtp_edge.node.parts import NodeParts
 from smtp_edge.node.reconfigure import Reconfiguration
 from smtp_edge.node.second_copies import build_second_copies
 from smtp_edge.node.takeovers import Takeovers
-from smtp_edge.node.view import RunningNodeView
 from smtp_edge.node.waiting import wait_for_start
+from smtp_edge.node.world import World
 from smtp_edge.setup.enrollment.renewal import CertificateRenewal
 from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.setup.reload import Reloader
 
 if TYPE_CHECKING:
-    from smtp_edge.admin.metrics.server import MetricsServer
     from smtp_edge.features.pickup.pickup import Pickup
 
 log = structlog.get_logger()
@@ -62,30 +61,21 @@ PRUNE_S = 60.0
 """Seconds between two removals of the expired history of finished messages from the queue."""
 
 
-class Node:
+class Node(NodeParts):
     """A running relay, or one worker process of a relay. Call `start` once and `stop` once."""
 
-    def __init__(self, settings: Settings, config_path: Path, worker: Worker) -> None:
-        reactions = Reactions(
-            self._on_overload,
-            self._on_drain,
-            self._on_gossip_event,
-            add_calls=self._add_calls,
-        )
-        self._parts = parts = NodeParts(settings, worker, reactions)
-        self._takeovers = parts.store.on_ownership = Takeovers(parts)
-        self._copies = build_second_copies(parts, self._takeovers)
-        self._reconfiguration = Reconfiguration(parts)
-        self.reloader = Reloader(config_path, self._reconfiguration, parts.publish_order, derive=worker.derive)
-        self.view = RunningNodeView(parts, self.reloader, self._copies)
-        self._admin = AdminServer(self.view, settings.admin.listen, parts.identity)
-        self._metrics = self._build_metrics(settings.metrics.listen) if settings.metrics.listen else None
-        self._renewal = CertificateRenewal(
-            parts.identity, lambda: parts.settings.cluster, on_renewed=parts.gossip.renewed
-        )
-        self._crashing = CrashingMail(settings.node.data_dir, parts.store, parts.problems)
-        parts.dispatcher.find_hold_reason = self._crashing.find_reason
-        parts.queue_commands.on_release = self._crashing.forget
+    def __init__(self, settings: Settings, world: World, config_path: Path, worker: Worker) -> None:
+        super().__init__(settings, world, worker)
+        self.started_at = time.monotonic()
+        self.closed_because = "starting"
+        """Why the node is not ready, while it starts or stops. Empty at other times."""
+        self._takeovers = self.store.on_ownership = Takeovers(self)
+        self.copies = build_second_copies(self, self._takeovers)
+        self._reconfiguration = Reconfiguration(self)
+        self.reloader = Reloader(config_path, self._reconfiguration, self.publish_order, derive=worker.derive)
+        self._admin = world.open_admin(self)
+        self._renewal = CertificateRenewal(self.identity, lambda: self.settings.cluster, on_renewed=self.gossip.renewed)
+        self._crashing = CrashingMail(settings.node.data_dir, self.context)
         self._pickup = self._build_pickup(config_path)
         self._background = BackgroundTasks()
         self._gossip_timer = BackgroundTasks()
@@ -93,18 +83,12 @@ class Node:
 
         It is stopped after the other tasks, because second copies need gossip until then.
         """
-        self._health_updates: set[asyncio.Task[None]] = set()
 
     def _add_calls(self, server: grpc.aio.Server) -> None:
         """Add the services that other members call to the gRPC server of gossip."""
-        CopiesService(self._copies.keeper, self._parts.gossip).add_calls(server)
-        self._parts.senders.exchange.add_calls(server)
-        self._admin.add_peer_calls(server)
-
-    def _build_metrics(self, listen: str) -> MetricsServer:
-        from smtp_edge.admin.metrics.server import MetricsServer  # imports prometheus_client, so only when configured
-
-        return MetricsServer(self.view, listen)
+        CopiesService(self.copies.keeper, self.gossip).add_calls(server)
+        self.senders.exchange.add_calls(server)
+        self._admin.add_calls(server)
 
     def _build_pickup(self, config_path: Path) -> Pickup | None:
         """Build the part that takes mail from `sendmail`, or return None if this node has no drop folder."""
@@ -114,7 +98,11 @@ class Node:
         from smtp_edge.features.pickup.pickup import Pickup  # only a node that may have a drop folder needs this module
 
         folder = find_folder()
-        return Pickup(self._parts, folder) if folder and not self._parts.worker.retiring else None
+        return (
+            Pickup(folder, self.context, self.acceptor, lambda: self.settings)
+            if folder and not self.worker.retiring
+            else None
+        )
 
     async def start(self, stop: asyncio.Event) -> bool:
         """Open the queue, then start the listeners, gossip and the admin service. Raises NodeError.
@@ -122,115 +110,102 @@ class Node:
         If the database or a listen address does not exist yet, wait for it. Return False if `stop` is set meanwhile;
         then nothing runs. A node that was draining when it stopped goes on draining: it greets clients with 421.
         """
-        parts = self._parts
-        settings, addresses = parts.settings, parts.addresses
-        handle_loop_errors(parts.problems)
-        waiting = wait_for_start(settings, parts.store, stop, self._show_waiting)
+        settings, addresses = self.settings, self.addresses
+        handle_loop_errors(self.problems)
+        waiting = wait_for_start(settings, self.store, stop, self._show_waiting)
         if not await blame_async("queue.store" if settings.queue.store else "node.data_dir", waiting):
-            if self._metrics is not None:
-                await self._metrics.stop()
+            await self._admin.stop()
             log.info("node.stopped")
             return False
-        self._show_closed("starting")
+        self.closed_because = "starting"
         self._crashing.begin()
-        beginning = begin_run(settings.node.data_dir, parts.store, parts.gossip.recall, run=parts.queue_ids.run)
+        beginning = begin_run(settings.node.data_dir, self.store, self.gossip.recall, run=self.queue_ids.run)
         await blame_async("node.data_dir", beginning)
-        await blame_async("node.data_dir", parts.overrides.restore(retiring=parts.worker.retiring))
-        await parts.senders.start(settings.sender_limit)
-        await parts.overload.measure()
-        await blame_async("sink", parts.sinks.start(parts.build_services))
-        await parts.outbound.start()
-        addresses["mesh"] = await blame_async("mesh.listen", parts.inbound.start_mesh())
-        addresses["gossip"] = await blame_async("gossip.listen", parts.gossip.start(run_timer=False))
-        self._gossip_timer.start("gossip", parts.gossip.run_timer)
+        await blame_async("node.data_dir", self.overrides.restore(retiring=self.worker.retiring))
+        await self.senders.start(settings.sender_limit)
+        await self.overload.measure()
+        await blame_async("sink", self.sinks.start(self.build_services))
+        await self.outbound.start()
+        addresses["mesh"] = await blame_async("mesh.listen", self.inbound.start_mesh())
+        addresses["gossip"] = await blame_async("gossip.listen", self.gossip.start(run_timer=False))
+        self._gossip_timer.start("gossip", self.gossip.run_timer)
         revocations = blame(
-            "cluster.revocations", lambda: load_revocations(settings.cluster.revocations_folder, parts.identity)
+            "cluster.revocations", lambda: load_revocations(settings.cluster.revocations_folder, self.identity)
         )
-        parts.gossip.revoke(revocations)
-        self._copies.start()
-        parts.advertise()
-        parts.gossip.publish_links(parts.engine.links(self.view.now()))
-        parts.routing.on_snapshot(parts.gossip.snapshot())
-        if parts.gossip.joining:
-            parts.limits.expect_others()
+        self.gossip.revoke(revocations)
+        self.copies.start()
+        self.advertise()
+        self.gossip.publish_links(self.engine.links(time.monotonic()))
+        self.routing.on_snapshot(self.gossip.snapshot())
+        if self.gossip.joining:
+            self.limits.expect_others()
         self._start_background()
-        await parts.reclassifier.begin_if_changed()
-        await parts.dispatcher.start()
-        await parts.senders.meet_others()
+        await self.reclassifier.begin_if_changed()
+        await self.dispatcher.start()
+        await self.senders.meet_others()
         try:
-            await parts.inbound.start(settings, parts.table, hostname=parts.hostname, sinks=parts.sinks)
+            await self.inbound.start(settings, self.table, hostname=self.hostname, sinks=self.sinks)
         except (ListenerError, AuthError) as error:  # the error names the section
             raise NodeError(str(error)) from error
-        await blame_async("metrics.listen", self._start_metrics())
-        addresses["admin"] = await blame_async("admin.listen", self._admin.start())
+        await self._admin.start()
         await self.reloader.start()
         if self._pickup is not None:
             self._background.start("pickup", self._pickup.run)
-        self._show_closed("")
-        identity = parts.identity
-        log.info("node.ready", node_id=identity.node_id, cluster=identity.cluster, **self.view.addresses)
+        self.closed_because = ""
+        identity, addresses = self.identity, {**addresses, **self.inbound.bound}
+        log.info("node.ready", node_id=identity.node_id, cluster=identity.cluster, **addresses)
         return True
 
     async def _show_waiting(self, reason: str) -> None:
         """Answer health probes while the start waits for an address or the database, showing the node as not ready."""
-        self._show_closed(reason)
-        with contextlib.suppress(OSError):  # its own address may be missing too; `start` reports what remains
-            await self._start_metrics()
-
-    async def _start_metrics(self) -> None:
-        if self._metrics is not None and "metrics" not in self._parts.addresses:
-            self._parts.addresses["metrics"] = await self._metrics.start()
-
-    def _show_closed(self, reason: str) -> None:
-        if self._metrics is not None:
-            self._metrics.closed_because = reason
+        self.closed_because = reason
+        await self._admin.start_probes()
 
     def _start_background(self) -> None:
-        parts, start = self._parts, self._background.start
-        start("routing", parts.routing.run)
-        start("sites", parts.sites.run)
-        start("limits", parts.limits.run)
+        start = self._background.start
+        start("routing", self.routing.run)
+        start("sites", self.sites.run)
+        start("limits", self.limits.run)
         start("prune", self._prune_loop)
-        start("search", parts.store.finder.run)
+        start("search", self.store.finder.run)
         start("crashing mail", self._crashing.run)
-        start("drain", parts.handover.run)
-        start("pins", parts.overrides.run)
-        start("overload", parts.overload.run)
-        start("reclassify", parts.reclassifier.run)
+        start("refusals", lambda: watch_refusals(self.context))
+        start("stuck mail", lambda: watch_stuck_mail(self.context))
+        start("drain", self.handover.run)
+        start("pins", self.overrides.run)
+        start("overload", self.overload.run)
+        start("reclassify", self.reclassifier.run)
         start("certificate renewal", self._renewal.run)
-        start("sender counts", parts.senders.run_exchange)
-        start("stopped senders", parts.senders.run_reviews)
-        start("files", FileWatcher(parts.list_watched, parts.problems).run)
+        start("sender counts", self.senders.run_exchange)
+        start("stopped senders", self.senders.run_reviews)
+        start("files", FileWatcher(self.list_watched, self.problems).run)
         start("clock", lambda: watch_clock(self._on_clock_set_back))
-        if not parts.settings.queue.store:  # a queue in PostgreSQL has no memos
-            start("memos", parts.memos.run)
+        if not self.settings.queue.store:  # a queue in PostgreSQL has no memos
+            start("memos", self.memos.run)
 
     async def stop(self) -> None:
         """Stop accepting mail, give running transactions time to finish, and leave all other mail in the queue."""
-        parts = self._parts
         log.info("node.stopping")
-        self._show_closed("stopping")
+        self.closed_because = "stopping"
         await self.reloader.stop()
         if self._pickup is not None:
             await self._pickup.stop()
-        await asyncio.gather(parts.inbound.stop(STOP_GRACE_S / 2), parts.inbound.stop_mesh(STOP_GRACE_S / 2))
+        await asyncio.gather(self.inbound.stop(STOP_GRACE_S / 2), self.inbound.stop_mesh(STOP_GRACE_S / 2))
         await self._finish_deliveries()
         await self._background.stop()
-        await parts.outbound.close()
-        await parts.limits.save()
-        await parts.senders.stop()
-        await parts.memos.write()
-        await self._copies.stop()
+        await self.outbound.close()
+        await self.limits.save()
+        await self.senders.stop()
+        await self.memos.write()
+        await self.copies.stop()
         await self._takeovers.doubts.stop()
         await self._gossip_timer.stop()
-        await parts.gossip.stop()
-        await self._copies.keeper.close()
+        await self.gossip.stop()
+        await self.copies.keeper.close()
         await self._admin.stop()
-        if self._metrics is not None:
-            await self._metrics.stop()
-        await parts.sinks.stop()
+        await self.sinks.stop()
         await self._reconfiguration.wait_retired()  # the dispatcher has stopped: nobody waits for their answers
-        await parts.store.close()
+        await self.store.close()
         log.info("node.stopped")
 
     async def _finish_deliveries(self) -> None:
@@ -238,7 +213,7 @@ class Node:
 
         Attempts that have sent the final dot get longer, because their messages would otherwise be sent twice.
         """
-        dispatcher, client = self._parts.dispatcher, self._parts.outbound.client
+        dispatcher, client = self.dispatcher, self.outbound.client
         deadline = time.monotonic() + VERDICT_GRACE_S
         await dispatcher.finish(STOP_GRACE_S)
         while client.awaits_verdicts and time.monotonic() < deadline:
@@ -250,45 +225,40 @@ class Node:
         while True:
             await asyncio.sleep(PRUNE_S)
             try:
-                await self._parts.store.prune(datetime.now(UTC))
+                await self.store.prune(datetime.now(UTC))
             except StoreError as error:
                 log.error("queue.prune_failed", reason=str(error))
-            await self._parts.inbound.tidy()
+            await self.inbound.tidy()
 
     async def _on_clock_set_back(self, by_s: float) -> None:
         """Retry deferred mail now, because it would otherwise wait longer by the time that the clock was set back."""
         log.warning("clock.set_back", by_s=round(by_s))
-        await self._parts.dispatcher.wake(list(self._parts.store.backlog_counts()))
+        await self.dispatcher.wake(list(self.store.backlog_counts()))
 
     # -- reactions -----------------------------------------------------------------------------------------------------
 
     def _on_gossip_event(self, event: GossipEvent) -> None:
-        self._parts.events.publish(event)
+        self.events.publish(event)
         self._takeovers.on_gossip_event(event)
         if event.kind is EventKind.IN_SYNC:
-            self._parts.advertise()  # from now on others may send their mail through this node
+            self.advertise()  # from now on others may send their mail through this node
 
     async def _on_drain(self, draining: bool) -> None:
         """Begin or end a drain, in which the node refuses new mail and hands over its own. Inform peers and probes."""
-        parts = self._parts
-        parts.engine.draining = draining
-        parts.acceptor.set_draining(draining)
-        parts.inbound.drain(draining)
-        parts.advertise_load()
+        self.engine.draining = draining
+        self.acceptor.set_draining(draining)
+        self.inbound.drain(draining)
+        self.advertise_load()
         if draining:
-            parts.handover.begin()
+            self.handover.begin()
         else:
-            parts.handover.end()
-        parts.dispatcher.ask_again(news=True)
-        await self._admin.show_draining(draining)
+            self.handover.end()
+        self.dispatcher.ask_again(news=True)
+        self._admin.note_change()
 
     def _on_overload(self, overload: Overload) -> None:
         """Tell peers how much more mail they may send, and tell operators and probes about an overload."""
-        parts = self._parts
-        parts.engine.headroom_permille = overload.headroom_permille
-        parts.advertise_load()
-        parts.events.publish(GossipEvent(EventKind.PRESSURE, parts.identity.node_id, str(overload)))
-        update = self._admin.show_overload(overload.overloaded, bool(parts.overload.readings.trouble))
-        task = asyncio.create_task(update)
-        self._health_updates.add(task)
-        task.add_done_callback(self._health_updates.discard)
+        self.engine.headroom_permille = overload.headroom_permille
+        self.advertise_load()
+        self.events.publish(GossipEvent(EventKind.PRESSURE, self.identity.node_id, str(overload)))
+        self._admin.note_change()

@@ -39,7 +39,8 @@ class Takeovers(OwnershipObserver):
         routes = {node.info.name: node.info.routes_digest for node in parts.gossip.snapshot().nodes}
         if routes.get(relay) != parts.table.digest():
             parts.reclassifier.begin()  # first, so that the mail is not routed by its old classes
-        parts.senders.note_takeover()
+        for note in parts.hooks.adopted:
+            note()
         parts.dispatcher.note_unclaimed()
 
     def shared(self, relay: str) -> None:

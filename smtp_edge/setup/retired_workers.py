@@ -8,7 +8,8 @@ from pathlib import Path
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.worker_files import find_folders
 from smtp_edge.config.workers import Worker
-from smtp_edge.core.queue.folder.remote import count_mail
+from smtp_edge.core.queue.folder.remote import count_local_mail, find_remote
+from smtp_edge.features.postgres.waiting_mail import count_remote_mail
 
 QUEUE = "queue"
 """Name of the queue's folder in a data directory."""
@@ -37,3 +38,12 @@ def find_stranded(settings: Settings) -> list[RetiredQueue]:
         if number > count
     ]
     return [item for item in found if item.count]
+
+
+def count_mail(directory: Path) -> int:
+    """Count the undelivered messages in a queue directory, or in the PostgreSQL database that it names.
+
+    The queue is neither locked nor changed, and may be in use.
+    """
+    remote = find_remote(directory)
+    return count_local_mail(directory) + (count_remote_mail(remote) if remote is not None else 0)

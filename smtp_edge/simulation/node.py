@@ -31,16 +31,17 @@ from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
 from smtp_edge.control.limit_keeper import LimitKeeper
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.refusal_watch import watch_refusals
 from smtp_edge.control.restored_queue import begin_run
+from smtp_edge.control.stuck_mail import watch_stuck_mail
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.routing.drain import DrainHandover, may_leave
 from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.dispatch.routing.site_shell import SiteShell
-from smtp_edge.core.dispatch.settle.settlement import Reporting
 from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.queue_ids import QueueIds
@@ -209,7 +210,7 @@ class SimulatedNode:
             self._configuration.table, sinks, hostname=hostname, queue=queue, reporting=reporting
         )
         self._in_use.reader = ReplyReader(self._configuration.replies)
-        context = Context(
+        self._context = context = Context(
             node_id=machine.node_id,
             configuration=self._in_use,
             store=self.store,
@@ -229,7 +230,7 @@ class SimulatedNode:
         self._shell.connect(self.dispatcher, self.gossip)
         self._sites = SiteShell(self.engine, self._client, self.dispatcher, self.problems, self._now)
         self._shell.after_mx_attempts = self._sites.after_attempts
-        self.commands = QueueCommands(self.store, self.dispatcher, reporting, self._reclassify, clock=machine.wall)
+        self.commands = QueueCommands(context, self.dispatcher)
         self._handover = DrainHandover(
             context, self.dispatcher, may_leave=lambda class_id: may_leave(self.engine, class_id, self._now())
         )
@@ -293,6 +294,7 @@ class SimulatedNode:
             self._loops.append(self.spawn(work()))
         self._loops.append(self.spawn(self._limits.run()))
         self._loops.append(self.spawn(self._sites.run()))
+        self._loops += [self.spawn(watch(self._context)) for watch in (watch_refusals, watch_stuck_mail)]
         await self._reclassifier.begin_if_changed()
         await self.dispatcher.start()
 
@@ -364,7 +366,7 @@ class SimulatedNode:
         """Apply the routes of the current `Machine.configuration`, as `smtpmesh reload` does."""
         machine = self._machine
         self._configuration = configuration = replace(machine.configuration, queue=self._configuration.queue)
-        self.commands.reporting = reporting = self._build_reporting()
+        reporting = self._build_reporting()
         queue = configuration.queue
         self._in_use.update(configuration.table, hostname=f"{machine.name}.test", queue=queue, reporting=reporting)
         self._in_use.reader = ReplyReader(configuration.replies)

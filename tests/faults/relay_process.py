@@ -41,8 +41,7 @@ from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.queue import cut_through as cut_through_module
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy

@@ -19,12 +19,13 @@ from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_
 from smtp_edge.admin.responses.what_if import HypothesisError, NameLookup
 from smtp_edge.admin.wording import reword_hold
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.own_classes import EXPANSION, REFUSED
 from smtp_edge.control.moves import keeps_route
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.refusal_note import describe_reply
 from smtp_edge.core.queue.age_histogram import BOUNDS_S, AgeHistogramRow, ShapeBy
-from smtp_edge.core.queue.classify import EXPANSION, REFUSED, Classifier
+from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, DeliveryState, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.query import build_rough_query
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection

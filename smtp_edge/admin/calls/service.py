@@ -27,9 +27,9 @@ from smtp_edge.admin.responses import convert
 from smtp_edge.admin.responses.what_if import HypothesisError, NameLookup, convert_answer, read_hypothesis, read_load
 from smtp_edge.admin.roles import Roles
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
-from smtp_edge.core.queue.classify import EXPANSION
 from smtp_edge.envelope import Recipient
 from smtp_edge.node.events import FeedError
 from smtp_edge.sinks.engine.bindings import digest_of

@@ -20,7 +20,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
-from smtp_edge.admin.wording import EVENTS_CLASS, count_deliveries, duration, omit_events
+from smtp_edge.admin.wording import count_deliveries, duration, omit_events
+from smtp_edge.config.own_classes import EVENTS_CLASS
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.cluster import Cluster, NodeClient

@@ -62,8 +62,6 @@ class MetricsServer:
 
     def __init__(self, view: NodeView, listen: str) -> None:
         self._view, self._listen = view, listen
-        self.closed_because = ""
-        """The reason with which /readyz answers 503 while the node starts or stops. Empty at other times."""
         self._server: asyncio.Server | None = None
         self._answering: set[asyncio.Task[None]] = set()
         self._process = ProcessCollector(registry=None)
@@ -129,7 +127,7 @@ class MetricsServer:
             return _build_answer(status, TEXT, f"{reason or 'ok'}\n".encode(), with_body=with_body)
         if path != PATH:
             return _refuse(HTTPStatus.NOT_FOUND)
-        if self.closed_because not in ("", STOPPING):  # the queue is not open yet
+        if self._view.closed_because not in ("", STOPPING):  # the queue is not open yet
             return _refuse(HTTPStatus.SERVICE_UNAVAILABLE)
         try:
             body, kind = await self._scrape(_find_field(fields, "accept"))
@@ -140,8 +138,8 @@ class MetricsServer:
 
     def _find_obstacle(self) -> str:
         """Return the reason why the node is not ready for mail, or "" if it is ready."""
-        if self.closed_because:
-            return self.closed_because
+        if self._view.closed_because:
+            return self._view.closed_because
         if self._view.overrides.draining:
             return "draining"
         overload = self._view.overload.pressure

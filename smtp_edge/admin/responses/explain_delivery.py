@@ -13,11 +13,11 @@ from datetime import datetime
 from router.decision import EXITS_REFUSE, Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.wording import duration, reword_hold
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.dispatch.expand.expansion import FAILURES_MAX
 from smtp_edge.core.dispatch.refusal_note import describe_reply, read_note
 from smtp_edge.core.dispatch.settle.settlement import label_fate
-from smtp_edge.core.queue.classify import EXPANSION
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.selection import Damaged
 from smtpmesh.admin.v1 import admin_pb2 as pb

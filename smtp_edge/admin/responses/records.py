@@ -13,9 +13,9 @@ from dataclasses import replace
 from router.decision import HopKind
 from smtp_edge.admin.responses.convert import convert_time, name_departure
 from smtp_edge.admin.wording import name_hop, reword_hold
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import forwarded
 from smtp_edge.core.dispatch.refusal_note import remove_note
-from smtp_edge.core.queue.classify import EXPANSION
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
 from smtp_edge.core.queue.query import Condition, Query, Searchable, Status
 from smtp_edge.core.queue.queue_ids import read_time

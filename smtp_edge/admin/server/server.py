@@ -48,7 +48,7 @@ OPTIONS: list[tuple[str, Any]] = [
 ]
 
 
-class AdminError(Exception):
+class AdminError(OSError):
     """The admin service cannot start. The exception's text gives the reason and says what to change."""
 
 

@@ -1,6 +1,6 @@
 """Defines the `[events]` section of node.toml, which names the HTTP endpoint for delivery events.
 
-Events wait in the queue like mail. The section therefore stands for a sink, a smart host and a route named `NAME`.
+Events wait in the queue like mail. The section therefore stands for a sink, a smart host and a route (`EVENTS_CLASS`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from msgspec import Meta
 
 from smtp_edge.config.values.section import Section
 
-NAME = "delivery-events"
 DOMAIN = "events.0"
 """The domain to which queued events are addressed. DNS cannot hold it, so listeners refuse mail for it."""
 CLIENT = "delivery events"

@@ -24,7 +24,7 @@ import msgspec
 from router.decision import CANCELLED, Hop
 from router.priority import NORMAL, Priority
 from router.refusals import Refusal
-from smtp_edge.core.queue.classify import OWN_CLASSES
+from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.queue.entry import Claim, HistoryNote, Key
 from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey
 from smtp_edge.core.send.attempt import AttemptResult

@@ -18,9 +18,10 @@ from smtp_edge.base.replies.reader import SHIPPED_READER
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
-from smtp_edge.core.dispatch.settle.settlement import Reporting
 from smtp_edge.core.dispatch.tasks import Tasks
+from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import utc_now
 from smtp_edge.core.queue.store import MessageStore
@@ -137,6 +138,7 @@ class Context:
     """A function that returns the address and settings of a next hop, given its id, or None if the hop is unknown."""
     new_queue_id: Callable[[datetime], str]
     counters: Counters
+    hooks: Hooks = field(default_factory=Hooks)
     problems: Problems = field(default_factory=Problems)
     now: Callable[[], float] = time.monotonic
     clock: Callable[[], datetime] = utc_now

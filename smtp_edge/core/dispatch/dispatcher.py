@@ -21,8 +21,6 @@ import structlog
 
 from router.decision import PEER
 from smtp_edge.base.runtime.end_of_turn import Batch
-from smtp_edge.control.refusal_watch import watch_refusals
-from smtp_edge.control.stuck_mail import watch_stuck_mail
 from smtp_edge.core.dispatch.class_queues import (
     ActiveSet,
     ClassQueues,
@@ -36,7 +34,7 @@ from smtp_edge.core.dispatch.schedule.next_hop import find_constraints, make_req
 from smtp_edge.core.dispatch.schedule.scheduler import Scheduler
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX
-from smtp_edge.core.queue.entry import Claim, HistoryNote, QueueEntry, Reclassification
+from smtp_edge.core.queue.entry import Claim, HistoryNote, Reclassification
 from smtp_edge.core.queue.fair_share import LaneKey
 from smtp_edge.core.queue.store import StoreError
 from smtp_edge.sinks.api import RouteRequest
@@ -53,13 +51,6 @@ class Dispatcher:
         self._context = context
         self.reports = Reports(lambda: context.configuration.sinks)
         """Tells sinks about results of deliveries and changes of links."""
-        self.find_hold_reason: Callable[[str], str] = lambda _: ""
-        """Returns, given a queue id, why the message must be held untouched, or an empty string if it need not.
-
-        It is used for messages that have crashed the node (`control.crashing_mail`).
-        """
-        self.find_stop_reason: Callable[[QueueEntry], str] | None = None
-        """Returns why a message must be held because its sender is stopped, or "". None while no sender is stopped."""
         self._queues = ClassQueues()
         self._active = ActiveSet(lambda: context.configuration.queue.active_max)
         self._fetcher = ClaimFetcher(context, self._active, self.submit)
@@ -76,8 +67,6 @@ class Dispatcher:
         background.start("fetch", self._fetcher.run)
         background.start("sweep", self._scheduler.sweep)
         background.start("outcome sinks", self.reports.run)
-        background.start("refusals", lambda: watch_refusals(self._context))
-        background.start("stuck mail", lambda: watch_stuck_mail(self._context))
 
     async def finish(self, grace_s: float) -> None:
         """Start no more attempts, and wait up to `grace_s` for the running ones. May be called again before `stop`."""
@@ -162,12 +151,12 @@ class Dispatcher:
 
     def _admit(self, deliveries: Sequence[WaitingDelivery]) -> None:
         hold_s, ready = self._context.configuration.queue.in_doubt_hold_s, []
-        find_stop = self.find_stop_reason
+        hooks = self._context.hooks
         for waiting in deliveries:
             if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
                 waiting.prefer_until = self._active.doubt(waiting.key, waiting.since + hold_s)
             self._active.enter(waiting)
-            if reason := self.find_hold_reason(waiting.key[0]) or (find_stop and find_stop(waiting.claim.entry)):
+            if hooks.hold and (reason := hooks.find_hold(waiting.claim.entry)):
                 self._committer.hold(waiting, reason)
                 continue
             try:
@@ -202,10 +191,9 @@ class Dispatcher:
             self._active.leave(waiting)
         return taken
 
-    def hold_stopped(self) -> None:
-        """Hold the deliveries of stopped senders that wait in memory. Running attempts continue."""
-        if (find_stop := self.find_stop_reason) is not None:
-            self._admit(self.take_out(lambda claim: bool(find_stop(claim.entry))))
+    def check_holds(self) -> None:
+        """Ask the hook `hold` again about the deliveries that wait in memory. Running attempts continue."""
+        self._admit(self.take_out(lambda claim: bool(self._context.hooks.find_hold(claim.entry))))
 
     def take_back(self, taken: Iterable[WaitingDelivery]) -> None:
         """Put deliveries that were removed with `take_out` back into their queues in memory."""

@@ -12,18 +12,13 @@ from collections.abc import Sequence
 
 from router.policy import NO_SENDER, DestinationClass, RouteTable, Submission
 from router.priority import Priority
+from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
 from smtp_edge.core.queue.entry import Claim, ClassGroup, Reclassification
 from smtp_edge.envelope import Recipient
 
 UNROUTABLE = "unroutable:"
 """The prefix of the class id for recipients without a route. Their domain follows."""
-EXPANSION = "expand:"
-"""The class id for recipients that a sink (plugin) may still replace with others, such as aliases and lists."""
-REFUSED = "refused:"
-"""The class of recipients that were refused after the message had been accepted. They are bounced."""
-OWN_CLASSES = frozenset({EXPANSION, REFUSED})
-"""The ids of the destination classes that are not sent to a next hop, but expanded or bounced by this node."""
 ROUTES_FILE = "routes.digest"
 """The file in a worker's data folder that records the routes by which the stored mail was classified."""
 Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]

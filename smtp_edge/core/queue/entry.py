@@ -243,6 +243,8 @@ class Settlement:
     """The new class of the delivery, or an empty string to keep the class."""
     fates: tuple[RecipientFate, ...] = ()
     """What became of each recipient, if they did not all get the same reply. The store does not read this."""
+    delivered: bool = False
+    """True if the next hop is a mail store, such as an LMTP server. The store does not read this."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any
 
 from router.addresses import canonical_address, canonical_domain, split_address
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, Claim, DeliveryState, Key, to_us
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)

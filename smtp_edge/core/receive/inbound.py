@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 
 from gossip.pki.identity import Identity
 from router.policy import RouteTable
@@ -16,9 +17,9 @@ from smtp_edge.auth.lifecycle import start_authenticators, stop_authenticators
 from smtp_edge.config.routes import limit_sizes
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
+from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, Protocols, SharedListenerOptions
 from smtp_edge.core.receive.listeners.listener_set import ListenerPlan, ListenerSet
-from smtp_edge.core.receive.session.options import Acceptor, HttpOptions, OnRefusal, ignore_refusal
+from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, ignore_refusal
 from smtp_edge.sinks.engine.chain import SinkChain
 
 MESH_SIZE_BYTES = 50 * 1024 * 1024
@@ -53,10 +54,10 @@ class Inbound:
         identity: Identity,
         sinks: SinkChain | None = None,
         on_refusal: OnRefusal = ignore_refusal,
-        http: HttpOptions | None = None,
+        protocols: Protocols = MappingProxyType({}),
     ) -> None:
-        """Create the listener for peers. Without `http`, listeners with that protocol are left to another worker."""
-        self._on_refusal, self._http = on_refusal, http
+        """Create the listener for peers. Listeners whose protocol is not in `protocols` are left to another worker."""
+        self._on_refusal, self._protocols = on_refusal, protocols
         self._memory = ReceiveMemory(settings.limits.buffer_bytes_max)
         self._listener_set = ListenerSet(clients)
         self._authenticators: Mapping[str, Authenticator] = {}
@@ -104,9 +105,9 @@ class Inbound:
             sinks=sinks,
             reuse_port=settings.node.workers > 1,
             on_refusal=self._on_refusal,
-            http=self._http,
+            protocols=self._protocols,
         )
-        sections = [section for section in settings.listener if self._http or section.protocol == "smtp"]
+        sections = [section for section in settings.listener if section.protocol in ("smtp", *self._protocols)]
         try:
             plan = await self._listener_set.prepare(limit_sizes(sections, table), shared)
         except BaseException:

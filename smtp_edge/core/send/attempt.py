@@ -175,6 +175,28 @@ class AttemptHandle(Protocol):
         ...
 
 
+class ExitClient(Protocol):
+    """A client for exits that are not reached by SMTP. It attaches to the hook `exits`.
+
+    `DeliveryClient` passes its calls on, and describes those that have no docstring here.
+    """
+
+    def serves(self, target: DeliveryTarget) -> bool:
+        """Return True if this client makes the attempts and probes at a target."""
+        ...
+
+    async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
+        """Try to deliver a message. Raises MailDataLost."""
+        ...
+
+    async def probe(self, target: DeliveryTarget) -> AttemptResult: ...
+    def forget(self, hop: Hop) -> None: ...
+    @property
+    def awaits_verdicts(self) -> bool: ...
+    def give_up_verdicts(self, reason: str) -> None: ...
+    async def close(self) -> None: ...
+
+
 class AttemptTask:
     """An `AttemptHandle` that runs a delivery attempt in an asyncio task, and passes the outcome to `on_result`.
 

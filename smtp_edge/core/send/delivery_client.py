@@ -2,7 +2,7 @@
 
 `DeliveryClient.send` starts a transaction on a pooled connection, or writes the message to an open stream to another
 relay. If the message is accepted there, the attempt needs no asyncio task. Everything else continues in a task.
-Attempts and probes at a provider's HTTP API are passed on to `smtp_edge.features.provider_apis`.
+Attempts and probes at other exits, such as a provider's HTTP API, are passed on to the hook `exits`.
 
 A connection returns to the pool only if no reply is outstanding. A pooled connection is silently replaced by a new one
 if it fails before the server has answered anything, or gets 421 before the final dot. Every other failure is an
@@ -26,7 +26,6 @@ import time
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import msgspec
 import structlog
@@ -38,7 +37,15 @@ from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_thread import run_in_content_thread
 from smtp_edge.base.smtp.conversion import CannotConvert
 from smtp_edge.config.settings import OutboundSettings
-from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.attempt import (
+    AttemptHandle,
+    AttemptResult,
+    AttemptTask,
+    DeliveryJob,
+    DeliveryTarget,
+    ExitClient,
+    OnResult,
+)
 from smtp_edge.core.send.connection.access_tokens import AccessTokens
 from smtp_edge.core.send.connection.addresses import AddressFinder, Unresolved
 from smtp_edge.core.send.connection.connector import ConnectFailed, Connector, ServerAddress, SmtpConnection
@@ -57,9 +64,6 @@ from smtp_edge.core.send.transaction.pipelines import Pipelines
 from smtp_edge.core.send.transaction.result import TransactionProgress, merge
 from smtp_edge.core.send.transaction.stream_sender import JUST_ANSWERED_S, PeerStreams
 from smtp_edge.reply import Reply
-
-if TYPE_CHECKING:
-    from smtp_edge.features.provider_apis.client import ApiClient
 
 log = structlog.get_logger()
 
@@ -136,14 +140,14 @@ class DeliveryClient:
         rng: random.Random | None = None,
         tokens: AccessTokens | None = None,
         files: CredentialFiles | None = None,
+        exits: Sequence[ExitClient] = (),
     ) -> None:
         """Create a client with the timeouts of `[queue]`.
 
         `greeting_timeout_s` counts as at least `connect_timeout_s`, and `final_timeout_s` as at least
         `attempt_timeout_s`.
         """
-        self.apis: ApiClient | None = None
-        """The client for exits by HTTP API. It must be set before such a target is used."""
+        self._exits = exits
         self._identity = identity
         self._pool = ConnectionPool(idle_s)
         self._streams = PeerStreams()
@@ -264,8 +268,9 @@ class DeliveryClient:
 
         The `latency_s` of a successful result is the round-trip time.
         """
-        if target.api is not None and self.apis is not None:
-            return await self.apis.probe(target, target.api)
+        for other in self._exits:
+            if other.serves(target):
+                return await other.probe(target)
         faults: list[Fault] = []
         tried: Tried = set()
         try:
@@ -301,8 +306,8 @@ class DeliveryClient:
         """
         self._pool.drop(hop)
         self._pipelines.forget(hop)
-        if self.apis is not None:
-            self.apis.transport.forget(hop)
+        for other in self._exits:
+            other.forget(hop)
         self._streams.break_off("the next hop is down", hop)
         for transaction in [item for item in self._transactions if item.connection.target.hop == hop]:
             if hop.kind is HopKind.PEER or not transaction.progress.dot_sent:
@@ -311,7 +316,7 @@ class DeliveryClient:
     @property
     def awaits_verdicts(self) -> bool:
         """Whether any server has been sent a complete message and has not yet replied to it."""
-        if self.apis is not None and self.apis.transport.awaits_verdicts:
+        if any(other.awaits_verdicts for other in self._exits):
             return True
         return self._streams.awaits_replies or any(transaction.progress.dot_sent for transaction in self._transactions)
 
@@ -321,8 +326,8 @@ class DeliveryClient:
         It is then unknown whether their messages were delivered.
         """
         self._streams.break_off(reason)
-        if self.apis is not None:
-            self.apis.transport.give_up_verdicts(reason)
+        for other in self._exits:
+            other.give_up_verdicts(reason)
         for transaction in [item for item in self._transactions if item.progress.dot_sent]:
             transaction.break_off(reason)
 
@@ -330,8 +335,8 @@ class DeliveryClient:
         """Close all idle connections. Attempts by SMTP that are under way continue until they end."""
         self._pool.close()
         self._streams.close()
-        if self.apis is not None:
-            await self.apis.transport.close()
+        for other in self._exits:
+            await other.close()
 
     # -- one transaction -----------------------------------------------------------------------------------------------
 
@@ -356,8 +361,9 @@ class DeliveryClient:
 
     async def _attempt_anew(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try the target's addresses on new connections until one takes the message, or return the worst failure."""
-        if target.api is not None and self.apis is not None:
-            return await self.apis.attempt(target, target.api, job)
+        for other in self._exits:
+            if other.serves(target):
+                return await other.attempt(target, job)
         wish = wish_of(job.envelope, job.data.header)
         faults: list[Fault] = []
         tried: Tried = set()

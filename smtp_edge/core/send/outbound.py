@@ -11,12 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossip.pki.identity import Identity
-from router.decision import Hop
-from router.limits.limit import Limit
 from router.policy import MX_VIA, RouteTable
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
+from smtp_edge.core.send.attempt import ExitClient
 from smtp_edge.core.send.connection.access_tokens import AccessTokens
 from smtp_edge.core.send.connection.addresses import AddressFinder
 from smtp_edge.core.send.credential_files import CredentialFiles
@@ -45,13 +44,13 @@ class Outbound:
         rng: random.Random,
         token_folder: Path | None = None,
         own_hosts: Callable[[], OwnHosts] = lambda: NO_OWN_HOSTS,
-        on_limits: Callable[[Hop, Sequence[Limit]], None] = lambda _hop, _limits: None,
+        exits: Sequence[ExitClient] = (),
     ) -> None:
-        """Build the client. `on_limits` is called with the limits that a provider's API reports for an exit."""
-        self._own_hosts, self._on_limits = own_hosts, on_limits
+        """Build the client. `exits` is the hook for exits that are not reached by SMTP."""
+        self._own_hosts = own_hosts
         self.files = CredentialFiles()
         self.files.configure(settings)
-        self._tokens = AccessTokens(folder=token_folder, files=self.files)
+        self.tokens = AccessTokens(folder=token_folder, files=self.files)
         self._identity, self._clock, self._rng = identity, clock, rng
         self._mta_sts_cache: MtaStsCache | None = None
         self._running = False
@@ -67,27 +66,16 @@ class Outbound:
             final_timeout_s=settings.queue.final_timeout_s,
             settings=settings.outbound,
             address_finder=self._build_address_finder(settings, resolver, hostname),
-            tokens=self._tokens,
+            tokens=self.tokens,
             files=self.files,
+            exits=exits,
         )
-        self._configure_apis(settings)
-
-    def _configure_apis(self, settings: Settings) -> None:
-        """Configure the client for HTTP APIs, or create it if the settings have the first such exit."""
-        if self.client.apis is not None:
-            self.client.apis.configure(settings)
-        elif _uses_apis(settings):
-            from smtp_edge.features.provider_apis.client import ApiClient  # it needs aiohttp, which is large
-
-            self.client.apis = ApiClient(settings, self._tokens, self.files, self._on_limits)
 
     async def prepare(self, settings: Settings) -> MtaStsCache | None:
         """Return the cache of MTA-STS policies to pass to `configure`, and create it if the new settings need one.
 
         Return None if no cache exists or is needed.
         """
-        if _uses_apis(settings):
-            await import_late("smtp_edge.features.provider_apis.client")
         if self._mta_sts_cache is not None or not _heeds_policies(settings):
             return self._mta_sts_cache
         await import_late("aiohttp")
@@ -114,16 +102,13 @@ class Outbound:
                 resolver, _fetcher(settings, resolver, self.files), policies_max=sts.policies_max, wait_s=sts.timeout_s
             )
         self._configure_client(settings, resolver, hostname)
-        self._configure_apis(settings)
 
     def reconnect(self, settings: Settings, *, hostname: str) -> None:
         """Send further mail on new connections, because a password, certificate or authority has changed."""
         self._configure_client(settings, self._resolver(settings), hostname)
-        if self.client.apis is not None:
-            self.client.apis.transport.configure(settings)
 
     def _configure_client(self, settings: Settings, resolver: Resolver, hostname: str) -> None:
-        self._tokens.configure(settings.oauth)
+        self.tokens.configure(settings.oauth)
         self.client.configure(
             hostname=hostname,
             connect_timeout_s=settings.queue.connect_timeout_s,
@@ -180,14 +165,10 @@ class Outbound:
     async def close(self) -> None:
         """Close idle connections and save the MTA-STS policies. Attempts that are under way continue."""
         await self.client.close()
-        await self._tokens.close()
+        await self.tokens.close()
         await asyncio.gather(*self._closing_tasks, return_exceptions=True)
         if self._mta_sts_cache is not None:
             await self._mta_sts_cache.close()
-
-
-def _uses_apis(settings: Settings) -> bool:
-    return any(host.is_api and not host.elsewhere for host in settings.smart_host)
 
 
 def _heeds_policies(settings: Settings) -> bool:

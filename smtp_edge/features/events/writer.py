@@ -18,7 +18,8 @@ import structlog
 from router.decision import PEER
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.missing_fields import find_message_id
-from smtp_edge.config.sections.events import CLIENT, DOMAIN, NAME, EventSettings, EventType
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.sections.events import CLIENT, DOMAIN, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter, is_report
 from smtp_edge.core.dispatch.refusal_note import remove_note
 from smtp_edge.core.queue.entry import (
@@ -54,8 +55,8 @@ class Event:
     exit: str = ""
 
 
-def list_events(claim: Claim, settlement: Settlement, *, delivered: bool = False) -> Iterator[Event]:
-    """Yield the events of an outcome. `delivered` is True if the next hop is a mail store, such as an LMTP server.
+def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
+    """Yield the events of an outcome.
 
     A transfer to another relay has no event, because that relay reports how the mail ends. Only the first deferral of a
     delivery has one.
@@ -72,7 +73,7 @@ def list_events(claim: Claim, settlement: Settlement, *, delivered: bool = False
             kept = {item.address for new in settlement.reports for item in new.entry.envelope.recipients}
             kind, recipients = "delivered", [item for item in recipients if item.address not in kept]
         elif fate.state is DeliveryState.RELAYED and not to_peer:
-            kind = "delivered" if delivered else "relayed"
+            kind = "delivered" if settlement.delivered else "relayed"
         elif fate.state in (DeliveryState.FAILED, DeliveryState.EXPIRED):
             kind = "failed"
         elif fate.state is DeliveryState.HELD and delivery.state is not DeliveryState.HELD:
@@ -117,16 +118,10 @@ class EventWriter:
     reporter: Reporter
     problems: Problems
 
-    def add_to(self, settlement: Settlement, claim: Claim, at: datetime, *, delivered: bool = False) -> Settlement:
-        """Return a settlement that also stores its events. See `list_events` for `delivered`."""
-        entries = self._build(claim.entry, list_events(claim, settlement, delivered=delivered), at)
+    def add_to(self, claim: Claim, settlement: Settlement, at: datetime) -> Settlement:
+        """Return a settlement that also stores its events. This method attaches to the hook `settling`."""
+        entries = self._build(claim.entry, list_events(claim, settlement), at)
         return replace(settlement, reports=(*settlement.reports, *entries)) if entries else settlement
-
-    def build_for_held(self, new: NewEntry, at: datetime) -> list[NewEntry]:
-        """Build the entries with the events of a message that is held as it arrives."""
-        held = [delivery for delivery in new.deliveries if delivery.state is DeliveryState.HELD]
-        events = (Event("held", item.address, delivery.last_reply) for delivery in held for item in delivery.recipients)
-        return self._build(new.entry, events, at)
 
     def _build(self, entry: QueueEntry, events: Iterable[Event], at: datetime) -> list[NewEntry]:
         if entry.has_events or is_report(entry):
@@ -152,4 +147,4 @@ class EventWriter:
         data, expires_at = MailData(len(content), inline=content, header=HEADER), at + self.reporter.lifetime
         envelope = Envelope("", recipients)
         entry = QueueEntry(queue_id, at, expires_at, envelope, data, origin=origin, client=CLIENT, has_events=True)
-        return NewEntry(entry, (QueuedDelivery(queue_id, 0, NAME, recipients, transfer_token=f"{origin}/0"),))
+        return NewEntry(entry, (QueuedDelivery(queue_id, 0, EVENTS_CLASS, recipients, transfer_token=f"{origin}/0"),))

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import hmac
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from importlib.resources import files
 from typing import Any, cast
 
@@ -18,12 +19,14 @@ import structlog
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from smtp_edge.core.receive.session.options import Acceptor, HttpOptions, Login, SessionOptions
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.core.receive.session.options import Acceptor, Login, SessionOptions
 from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient
 from smtp_edge.core.receive.session.session import SessionRegistry, describe_client
 from smtp_edge.core.receive.session.timeouts import SlowClientWatch
 from smtp_edge.envelope import Client, RefusedMail
 from smtp_edge.features.http.dialogue import Dialogue
+from smtp_edge.features.http.options import HttpOptions
 from smtp_edge.features.http.problems import Problem
 from smtp_edge.features.http.submission import KEY_HEADER, SMALL_BYTES, Submission
 from smtp_edge.reply import LOCAL_ERROR, Reply
@@ -233,3 +236,8 @@ class HttpSession(web.RequestHandler):
             log.info("request.refused", client=client.address, status=status, listener=client.listener,
                      reason=problem.detail)  # fmt: skip
         return web.Response(status=problem.status, body=problem.encode(), headers=problem.headers)
+
+
+def build_sessions(shared: HttpOptions, settings: ListenerSettings) -> Callable[..., HttpSession]:
+    """Return the function that builds the sessions of an HTTP listener."""
+    return partial(HttpSession, shared=shared, open_to_strangers=bool(settings.relay_domains))

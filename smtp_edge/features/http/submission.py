@@ -28,10 +28,10 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.receive.data.writer import TOO_LARGE
 from smtp_edge.core.receive.session.auth import WRONG, Credentials
-from smtp_edge.core.receive.session.options import HttpOptions
 from smtp_edge.envelope import Client
 from smtp_edge.features.http.dialogue import Dialogue
 from smtp_edge.features.http.drafts import Draft, parse_json, parse_raw
+from smtp_edge.features.http.options import HttpOptions
 from smtp_edge.features.http.problems import Problem
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.message.fields import join_header

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import os
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import format_datetime
@@ -24,6 +25,9 @@ from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, ope
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.settings import Settings
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.receive.data.parser import TextChunks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import MailDataWriter, find_header_end
@@ -32,7 +36,6 @@ from smtp_edge.core.receive.session.command_parser import take_mail_parameters, 
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.protocol import NO_SUCH_DOMAIN
 from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Client, Envelope, MailData, ReceivedMessage, Recipient
-from smtp_edge.node.parts import NodeParts
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 
@@ -50,8 +53,10 @@ JUNK_S = 7 * 86400
 class Pickup:
     """Moves mail from the drop folder into the queue. Several workers may share a folder."""
 
-    def __init__(self, parts: NodeParts, folder: str) -> None:
-        self._parts, self._folder = parts, folder
+    def __init__(
+        self, folder: str, context: Context, acceptor: QueueAcceptor, settings: Callable[[], Settings]
+    ) -> None:
+        self._folder, self._context, self._acceptor, self._settings = folder, context, acceptor, settings
         self._memory = ReceiveMemory(64 * 1024 * 1024)
         self._retry_at: dict[str, float] = {}
         self._deferred: dict[str, str] = {}
@@ -76,7 +81,7 @@ class Pickup:
 
     async def _take_all(self) -> None:
         """Try each file that is due, the oldest first, and report what is left to `health`."""
-        problems = self._parts.problems
+        problems = self._context.problems
         try:
             names = await asyncio.to_thread(self._list)
         except OSError as error:
@@ -147,21 +152,22 @@ class Pickup:
 
     async def _queue(self, dropped: Dropped) -> Reply:
         """Queue the mail of a file, or a bounce for it. Raises OSError, StoreError or MailDataLost."""
-        parts = self._parts
-        listener = next(iter(parts.settings.listener), None) or ListenerSettings()
-        completion = Completion(listener.origin_domain or parts.hostname, listener.parent_domain, remove_bcc=True)
+        listener = next(iter(self._settings().listener), None) or ListenerSettings()
+        completion = Completion(
+            listener.origin_domain or self._context.configuration.hostname, listener.parent_domain, remove_bcc=True
+        )
         try:
             envelope = _build_envelope(dropped.envelope, completion)
         except ValueError as error:  # without a valid envelope there can be no bounce, so the operator must decide
             return Reply(451, f"a file of userid {dropped.user_id} has a bad envelope: {error}", "4.1.0")
-        if (full := parts.acceptor.admit(0)) is not None:
+        if (full := self._acceptor.admit(0)) is not None:
             return full
         data, header, is_ascii = await self._read(dropped, listener)
         envelope = replace(envelope, body_type=BodyType.SEVEN_BIT if is_ascii else BodyType.EIGHT_BIT_MIME)
         if isinstance(data, Reply):
             reply = data
         else:
-            data = await completion.apply(data, parts.acceptor.spool)
+            data = await completion.apply(data, self._acceptor.spool)
             traced = "sendmail" not in listener.omit_received
             message = ReceivedMessage(CLIENT, envelope, data, completed=True, anonymous=True, traced=traced)
             reply = await self._offer(message)
@@ -169,15 +175,15 @@ class Pickup:
             return reply
         refused = tuple((recipient, reply) for recipient in envelope.recipients)
         only_header = MailData(len(header), inline=header, header=header)
-        return await parts.acceptor.accept(ReceivedMessage(CLIENT, envelope, only_header, refused=refused))
+        return await self._acceptor.accept(ReceivedMessage(CLIENT, envelope, only_header, refused=refused))
 
     async def _read(self, dropped: Dropped, listener: ListenerSettings) -> tuple[MailData | Reply, bytes, bool]:
         """Return the message or its refusal, the header for a bounce, and whether the message is ASCII."""
-        settings, hostname = self._parts.settings, self._parts.hostname
+        settings, hostname = self._settings(), self._context.configuration.hostname
         shared = SharedListenerOptions(hostname, settings.queue)
         options = build_mail_data_options(listener, settings.limits.overridden_by(listener.limits), shared)
         options = replace(options, bare_newlines="normalise", line_bytes_max=0, kept_bytes_max=0)
-        writer = MailDataWriter(options, self._parts.acceptor.spool, self._memory, TextChunks(repair=True))
+        writer = MailDataWriter(options, self._acceptor.spool, self._memory, TextChunks(repair=True))
         origin = f"by {hostname} (smtpmesh sendmail, from userid {dropped.user_id})"
         chunk = f"Received: {origin};\r\n\t{format_datetime(datetime.now(UTC))}\r\n".encode()
         try:
@@ -195,7 +201,7 @@ class Pickup:
 
     async def _offer(self, message: ReceivedMessage) -> Reply:
         """Ask the sinks about a message and queue it. Recipients without a route are bounced."""
-        acceptor, hooks = self._parts.acceptor, SessionHooks(self._parts.sinks)
+        acceptor, hooks = self._acceptor, SessionHooks(self._context.configuration.sinks)
         try:
             screened = await hooks.data(message, acceptor.spool) if hooks.concerns(message) else message
         except Goodbye as goodbye:

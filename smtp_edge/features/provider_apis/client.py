@@ -90,12 +90,35 @@ class ApiClient:
                 self._on_limits(hop, ())
         self._account_due_at = {hop: 0.0 for hop in self._account_due_at if hop.name in remaining}
 
-    async def attempt(self, target: DeliveryTarget, host: SmartHostSettings, job: DeliveryJob) -> AttemptResult:
-        """Try to deliver a message to the exit with the settings `host`. Raises MailDataLost."""
+    def serves(self, target: DeliveryTarget) -> bool:
+        """Return True if the target is a provider's API."""
+        return target.api is not None
+
+    def forget(self, hop: Hop) -> None:
+        """Abort the requests to an exit that is down, as far as they can safely be retried."""
+        self.transport.forget(hop)
+
+    @property
+    def awaits_verdicts(self) -> bool:
+        """Whether any provider has been sent a complete message and has not yet responded."""
+        return self.transport.awaits_verdicts
+
+    def give_up_verdicts(self, reason: str) -> None:
+        """Abort the requests that wait for their response."""
+        self.transport.give_up_verdicts(reason)
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self.transport.close()
+
+    async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
+        """Try to deliver a message. Raises MailDataLost."""
+        host = target.api
+        assert host is not None
         if obstacle := _find_obstacle(job):
             return results.build_unable(obstacle, len(job.envelope.recipients))
         if host.protocol == "ses" and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
-            await self.probe(target, host)
+            await self.probe(target)
         async with self._large if job.data.size_bytes > LARGE_BYTES else nullcontext():
             result = await self._send_message(target, host, job)
         return replace(result, remote=f"{target.host}:{target.port}", tls="" if target.tls == "none" else "verified")
@@ -150,11 +173,13 @@ class ApiClient:
         result = results.build_result(answer, description, wait_s, mail.recipients, job.reader, host.name)
         return replace(result, latency_s=took_s if result.kind is ACCEPTED else 0.0)
 
-    async def probe(self, target: DeliveryTarget, host: SmartHostSettings) -> AttemptResult:
+    async def probe(self, target: DeliveryTarget) -> AttemptResult:
         """Check that an exit has credentials, and that its service responds. For SES, also read the account.
 
         The other providers have no request that a key which may only send is allowed to make.
         """
+        host = target.api
+        assert host is not None
         try:
             if host.protocol == "ses":
                 self._account_due_at[target.hop] = time.monotonic() + ACCOUNT_S

@@ -16,15 +16,13 @@ import structlog
 from gossip.pki.identity import Identity, Member
 from gossip.transport.service import GossipService
 from router.limits.limit import PERIOD_MAX_S, Limit
-from smtp_edge.base.monitoring.counters import Counters
-from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.sender_names import NAME_CHARACTERS_MAX, expand_name, parse_name
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.queue.store import MessageStore, StoreError
+from smtp_edge.core.queue.store import StoreError
 from smtp_edge.features.senders.exchange import OLD, REFUSES_STOPS, START_WAIT_S, Exchange
 from smtp_edge.features.senders.gate import Gate
 from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED, HeldMail, MailCounts
@@ -74,17 +72,15 @@ class SenderControl:
         *,
         identity: Identity,
         gossip: GossipService,
-        store: MessageStore,
-        acceptor: QueueAcceptor,
+        context: Context,
         dispatcher: Dispatcher,
         commands: QueueCommands,
-        problems: Problems,
-        counters: Counters,
         publish: Callable[[str], None],
         rights_of: Callable[[Member], str],
     ) -> None:
-        self._gossip, self._store, self._acceptor, self._dispatcher = gossip, store, acceptor, dispatcher
-        self._problems, self._counters, self._publish = problems, counters, publish
+        store, problems = context.store, context.problems
+        self._gossip, self._store, self._hooks, self._dispatcher = gossip, store, context.hooks, dispatcher
+        self._problems, self._counters, self._publish = problems, context.counters, publish
         self._in_use, self._changed, self._reviewed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._above: dict[str, float] = {}
         """When each sender last sent a message above a limit. The most recent one comes last."""
@@ -126,11 +122,6 @@ class SenderControl:
         """Use the limits of a new configuration."""
         self.gate.configure(sections)
         self._connect()
-
-    def note_takeover(self) -> None:
-        """Apply the stops to the mail that this relay has just taken over, whose former owner may have missed them."""
-        if self.stops.orders:
-            self._review_soon()
 
     async def run_exchange(self) -> None:
         """Share counts and stops with the other relays, until cancelled. A node that has neither is not woken."""
@@ -259,8 +250,10 @@ class SenderControl:
 
     def _connect(self) -> None:
         """Have messages checked only while there is a limit or a stop, so that other nodes pay nothing."""
-        self._acceptor.sender_check = self.gate if self.gate.rules or self.stops.names else None
-        self._dispatcher.find_stop_reason = self.held.find_reason if self.stops.names else None
+        self._hooks.admit.attach(self.gate, when=bool(self.gate.rules or self.stops.names))
+        self._hooks.hold.attach(self.held.find_reason, when=bool(self.stops.names))
+        # The former owner of mail that is taken over may have missed a stop, or its end.
+        self._hooks.adopted.attach(self._review_soon, when=bool(self.stops.orders))
         self._counters.senders_stopped = len(self.stops.active)
         if self.gate.rules or self.stops.orders or self._ledger.tables:
             self._in_use.set()
@@ -272,7 +265,7 @@ class SenderControl:
         if not news:
             return
         self._connect()
-        self._dispatcher.hold_stopped()
+        self._dispatcher.check_holds()
         self._review_soon()
         for order in news:
             if order.stopped != (order.name in before):

@@ -1,6 +1,6 @@
 """Decides whether a message may pass, or is held, deferred or refused because of its sender.
 
-The acceptor asks for every message, however it has arrived (`smtp_edge.core.dispatch.accept.acceptor.SenderCheck`).
+The acceptor asks for every message, however it has arrived (the hook `admit`).
 Stops apply to all mail. Limits apply only at the relay that takes a message from its client, so that it is counted
 once. Mail that is not passed on is not counted.
 """

@@ -17,7 +17,7 @@ import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.watched_files import Watched
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.sinks.api import (
     BEFORE_250,

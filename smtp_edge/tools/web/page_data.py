@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from smtp_edge.admin.client.health import OK, REFUSING, WORDS
-from smtp_edge.admin.wording import EVENTS_CLASS, duration, name_hop, omit_events
+from smtp_edge.admin.wording import duration, name_hop, omit_events
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.tools.web.nodes import Json
 from smtp_edge.tools.web.rates import Key
 from smtp_edge.tools.web.sample import Sample

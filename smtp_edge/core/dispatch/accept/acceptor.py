@@ -12,7 +12,7 @@ import heapq
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Protocol, TypedDict
+from typing import TypedDict
 
 import structlog
 
@@ -22,22 +22,23 @@ from smtp_edge.base.smtp.missing_fields import build_missing
 from smtp_edge.base.smtp.received import build_received
 from smtp_edge.base.storage.errors import NextHopRefusal
 from smtp_edge.base.storage.spool import SpoolWriter
+from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES, REFUSED
 from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.expand.originator import Originator, group
 from smtp_edge.core.dispatch.refusal_note import receive_note
-from smtp_edge.core.queue.classify import (
-    EXPANSION,
-    OWN_CLASSES,
-    REFUSED,
-    Classifier,
-    Groups,
-    choose_priority,
-    routed_bytes,
-    split_token,
+from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes, split_token
+from smtp_edge.core.queue.entry import (
+    IS_CLAIMED,
+    Claim,
+    DeliveryState,
+    NewEntry,
+    QueuedDelivery,
+    QueueEntry,
+    Settlement,
+    Stored,
 )
-from smtp_edge.core.queue.entry import IS_CLAIMED, Claim, DeliveryState, NewEntry, QueuedDelivery, QueueEntry, Stored
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.core.queue.store import StoreDoubt, StoreError, StoreFull
 from smtp_edge.envelope import NOT_FORWARDED, Client, ReceivedMessage, Recipient, Transfer
@@ -57,18 +58,6 @@ LARGEST_KEPT_S = 0.2
 TOLD_KEPT_S = 0.01
 AGE_MAX_S = 60 * 86400
 """Largest age that is believed from a peer (XAGE). More comes from a wrong clock, and would expire the mail at once."""
-
-
-class SenderCheck(Protocol):
-    """The limits and stops of senders, as `smtp_edge.features.senders.gate.Gate` implements and describes them."""
-
-    def check_recipient(self, client: Client, submission: Submission) -> Reply | None:
-        """Return a refusal if the sender may send nothing more."""
-        ...
-
-    def check(self, message: ReceivedMessage) -> Awaitable[Reply | str] | None:
-        """Return None if the message may pass. Otherwise the result is a refusal, a reason to hold it, or ""."""
-        ...
 
 
 class QueueAcceptor:
@@ -95,8 +84,7 @@ class QueueAcceptor:
         """A function that is called at MAIL with the declared size, and returns a refusal if the message could not be
         stored.
         """
-        self.sender_check: SenderCheck | None = None
-        """None while there is no limit on senders and no sender is stopped."""
+        self._admissions = context.hooks.admit
         self._draining = False
         self._answering: set[asyncio.Task[Reply]] = set()
         """The tasks that are preparing replies.
@@ -127,8 +115,9 @@ class QueueAcceptor:
         A peer gets only a temporary refusal, because its configuration may be newer. `size_bytes` is the size that MAIL
         declared.
         """
-        if self.sender_check is not None and (refusal := self.sender_check.check_recipient(client, submission)):
-            return refusal
+        for admission in self._admissions:
+            if refusal := admission.check_recipient(client, submission):
+                return refusal
         if self._configuration.sinks.expanders and not client.peer_id and self._may_expand(recipient):
             return None
         selectors = self._configuration.selectors
@@ -179,8 +168,12 @@ class QueueAcceptor:
         if refusal is not None:
             self._answer_later(self._give_up(message, refusal), on_reply)
             return
-        if self.sender_check is not None and (verdict := self.sender_check.check(message)) is not None:
-            self._answer_later(self._keep_after(verdict, message, groups, submission, classifier), on_reply)
+        verdicts = []
+        for admission in self._admissions:
+            if (verdict := admission.check(message)) is not None:
+                verdicts.append(verdict)  # noqa: PERF401  (a comprehension is a call, also for an empty hook)
+        if verdicts:
+            self._answer_later(self._keep_after(verdicts, message, groups, submission, classifier), on_reply)
             return
         at_once = self._may_be_claimed(message, groups)
         new = self._build(message, groups, submission, claimed=at_once)
@@ -221,17 +214,18 @@ class QueueAcceptor:
 
     async def _keep_after(
         self,
-        verdict: Awaitable[Reply | str],
+        verdicts: Sequence[Awaitable[Reply | str]],
         message: ReceivedMessage,
         groups: Groups,
         submission: Submission,
         classifier: Classifier,
     ) -> Reply:
-        """Wait for the verdict on a message's sender, and then refuse, hold or store the message."""
-        reason = await verdict
-        if isinstance(reason, Reply):
-            return await self._give_up(message, reason)
-        if reason:
+        """Wait for the verdicts of the hook `admit`, and then refuse, hold or store the message."""
+        for reason in await asyncio.gather(*verdicts):
+            if isinstance(reason, Reply):
+                return await self._give_up(message, reason)
+            if not reason:
+                continue
             # Recipients that a sink has quarantined keep that reason, so that they are not released with the rest.
             held = dict.fromkeys(message.envelope.recipients, reason) | dict(message.held)
             message = replace(message, held=tuple(held.items()))
@@ -258,17 +252,20 @@ class QueueAcceptor:
             log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
             return self._reply(message, new, "already have it as", stored.duplicate_of)
         self._context.counters.accepted += 1
-        if message.held:
-            await self._store_held_events(new)
+        if message.held and self._context.hooks.settling:
+            await self._report_held(new)
         self._take_over(new, stored.claims, submitted=message.transfer is None)
         return self._reply(message, new, "queued as", new.entry.queue_id)
 
-    async def _store_held_events(self, new: NewEntry) -> None:
-        """Store the delivery events of a message that is held as it arrives. A failure does not refuse the message."""
-        events = self._configuration.reporting.events
+    async def _report_held(self, new: NewEntry) -> None:
+        """Store what features report about the deliveries that are held on arrival. A failure refuses nothing."""
+        context = self._context
         try:
-            for entry in events.build_for_held(new, self._context.clock()) if events is not None else ():
-                await self._put(entry, "", claim=False)
+            for item in [item for item in new.deliveries if item.state is DeliveryState.HELD]:
+                claim = Claim(new.entry, item.but(state=DeliveryState.QUEUED), 0)
+                held = Settlement(item.queue_id, item.copy, 0, item.state, reply=item.last_reply)
+                for report in context.hooks.complete(claim, held, context.clock()).reports:
+                    await self._put(report, "", claim=False)
         except StoreError as error:
             log.warning("events.dropped", queue_id=new.entry.queue_id, reason=str(error))
 

@@ -54,6 +54,7 @@ from smtp_edge.core.dispatch.dsn.text import (
 )
 from smtp_edge.core.dispatch.dsn.words import build_subject, explain
 from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry, RecipientAction, RecipientResult
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Envelope, MailData, Notify, Recipient
 
 __all__ = [
@@ -97,6 +98,14 @@ class Reporter:
     read: Callable[[MailData], bytes | None] = lambda data: data.inline
     """Returns the dot-stuffed mail data, or None if it is too large to return or cannot be read. It may block."""
     double_bounces_to: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Reporting:
+    """The settings that decide when mail is retried and how senders are notified."""
+
+    policy: RetryPolicy
+    reporter: Reporter
 
 
 def wants_report(recipient: Recipient, action: RecipientAction) -> bool:

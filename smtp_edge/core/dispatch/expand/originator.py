@@ -17,9 +17,10 @@ from itertools import islice
 from router.policy import Submission
 from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import forwarded
-from smtp_edge.core.queue.classify import EXPANSION, Classifier, Groups, choose_priority, routed_bytes, split_token
+from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes, split_token
 from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Recipient

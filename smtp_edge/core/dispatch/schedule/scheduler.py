@@ -29,8 +29,8 @@ from router.choice.direct import SITE_BUSY, SITE_THROTTLED, WAITS_FOR_SITE
 from router.choice.forwarding import BACKING_OFF, NO_PATH, NO_SLOT, OVER_RATE, PIN_BACKING_OFF, PIN_DOWN, PIN_NO_SLOT
 from router.decision import MX, OVER_QUOTA, PEER, Hop
 from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION, REFUSED
 from smtp_edge.config.routes import find_classes
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
 from smtp_edge.core.dispatch.class_queues import Attempt, ClassQueue, ClassQueues, RouteQuestion, Turn, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.expand.running_expansions import RunningExpansions
@@ -48,7 +48,7 @@ from smtp_edge.core.dispatch.schedule.turns import Turns
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.outcome import Outcomes
 from smtp_edge.core.dispatch.settle.settlement import note_of_attempt
-from smtp_edge.core.queue.classify import EXPANSION, REFUSED, plan_split
+from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.api import Route, RouteRequest, Unreachable
 from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, RoutingFailed

@@ -94,17 +94,17 @@ class ClaimCommitter:
     def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
         """Store the outcomes of finished attempts.
 
-        A message that was relayed without ever being stored needs no write, unless it has a delivery event.
+        A message that was relayed without ever being stored needs no write, unless features add to its outcome.
         """
         passed, classifier = [], self._context.configuration.classifier
-        events = self._context.configuration.reporting.events
+        additions = self._context.hooks.settling
         for attempt, settlement in settled:
             waiting = attempt.waiting
             try:
-                if (events is None or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
+                if (not additions or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
                     passed.append((waiting, settlement))
                 else:
-                    work = self.write(waiting, settlement, classifier, delivered=attempt.result.delivered)
+                    work = self.write(waiting, settlement, classifier)
                     self.run_for(waiting, work, attempt, reads_mail=bool(settlement.reports))
             except Exception as error:
                 self.fail(waiting, error, attempt)
@@ -186,13 +186,12 @@ class ClaimCommitter:
         classifier: Classifier | None = None,
         *,
         insist: bool = False,
-        delivered: bool = False,
     ) -> None:
         """Store the new state or class of a delivery, and remove the delivery from memory.
 
         Call this through `run_for`, because it raises if the write fails. With `insist` it does not raise, but retries
         until the node stops. Pass the `classifier` with which `ending` was planned if a reload may have replaced it
-        since. `delivered` is True if the next hop was a mail store.
+        since.
         """
         if isinstance(ending, Reclassification):
             if await self._commit(waiting, ending, insist):
@@ -208,8 +207,8 @@ class ClaimCommitter:
         untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
         if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
             settlement = replace(settlement, state=DeliveryState.FAILED)
-        if (events := context.configuration.reporting.events) is not None:
-            settlement = events.add_to(settlement, waiting.claim, context.clock(), delivered=delivered)
+        if context.hooks.settling:
+            settlement = context.hooks.complete(waiting.claim, settlement, context.clock())
         if not await self._commit(waiting, settlement, insist):
             return
         self._note_settled([(waiting, settlement)])

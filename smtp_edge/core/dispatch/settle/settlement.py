@@ -15,12 +15,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
 
 from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
-from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, is_report
+from smtp_edge.core.dispatch.dsn import Reporting, build_dsn, is_report
 from smtp_edge.core.dispatch.refusal_note import remove_note
 from smtp_edge.core.dispatch.wait_reasons import carry_over
 from smtp_edge.core.queue.entry import (
@@ -34,13 +33,9 @@ from smtp_edge.core.queue.entry import (
     RecipientResult,
     Settlement,
 )
-from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import NOTIFY_DEFAULT, Recipient
 from smtp_edge.reply import Reply
-
-if TYPE_CHECKING:
-    from smtp_edge.features.events.writer import EventWriter
 
 IN_DOUBT_RETRY_S = 1.0
 """Seconds before a message is sent again after the reply to its final dot was lost.
@@ -78,16 +73,6 @@ UNTOLD = "dropped"
 """The history event of a message that failed without a bounce to anyone."""
 
 
-@dataclass(frozen=True, slots=True)
-class Reporting:
-    """The settings that decide when mail is retried and how senders are notified."""
-
-    policy: RetryPolicy
-    reporter: Reporter
-    events: EventWriter | None = None
-    """Builds the delivery events, if the configuration asks for any."""
-
-
 def plan_settlement(
     claim: Claim,
     hop: Hop,
@@ -117,6 +102,7 @@ def plan_settlement(
             reply=note.reply,
             delay_notified=delivery.delay_notified,
             notes=(*notes, note),
+            delivered=result.delivered,
         )
     claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     if _goes_on_at_once(claim, hop, result, tries, notes, at):
@@ -155,6 +141,7 @@ def plan_settlement(
         ),
         reports=reports,
         fates=fates,
+        delivered=result.delivered,
     )
 
 

@@ -1,4 +1,4 @@
-"""Records whether a node's queue is in its own directory or in PostgreSQL, and counts the mail that waits in either.
+"""Records whether a node's queue is in its own directory or in PostgreSQL, and counts the mail in the directory.
 
 A file in the queue directory names the PostgreSQL database that has the mail. Without that file, mail would be
 forgotten when `queue.store` is changed back, or when a worker is removed.
@@ -17,7 +17,6 @@ from gossip.durable_file import replace_file
 from smtp_edge.core.queue.folder.layout import DATABASE, find_ready
 
 FILE = "database"
-COUNT = "SELECT count(*) FROM entry WHERE finished_at IS NULL"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,28 +31,6 @@ class RemoteQueue:
     def save(self, directory: Path) -> None:
         """Write this record to the queue directory. Raises OSError."""
         replace_file(directory / FILE, json.dumps(asdict(self)).encode(), mode=0o644)
-
-    def count(self) -> int:
-        """Count the undelivered messages in the database.
-
-        Returns 1 if the database cannot be read, so that callers do not mistake it for an empty one.
-        """
-        try:
-            import psycopg
-
-            from smtp_edge.features.postgres.connection import connect
-        except ImportError:
-            return 1
-        try:
-            connection = connect(self.url, Path(self.password_file) if self.password_file else None, self.name)
-            try:
-                return int(connection.execute(COUNT).fetchone()[0])
-            finally:
-                connection.close()
-        except psycopg.errors.UndefinedTable:
-            return 0
-        except (psycopg.Error, OSError):
-            return 1
 
 
 def find_remote(directory: Path) -> RemoteQueue | None:
@@ -75,15 +52,6 @@ def forget_remote(directory: Path) -> None:
 TIMEOUT_S = 2.0
 COUNT_LOCAL = "SELECT (SELECT count(*) FROM entry) - (SELECT count(*) FROM entry WHERE finished_at IS NOT NULL)"
 """SQL that counts the undelivered messages. Both subqueries use indexes, so a long history is not read."""
-
-
-def count_mail(directory: Path) -> int:
-    """Count the undelivered messages in a queue directory, or in the PostgreSQL database that it names.
-
-    The queue is neither locked nor changed, and may be in use.
-    """
-    remote = find_remote(directory)
-    return count_local_mail(directory) + (remote.count() if remote is not None else 0)
 
 
 def count_local_mail(directory: Path) -> int:

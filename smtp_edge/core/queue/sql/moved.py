@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.totals import MOVED, TotalsChange, TotalsChanges

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 
 from router.value import value
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import ClassBacklog, DeliveryState, QueueSummary
 from smtp_edge.core.queue.sql.rows import CORRUPT, FINAL_STATES, from_us
 from smtp_edge.envelope import MailData

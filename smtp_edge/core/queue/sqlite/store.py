@@ -31,7 +31,7 @@ from smtp_edge.base.storage.spool import (
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock, demand_fresh, demand_no_repair, demand_whole_log
 from smtp_edge.core.queue.folder.remote import FILE as REMOTE
-from smtp_edge.core.queue.folder.remote import find_remote, forget_remote
+from smtp_edge.core.queue.folder.remote import RemoteQueue, find_remote, forget_remote
 from smtp_edge.core.queue.sql import claim as sql_claim
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.connection import Connection
@@ -66,7 +66,10 @@ class SQLiteStore(DatabaseStore):
         *,
         incarnation: str,
         clock: Callable[[], datetime],
+        count_remote: Callable[[RemoteQueue], int] = lambda _: 1,
     ) -> None:
+        """Create the store. `count_remote` counts the mail in a database that this directory has used before."""
+        self._count_remote = count_remote
         offers = PeerOffers(directory.absolute() / OFFERS)
         super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
         self._lock = DirectoryLock(self._directory)
@@ -120,7 +123,7 @@ class SQLiteStore(DatabaseStore):
         try:
             create_directories(self._directory)
             self._lock.acquire(self._incarnation)
-            _demand_no_remote_mail(self._directory)
+            _demand_no_remote_mail(self._directory, self._count_remote)
             demand_no_repair(self._directory)
             demand_whole_log(self._directory)
             self._recover()
@@ -205,12 +208,12 @@ class SQLiteStore(DatabaseStore):
             raise translate(error) from error
 
 
-def _demand_no_remote_mail(directory: Path) -> None:
+def _demand_no_remote_mail(directory: Path, count_remote: Callable[[RemoteQueue], int]) -> None:
     """Raise StoreError if mail of this directory still waits in a PostgreSQL database."""
     remote = find_remote(directory)
     if remote is None:
         return
-    if count := remote.count():
+    if count := count_remote(remote):
         what = f"{count} message{'s wait' if count > 1 else ' waits'} in {remote.url}, or it cannot be reached"
         raise StoreError(f"{what}: deliver them with that queue.store first, or remove {directory / REMOTE}")
     forget_remote(directory)

@@ -10,7 +10,6 @@ import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial
 from typing import Any
 
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
@@ -32,7 +31,7 @@ from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
 from smtp_edge.core.receive.session.completion import Completion
-from smtp_edge.core.receive.session.options import Acceptor, HttpOptions, OnRefusal, SessionOptions, ignore_refusal
+from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, SessionOptions, ignore_refusal
 from smtp_edge.core.receive.session.timeouts import TimeoutLimits
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.reply import Reply
@@ -58,6 +57,8 @@ MESH_LIMITS = LimitsSettings(
 They are generous, because the first relay has checked the message already, and loops between relays are detected from
 the list of relays that it has visited.
 """
+Protocols = Mapping[str, Callable[[ListenerSettings], Callable[..., Session]]]
+"""The hook `listeners`: for each protocol other than SMTP, a function that returns what builds its sessions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,7 @@ class SharedListenerOptions:
     reuse_port: bool = False
     """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
     on_refusal: OnRefusal = ignore_refusal
-    http: HttpOptions | None = None
+    protocols: Protocols = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +172,7 @@ class Listener:
             settings.connections_max,
             settings.connections_per_client_max,
             proxies=Networks(settings.proxy_networks),
-            http_session=_load_http(settings, shared) if settings.protocol == "http" else None,
+            other_session=None if settings.protocol == "smtp" else shared.protocols[settings.protocol](settings),
         )
         return PreparedListener(settings, options, guard, tls, senders, authenticator)
 
@@ -259,14 +260,6 @@ class Listener:
     def stale_count(self) -> int:
         """The number of sessions and connections that still use the options from before the last reload."""
         return self._socket.stale_count
-
-
-def _load_http(settings: ListenerSettings, shared: SharedListenerOptions) -> Callable[..., Session]:
-    """Return the function that builds the sessions of an HTTP listener. Blocks, because it imports aiohttp."""
-    from smtp_edge.features.http.session import HttpSession
-
-    assert shared.http is not None
-    return partial(HttpSession, shared=shared.http, open_to_strangers=bool(settings.relay_domains))
 
 
 def _load_tls(settings: ListenerSettings) -> ListenerTls:

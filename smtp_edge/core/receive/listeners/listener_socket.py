@@ -83,8 +83,8 @@ class SocketOptions:
     tls: ssl.SSLContext | None = None
     """The TLS context if connections begin with a TLS handshake (implicit TLS), otherwise None."""
     proxies: Networks = field(default_factory=lambda: Networks(()))
-    http_session: Callable[..., Session] | None = None
-    """Builds a session of an HTTP listener from the arguments of `SmtpSession`. None for an SMTP listener."""
+    other_session: Callable[..., Session] | None = None
+    """Builds a session of another protocol, such as HTTP, from the arguments of `SmtpSession`. None for SMTP."""
 
     @property
     def has_handshake(self) -> bool:
@@ -327,7 +327,7 @@ class ListenerSocket:
             client = proxied.address if proxied is not None else address
             connection = self._count(client, accepted.fileno())
             refusal = connection.refusal
-            if refusal is DRAINED and options.http_session is not None:  # the client is to get 503 with Retry-After
+            if refusal is DRAINED and options.other_session is not None:  # it refuses in its own protocol
                 refusal = None
             if options.tls is not None:
                 refusal = refusal or self._client_limits.count(ClientEvent.HANDSHAKE, client, time.monotonic())
@@ -352,7 +352,7 @@ class ListenerSocket:
         loop = asyncio.get_running_loop()
 
         def build() -> asyncio.Protocol:
-            kind: Callable[..., Any] = options.http_session or SmtpSession
+            kind: Callable[..., Any] = options.other_session or SmtpSession
             session: asyncio.Protocol = kind(
                 options.session, self._acceptor, self, loop=loop, proxied=proxied, connection=connection
             )

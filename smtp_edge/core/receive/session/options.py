@@ -5,18 +5,15 @@ A session keeps the options that it began with. A reload creates new options for
 
 from __future__ import annotations
 
-import asyncio
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Literal, Protocol
 
 from router.policy import NO_SENDER, Submission
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.config.sections.listeners import LimitsSettings
 from smtp_edge.config.values.networks import Networks
-from smtp_edge.core.queue.entry import KnownRequest
 from smtp_edge.core.receive.data.writer import MailDataOptions, SpoolWriter
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.client_limits import ClientEvent
@@ -83,21 +80,6 @@ OnRefusal = Callable[[RefusedMail], None]
 
 def ignore_refusal(_refused: RefusedMail) -> None:
     """Do nothing. This is for listeners whose refusals are only logged."""
-
-
-@dataclass(frozen=True, slots=True)
-class HttpOptions:
-    """What all HTTP listeners of a node share, also across reloads."""
-
-    node_name: str
-    folder: Path
-    """Where large request bodies wait, in files without a name."""
-    find_request: Callable[[str], Awaitable[KnownRequest | None]]
-    keys_under_way: set[str] = field(default_factory=set)
-    lingering: set[object] = field(default_factory=set)
-    """The connections beyond a limit that are still open, so that they can be told why they are refused."""
-    parsing: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held while a large body is parsed, which can take several times its size in memory."""
 
 
 @dataclass(frozen=True, slots=True)

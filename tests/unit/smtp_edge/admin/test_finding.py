@@ -18,7 +18,7 @@ from smtp_edge.admin.client.connection import AdminClient
 from smtp_edge.admin.client.merge import find_delay_s, merge_records
 from smtp_edge.admin.client.search import find_mail, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
-from smtp_edge.core.queue.classify import EXPANSION
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.sql.transfer import decode_data

@@ -48,8 +48,7 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.core.dispatch.class_queues import Attempt, QueuePosition, WaitingDelivery
 from smtp_edge.core.dispatch.context import Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
@@ -198,6 +197,7 @@ class FakeView:
         self.reloads: list[tuple[str, bool]] = []
         self.report = ReloadReport()
         self.configuration = ActiveConfiguration(datetime(2026, 3, 1, 11, 58, tzinfo=UTC))
+        self.closed_because = ""
         self.trouble = ""
         """Of the queue's disk."""
         reporting = Reporting(
@@ -228,7 +228,7 @@ class FakeView:
         )
         self.dispatcher = Dispatcher(context)
         """Not started: nothing is claimed from disk, and what is submitted by hand waits."""
-        self.queue_commands = QueueCommands(self.store, self.dispatcher, reporting)
+        self.queue_commands = QueueCommands(context, self.dispatcher)
         self.overrides = Overrides(
             folder / "orders.json",
             self.engine,

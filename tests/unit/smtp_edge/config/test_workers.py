@@ -15,10 +15,9 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import list_keys, parse_section
 from smtp_edge.config.worker_files import find_folders, move_port
 from smtp_edge.config.workers import SHARED, Worker, list_workers, share
-from smtp_edge.core.queue.folder.remote import count_mail
 from smtp_edge.core.queue.sql.rows import SCHEMA, SCHEMA_VERSION
 from smtp_edge.setup.preflight import find_problems, find_warnings
-from smtp_edge.setup.retired_workers import find_stranded
+from smtp_edge.setup.retired_workers import count_mail, find_stranded
 from tests.unit.smtp_edge.admin.views import make_identity
 
 WHOLE: dict[str, Any] = {

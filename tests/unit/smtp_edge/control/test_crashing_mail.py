@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.control import crashing_mail
 from smtp_edge.control.crashing_mail import REASON, CrashingMail
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, until
@@ -22,28 +23,29 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Return a function that begins a run after the previous one has ended while it worked on `culprit`."""
     monkeypatch.setattr(crashing_mail.Breadcrumbs, "install", lambda self: self._traceback.close())
 
-    def start(culprit: str, store=None, problems=None) -> CrashingMail:
+    def start(culprit: str, context=None):
         monkeypatch.setattr(crashing_mail, "find_culprit", lambda _: (culprit, ""))
-        crashing = CrashingMail(tmp_path, store, problems)
+        context = context or SimpleNamespace(store=None, problems=None, hooks=Hooks())
+        crashing = CrashingMail(tmp_path, context)
         crashing.begin()
-        return crashing
+        return crashing, lambda queue_id: context.hooks.find_hold(SimpleNamespace(queue_id=queue_id))
 
     return start
 
 
 def test_third_crash_of_the_same_message_counts_and_other_ends_do_not(start) -> None:
-    reasons = [start(culprit).find_reason("A") for culprit in ("A", "", "B", "A", "", "A", "")]
+    reasons = [start(culprit)[1]("A") for culprit in ("A", "", "B", "A", "", "A", "")]
     assert reasons == ["", "", "", "", "", REASON, REASON]
 
 
 async def test_message_is_held_whenever_it_comes_and_is_delivered_after_its_release(tmp_path: Path, start) -> None:
     """The message is not in the queue at the start, as if another relay had taken it over and then died too."""
-    new, problems = build_new("default"), Problems()
+    new = build_new("default")
     queue_id = new.entry.queue_id
     async with Bench(tmp_path / "queue", Ordered("host:a")) as bench:
-        crashing = [start(queue_id, bench.store, problems) for _ in range(3)][-1]
-        commands = QueueCommands(bench.store, bench.dispatcher, bench.reporting)
-        bench.dispatcher.find_hold_reason, commands.on_release = crashing.find_reason, crashing.forget
+        start(queue_id), start(queue_id)
+        crashing, problems = start(queue_id, bench.context)[0], bench.problems
+        commands = QueueCommands(bench.context, bench.dispatcher)
         await crashing.check()
         assert problems.current() == []
 
@@ -58,4 +60,4 @@ async def test_message_is_held_whenever_it_comes_and_is_delivered_after_its_rele
         await until(lambda: bench.counters.relayed == 1)
         await crashing.check()
         assert problems.current() == []
-        assert start("").find_reason(queue_id) == ""
+        assert start("")[1](queue_id) == ""

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from router.decision import OutcomeKind
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.config.sections.events import NAME
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder, QueueOrderError, QueueOrderResult
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.entry import Claim, DeliveryState, OperatorDecision
@@ -36,7 +36,7 @@ class Nowhere(Sink):
 
 
 def postmaster(bench: Bench) -> QueueCommands:
-    return QueueCommands(bench.store, bench.dispatcher, bench.reporting)
+    return QueueCommands(bench.context, bench.dispatcher)
 
 
 async def order(
@@ -62,7 +62,7 @@ async def test_mail_of_a_stopped_sender_is_not_counted_as_released(tmp_path: Pat
         for sender in ("stopped@example.net", "free@example.net"):
             await bench.acceptor.accept(message(sender=sender))
         await order(bench, OrderAction.HOLD)
-        bench.dispatcher.find_stop_reason = lambda entry: "stopped" if "stopped" in entry.envelope.sender else ""
+        bench.context.hooks.hold.attach(lambda entry: "stopped" if "stopped" in entry.envelope.sender else "")
         done = await order(bench, OrderAction.RELEASE, dry_run=dry_run)
         assert ([queue_id for queue_id, _ in done.changed], done.unfit) == (["Q00000000002"], 1)
         assert "released" not in await events(bench, "Q00000000001")
@@ -285,7 +285,7 @@ async def test_a_great_many_go_page_by_page(tmp_path: Path, monkeypatch: pytest.
 
 async def put_events(bench: Bench) -> str:
     """Store an entry with delivery events, and return its queue id."""
-    new = build_new(NAME)
+    new = build_new(EVENTS_CLASS)
     entry = replace(new.entry, has_events=True, envelope=replace(new.entry.envelope, sender=""))
     await bench.store.put(replace(new, entry=entry), claim=False)
     bench.dispatcher.note_unclaimed()
@@ -302,7 +302,7 @@ async def test_an_order_that_stops_mail_changes_delivery_events_only_if_it_names
             assert await order(bench, action, selection, dry_run=True) == QueueOrderResult()
             assert await order(bench, action, selection) == QueueOrderResult()
         assert (await order(bench, action, Selection(queue_ids=(queue_id,)), dry_run=True)).changed
-        assert (await order(bench, action, Selection(class_ids=(NAME,)))).changed
+        assert (await order(bench, action, Selection(class_ids=(EVENTS_CLASS,)))).changed
 
 
 async def test_delivery_events_are_not_moved_and_mail_is_not_moved_among_them(tmp_path: Path) -> None:
@@ -311,9 +311,9 @@ async def test_delivery_events_are_not_moved_and_mail_is_not_moved_among_them(tm
         for target in ({"class_id": "default"}, {"hop": f"peer:{PEER}"}):
             assert await order(bench, OrderAction.MOVE, **target) == QueueOrderResult()
             with pytest.raises(QueueOrderError, match="only for delivery events"):
-                await order(bench, OrderAction.MOVE, Selection(class_ids=(NAME,)), **target)
+                await order(bench, OrderAction.MOVE, Selection(class_ids=(EVENTS_CLASS,)), **target)
         with pytest.raises(QueueOrderError, match="only for delivery events"):
-            await order(bench, OrderAction.MOVE, class_id=NAME)
+            await order(bench, OrderAction.MOVE, class_id=EVENTS_CLASS)
 
 
 async def test_delivery_events_stay_at_a_relay_that_has_no_endpoint(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 from smtp_edge.control.queue_transitions import OrderAction, QueueTransition, decide
-from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
+from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.envelope import Notify
@@ -35,7 +35,7 @@ def build_claim(state: DeliveryState, **fields: object) -> Claim:
 
 
 def rule(action: OrderAction, claim: Claim, **fields: str) -> Settlement | None:
-    decision = decide(QueueTransition(action, "sue", AT, **fields), claim, REPORTING)
+    decision = decide(QueueTransition(action, "sue", AT, **fields), claim, REPORTING, Hooks())
     if decision is None:
         return None
     assert decision.before is claim.delivery.state

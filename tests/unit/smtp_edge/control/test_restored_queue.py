@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from gossip.transport.recall import Recalled
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.restored_queue import begin_run, order_hold
-from smtp_edge.core.queue.classify import EXPANSION
 from smtp_edge.core.queue.entry import Claim, DeliveryState, RestoredMail
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail

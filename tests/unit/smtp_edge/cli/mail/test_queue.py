@@ -20,7 +20,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli import cli
 from smtp_edge.cli.mail import queue as queue_commands
 from smtp_edge.cli.mail.queue_tables import show_queue
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
 from smtp_edge.core.queue.sql.moved import EXPORTED, TAKEN_OVER
 from smtp_edge.sinks.api import Message, Sink

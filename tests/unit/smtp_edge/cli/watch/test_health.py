@@ -15,7 +15,7 @@ from gossip.linkstate import WaitingMail
 from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState, MemberStatus
 from router.decision import AttemptOutcome, Hop, OutcomeKind
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from tests.unit.router.example_meshes import refuse

@@ -16,12 +16,12 @@ from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.control.stuck_mail import watch_stuck_mail
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Attempter, Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
@@ -212,6 +212,7 @@ class Bench:
     async def __aenter__(self) -> Bench:
         await self.store.open()
         await self.dispatcher.start()
+        self.context.tasks.background.start("stuck mail", lambda: watch_stuck_mail(self.context))
         return self
 
     async def __aexit__(self, *_: object) -> None:

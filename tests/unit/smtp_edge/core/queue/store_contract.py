@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from router.priority import Priority
-from smtp_edge.config.sections.events import NAME as EVENTS_CLASS
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.age_histogram import ShapeBy
 from smtp_edge.core.queue.entry import (
     Claim,

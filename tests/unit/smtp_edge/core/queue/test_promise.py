@@ -15,8 +15,8 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_transitions import OrderAction, QueueTransition, decide
 from smtp_edge.control.restored_queue import KeptMemo
 from smtp_edge.control.restored_queue import decide as decide_restored
-from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.settle.settlement import Reporting
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
+from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, OperatorDecision, Reclassification
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.selection import Selection
@@ -177,7 +177,7 @@ def settle(after: DeliveryState) -> Step:
 def order(action: OrderAction) -> Step:
     async def step(world: World) -> None:
         ruling = QueueTransition(action, "sue", AT, class_id="two" if action is OrderAction.MOVE else "")
-        decided = [decide(ruling, item, REPORTING) for item in await world.find()]
+        decided = [decide(ruling, item, REPORTING, Hooks()) for item in await world.find()]
         await world.store.change([one for one in decided if one is not None])
 
     return step

@@ -23,8 +23,8 @@ def make_entry(queue_id="q"):
 
 def list_types(state, hop, *, attempts=0, fates=(), delivered=False):
     claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN, BOB), attempts=attempts), 1)
-    settlement = Settlement("q", 0, 1, state, hop=hop, fates=fates)
-    return [event.type for event in list_events(claim, settlement, delivered=delivered)]
+    settlement = Settlement("q", 0, 1, state, hop=hop, fates=fates, delivered=delivered)
+    return [event.type for event in list_events(claim, settlement)]
 
 
 def test_only_the_relay_at_which_mail_ends_has_a_final_event() -> None:
@@ -85,5 +85,5 @@ def test_events_are_dropped_before_they_take_the_last_disk_space(waiting, is_dis
     reporter = SimpleNamespace(new_queue_id=lambda at: "e", node_id="n", lifetime=timedelta(days=1))
     writer = EventWriter(EventSettings(), lambda: waiting, lambda: is_disk_low, reporter, Problems(lambda: 0.0))
     claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN,)), 1)
-    settlement = writer.add_to(Settlement("q", 0, 1, DeliveryState.RELAYED, hop="host:a"), claim, AT)
+    settlement = writer.add_to(claim, Settlement("q", 0, 1, DeliveryState.RELAYED, hop="host:a"), AT)
     assert [new.entry.has_events for new in settlement.reports] == [True] * stored

@@ -12,6 +12,7 @@ import random
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,9 @@ from smtp_edge.config.workers import share
 from smtp_edge.core.queue.entry import KnownRequest
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
-from smtp_edge.core.receive.session.options import HttpOptions
 from smtp_edge.envelope import BodyType
+from smtp_edge.features.http.options import HttpOptions
+from smtp_edge.features.http.session import build_sessions
 from smtp_edge.reply import NO_SPACE
 from smtp_edge.sinks.api import Reject, Sink
 from tests.bench import http_fuzz
@@ -57,7 +59,9 @@ async def open_http(folder: Path, shared: dict[str, Any] | None = None, **settin
         tokens = (message.request_token for message in door.acceptor.messages)
         return next((KnownRequest(token, "Q1") for token in tokens if token.startswith(build_token(key, ""))), None)
 
-    options = SharedListenerOptions(HOSTNAME, QUEUE, http=HttpOptions("relay", folder, find), **shared or {})
+    options = SharedListenerOptions(
+        HOSTNAME, QUEUE, protocols={"http": partial(build_sessions, HttpOptions("relay", folder, find))}, **shared or {}
+    )
     async with open_listener(folder, options, protocol="http", **settings) as door:
         yield door
 
@@ -332,7 +336,9 @@ async def test_a_reload_closes_idle_connections_and_applies_to_new_ones(tmp_path
 
     async with open_http(tmp_path) as door:
         assert (await post(door))[0] == 202
-        shared = SharedListenerOptions(HOSTNAME, QUEUE, http=HttpOptions("relay", tmp_path, find_nothing))
+        shared = SharedListenerOptions(
+            HOSTNAME, QUEUE, protocols={"http": partial(build_sessions, HttpOptions("relay", tmp_path, find_nothing))}
+        )
         door.listener.configure(door.listener.prepare(replace(door.listener.settings, allow_networks=()), shared))
         await wait_until_idle(door)
         assert (await post(door))[0] == 403

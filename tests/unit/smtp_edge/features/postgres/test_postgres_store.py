@@ -18,7 +18,6 @@ from structlog.testing import capture_logs
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFaultKind
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.folder.remote import count_mail
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sqlite.repair import check
@@ -26,6 +25,8 @@ from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.queue.store import MessageStore
 from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.connection import connect
+from smtp_edge.node.backends import create_store
+from smtp_edge.setup.retired_workers import count_mail
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note
 from tests.unit.smtp_edge.core.queue.custody_contract import CustodyContract
@@ -241,7 +242,7 @@ async def test_mail_in_the_database_is_not_left_behind_either(
     await store.open()
     await store.settle([build_end(claim) for claim in await store.claim(1, AT)])
     await store.close()
-    local = build_sqlite_store(tmp_path / "queue")
+    local = create_store(tmp_path / "queue", QueueSettings(free_bytes_min=0), name="local")
     await local.open()
     await local.put(build_new())
     await local.close()

@@ -17,6 +17,7 @@ from smtp_edge.core.dispatch.routing.routing_shell import DeliveryTargets
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.core.send.outbound import Outbound
 from smtp_edge.envelope import Envelope, MailData, Recipient
+from smtp_edge.features.provider_apis.client import ApiClient
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 
 
@@ -32,14 +33,18 @@ class Exit:
     def __init__(self, settings: Settings) -> None:
         self.limits: list[tuple[Limit, ...]] = []
         """The limits that the provider has reported, each time."""
+        exits = []
         self.outbound = Outbound(
             settings,
             hostname="relay.demo.test",
             identity=None,
             clock=lambda: datetime.now(UTC),
             rng=random.Random(1),
-            on_limits=lambda _, limits: self.limits.append(tuple(limits)),
+            exits=exits,
         )
+        tokens, files = self.outbound.tokens, self.outbound.files
+        self.apis = ApiClient(settings, tokens, files, lambda _, limits: self.limits.append(tuple(limits)))
+        exits.append(self.apis)
         self.client, self.target = self.outbound.client, DeliveryTargets(settings).find("host:api")
 
     async def read_files(self) -> None:

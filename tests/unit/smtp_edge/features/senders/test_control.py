@@ -30,19 +30,19 @@ async def parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     """Return the parts of a node whose dispatcher does not run, so that only the reviews hold mail."""
     monkeypatch.setattr(control, "REVIEW_SOON_S", 3600)
     bench = Bench(tmp_path, Ordered("host:a"))
-    shared = {"store": bench.store, "dispatcher": bench.dispatcher, "counters": bench.counters, "gossip": ALONE}
+    shared = {"dispatcher": bench.dispatcher, "gossip": ALONE}
     senders = SenderControl(
         tmp_path,
         identity=ALONE,
-        acceptor=bench.acceptor,
-        commands=QueueCommands(bench.store, bench.dispatcher, bench.reporting),
-        problems=bench.problems,
+        context=bench.context,
+        commands=QueueCommands(bench.context, bench.dispatcher),
         publish=lambda _: None,
         rights_of=lambda _: "none",
         **shared,
     )
     await bench.store.open()
     reviews = asyncio.create_task(senders.run_reviews())
+    shared |= {"store": bench.store, "counters": bench.counters, "hooks": bench.context.hooks}
     yield SimpleNamespace(senders=senders, table=SimpleNamespace(digest=lambda: None), **shared)
     reviews.cancel()
     await asyncio.gather(reviews, return_exceptions=True)

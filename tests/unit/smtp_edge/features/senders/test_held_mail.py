@@ -16,7 +16,7 @@ def test_a_stop_of_the_empty_address_holds_bounces_but_not_delivery_events(tmp_p
     bench = Bench(tmp_path, Ordered("host:a"))
     stops = Stops(tmp_path, bench.problems)
     stops.merge([Stop("sender:<>", 1.0, True)])
-    held = HeldMail(bench.store, QueueCommands(bench.store, bench.dispatcher, bench.reporting), stops)
+    held = HeldMail(bench.store, QueueCommands(bench.context, bench.dispatcher), stops)
     entry = build_new().entry
     bounce = replace(entry, envelope=replace(entry.envelope, sender=""))
     assert held.find_reason(bounce) == "the sender sender:<> is stopped"

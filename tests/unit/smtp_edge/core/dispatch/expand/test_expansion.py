@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.expand import expansion
-from smtp_edge.core.queue.classify import EXPANSION
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Notify, Recipient

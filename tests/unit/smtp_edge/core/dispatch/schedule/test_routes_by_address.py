@@ -114,7 +114,7 @@ async def test_a_move_leaves_mail_that_would_lose_its_route(
             await bench.acceptor.accept(message(sender=sender))
         keeps = partial(keeps_route, bench.configuration.classifier, same_routes)
         order = QueueOrder(OrderAction.MOVE, Selection(), "sue", hop=f"peer:{PEER}", all=True, keeps_route=keeps)
-        done = await QueueCommands(bench.store, bench.dispatcher, bench.reporting).carry_out(order)
+        done = await QueueCommands(bench.context, bench.dispatcher).carry_out(order)
         await until(lambda: len(bench.client.attempts) == len(moved))
         assert sorted(job.envelope.sender for _, job in bench.client.attempts) == moved
         assert done.other_route == 3 - len(moved)

@@ -10,8 +10,8 @@ import pytest
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.base.smtp.peer_extension import parse_transfer
-from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX, Reporting, plan_parking, plan_settlement
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
+from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX, plan_parking, plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.send.attempt import AttemptResult

@@ -12,10 +12,9 @@ from router.policy import RouteTable
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.queue.entry import Claim
-from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.features.copies.status import CopiesStatus
-from smtp_edge.node.parts import NodeParts
-from smtp_edge.setup.reload import ActiveConfiguration, Reloader, ReloadReport
+from smtp_edge.node.running import Node
+from smtp_edge.setup.reload import ActiveConfiguration, ReloadReport
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.rules import MessageFacts
 
@@ -26,9 +25,9 @@ class RunningNodeView:
     Its attributes and methods are documented in the protocol `smtp_edge.admin.node_view.NodeView`.
     """
 
-    def __init__(self, parts: NodeParts, reloader: Reloader, copies: SecondCopies) -> None:
-        self._parts, self._reloader, self._copies = parts, reloader, copies
-        self._started_at = time.monotonic()
+    def __init__(self, parts: Node) -> None:
+        self._parts, self._reloader, self._copies = parts, parts.reloader, parts.copies
+        self._started_at = parts.started_at
         self.identity, self.engine, self.store = parts.identity, parts.engine, parts.store
         self.finder = parts.store.finder
         self.counters, self.events, self.overload = parts.counters, parts.events, parts.overload
@@ -38,6 +37,10 @@ class RunningNodeView:
     @property
     def settings(self) -> Settings:
         return self._parts.settings
+
+    @property
+    def closed_because(self) -> str:
+        return self._parts.closed_because
 
     @property
     def table(self) -> RouteTable:

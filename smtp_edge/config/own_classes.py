@@ -1,0 +1,13 @@
+"""Names the destination classes that a node defines itself, beside those of its routes.
+
+This module imports nothing, because every command needs it and has to start quickly.
+"""
+
+EXPANSION = "expand:"
+"""The class id for recipients that a sink (plugin) may still replace with others, such as aliases and lists."""
+REFUSED = "refused:"
+"""The class of recipients that were refused after the message had been accepted. They are bounced."""
+OWN_CLASSES = frozenset({EXPANSION, REFUSED})
+"""The ids of the destination classes that are not sent to a next hop, but expanded or bounced by this node."""
+EVENTS_CLASS = "delivery-events"
+"""The class of queued delivery events. Their route, smart host and sink have this name, too."""

@@ -1,0 +1,80 @@
+"""The places at which features attach to the core. A node has one `Hooks`, and the core knows no feature by name.
+
+    hook        is asked                                               used by
+    listeners   for the sessions of a listener that is not SMTP        HTTP submission
+    admit       before a message is accepted                           sender limits and stops
+    hold        before a delivery is routed                            sender stops, mail that crashes the node
+    exits       for the attempts at an exit that is not SMTP           provider APIs
+    settling    before an outcome is stored, to add to its commit      delivery events
+    released    when an operator releases held messages                mail that crashes the node
+    adopted     when the node has taken over mail of a dead relay      sender stops
+
+A feature attaches only while it has something to do, so that a message pays nothing for features that are not in use.
+Second copies and PostgreSQL need no hook, because each is a kind of store. Plugins of users are sinks, not hooks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Protocol, TypeVar
+
+from router.policy import Submission
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.core.queue.entry import Claim, QueueEntry, Settlement
+from smtp_edge.core.send.attempt import ExitClient
+from smtp_edge.envelope import Client, ReceivedMessage
+from smtp_edge.reply import Reply
+
+T = TypeVar("T")
+
+
+class Hook(list[T]):
+    """The features that are attached to one place, in the order in which they are asked."""
+
+    def attach(self, feature: T, *, when: bool = True) -> None:
+        """Attach a feature unless it is attached already. If `when` is False, detach it instead."""
+        if when and feature not in self:
+            self.append(feature)
+        elif not when and feature in self:
+            self.remove(feature)
+
+
+class Admission(Protocol):
+    """A check that may refuse or hold a message as it arrives."""
+
+    def check_recipient(self, client: Client, submission: Submission) -> Reply | None:
+        """Return a refusal for RCPT if the message would be refused anyway."""
+        ...
+
+    def check(self, message: ReceivedMessage) -> Awaitable[Reply | str] | None:
+        """Return None if the message may pass. Otherwise the result is a refusal, a reason to hold it, or ""."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """All hooks of one node. The table at the top of this module says when each is asked."""
+
+    listeners: dict[str, Callable[[ListenerSettings], Callable[..., Any]]] = field(default_factory=dict)
+    """For each `protocol`, a blocking function that returns what builds the sessions of such a listener."""
+    admit: Hook[Admission] = field(default_factory=Hook)
+    hold: Hook[Callable[[QueueEntry], str]] = field(default_factory=Hook)
+    """Each function returns why a message must be held, or an empty string."""
+    exits: Hook[ExitClient] = field(default_factory=Hook)
+    settling: Hook[Callable[[Claim, Settlement, datetime], Settlement]] = field(default_factory=Hook)
+    """Each function gets an outcome with its time, and returns the outcome with any further `reports`."""
+    released: Hook[Callable[[Sequence[str]], None]] = field(default_factory=Hook)
+    """Each function gets the queue ids of the messages, before they are released."""
+    adopted: Hook[Callable[[], None]] = field(default_factory=Hook)
+
+    def find_hold(self, entry: QueueEntry) -> str:
+        """Return why a message must be held, or an empty string."""
+        return next(filter(None, (find(entry) for find in self.hold)), "")
+
+    def complete(self, claim: Claim, settlement: Settlement, at: datetime) -> Settlement:
+        """Return an outcome with everything that features store in the same commit."""
+        for add in self.settling:
+            settlement = add(claim, settlement, at)
+        return settlement

@@ -1,0 +1,25 @@
+"""Holds what the HTTP listeners of a node share. Importing this module does not import aiohttp."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from smtp_edge.core.queue.entry import KnownRequest
+
+
+@dataclass(frozen=True, slots=True)
+class HttpOptions:
+    """What all HTTP listeners of a node share, also across reloads."""
+
+    node_name: str
+    folder: Path
+    """Where large request bodies wait, in files without a name."""
+    find_request: Callable[[str], Awaitable[KnownRequest | None]]
+    keys_under_way: set[str] = field(default_factory=set)
+    lingering: set[object] = field(default_factory=set)
+    """The connections beyond a limit that are still open, so that they can be told why they are refused."""
+    parsing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while a large body is parsed, which can take several times its size in memory."""

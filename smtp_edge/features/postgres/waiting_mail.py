@@ -1,0 +1,32 @@
+"""Counts the mail of a queue in PostgreSQL without opening that queue. This module can be imported without psycopg."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from smtp_edge.core.queue.folder.remote import RemoteQueue
+
+COUNT = "SELECT count(*) FROM entry WHERE finished_at IS NULL"
+
+
+def count_remote_mail(queue: RemoteQueue) -> int:
+    """Count the undelivered messages in the database.
+
+    Returns 1 if the database cannot be read, so that callers do not mistake it for an empty one.
+    """
+    try:
+        import psycopg
+
+        from smtp_edge.features.postgres.connection import connect
+    except ImportError:
+        return 1
+    try:
+        connection = connect(queue.url, Path(queue.password_file) if queue.password_file else None, queue.name)
+        try:
+            return int(connection.execute(COUNT).fetchone()[0])
+        finally:
+            connection.close()
+    except psycopg.errors.UndefinedTable:
+        return 0
+    except (psycopg.Error, OSError):
+        return 1
