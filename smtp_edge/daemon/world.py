@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import time
+
 from smtp_edge.admin.front import Servers
+from smtp_edge.core.queue.entry import utc_now
 from smtp_edge.node.running import Node
 
 
 class RealWorld:
     """The clock, disk and network of this machine. `smtp_edge.node.world.World` describes the members."""
+
+    now = staticmethod(time.monotonic)
+    clock = staticmethod(utc_now)
 
     def open_admin(self, node: Node) -> Servers:
         return Servers(node)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any, Protocol
 
 import grpc
@@ -28,6 +29,12 @@ class AdminFront(Protocol):
 
 class World(Protocol):
     """The surroundings of a node."""
+
+    def now(self) -> float:
+        """Return the monotonic time in seconds."""
+
+    def clock(self) -> datetime:
+        """Return the time on the wall clock, in UTC."""
 
     def open_admin(self, node: Any) -> AdminFront:
         """Build the admin servers of a `Node`, without starting them."""
