@@ -23,7 +23,7 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.sql.finding.finder import MailFinder
-from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.events import EventFeed
@@ -46,7 +46,7 @@ class NodeView(Protocol):
     @property
     def engine(self) -> RoutingEngine: ...
     @property
-    def store(self) -> MessageStore: ...
+    def store(self) -> DatabaseStore: ...
     @property
     def finder(self) -> MailFinder: ...
     @property

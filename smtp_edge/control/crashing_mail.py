@@ -17,10 +17,10 @@ import structlog
 
 from gossip.durable_file import replace_file
 from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, find_culprit
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.entry import DeliveryState, QueueEntry
 from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.store import StoreError
 
 log = structlog.get_logger()
 

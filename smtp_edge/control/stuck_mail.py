@@ -14,11 +14,11 @@ import structlog
 from router.choice.direct import ADDRESS_BLOCKED
 from router.choice.forwarding import TOO_MANY_HOPS
 from router.decision import EXITS_REFUSE
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusal_note import FOR_CONTENT, IN_A_RUN, OPENING, describe_reply
 from smtp_edge.core.dispatch.wait_reasons import SINK_FAILURE, WAITS_FOR_EXIT
 from smtp_edge.core.queue.entry import FROM_OLD_COPY
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.send.transaction.fallback import HOST_REPLIED
 
 log = structlog.get_logger()

@@ -9,8 +9,8 @@ from gossip.pki.identity import IdentityError
 from gossip.pki.revocation import RevocationError
 from gossip.transport.service import GossipError
 from smtp_edge.auth.api import AuthError
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.overrides_file import OrdersError
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.sinks.engine.chain import SinkError
 

@@ -22,13 +22,13 @@ from smtp_edge.auth.api import AuthError
 from smtp_edge.base.monitoring.overload import Overload
 from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
 from smtp_edge.base.runtime.clock_steps import watch_clock
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import Worker
 from smtp_edge.control.crashing_mail import CrashingMail
 from smtp_edge.control.refusal_watch import watch_refusals
 from smtp_edge.control.restored_queue import begin_run
 from smtp_edge.control.stuck_mail import watch_stuck_mail
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.features.copies.network import CopiesService
 from smtp_edge.node.errors import NodeError, blame, blame_async

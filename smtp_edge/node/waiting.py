@@ -15,7 +15,7 @@ import structlog
 from smtp_edge.base.runtime.service_manager import notify
 from smtp_edge.base.storage.errors import StoreAway
 from smtp_edge.config.settings import Settings
-from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.receive.listeners.listen_address import is_missing
 
 log = structlog.get_logger()
@@ -26,7 +26,7 @@ TRIES_PER_LINE = 30
 
 
 async def wait_for_start(
-    settings: Settings, store: MessageStore, stop: asyncio.Event, show: Callable[[str], Awaitable[None]]
+    settings: Settings, store: DatabaseStore, stop: asyncio.Event, show: Callable[[str], Awaitable[None]]
 ) -> bool:
     """Wait until every listen address exists, then open the store. Return False if `stop` is set first.
 
@@ -58,7 +58,7 @@ def _find_missing_address(settings: Settings) -> str:
     return ""
 
 
-async def _try_to_open(store: MessageStore) -> str:
+async def _try_to_open(store: DatabaseStore) -> str:
     try:
         await store.open()
     except StoreAway as error:

@@ -35,6 +35,7 @@ from router.refusals import Evidence, ExitRecord, Refusal
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.logs import configure_logs
 from smtp_edge.base.storage import spool as spool_module
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import ListenerSettings, QueueSettings
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
@@ -47,7 +48,6 @@ from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sqlite import writer as writer_module
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.core.send.attempt import DeliveryTarget

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.folder.layout import find_ready
 from smtp_edge.core.queue.sqlite.repair import check, repair
-from smtp_edge.core.queue.store import StoreError
 from tests.faults.strace import FILE_CALLS, Point, build_command, choose, find_points, read_calls
 from tests.long_form import FULL
 from tests.unit.smtp_edge.core.queue.builders import AT

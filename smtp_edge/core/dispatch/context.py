@@ -24,7 +24,7 @@ from smtp_edge.core.dispatch.tasks import Tasks
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import utc_now
-from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.sinks.engine.chain import SinkChain
 
@@ -130,7 +130,7 @@ class Context:
 
     node_id: str
     configuration: Configuration
-    store: MessageStore
+    store: DatabaseStore
     spool: Spool
     client: Attempter
     observer: AttemptObserver

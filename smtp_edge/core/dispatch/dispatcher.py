@@ -21,6 +21,7 @@ import structlog
 
 from router.decision import PEER
 from smtp_edge.base.runtime.end_of_turn import Batch
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import (
     ActiveSet,
     ClassQueues,
@@ -36,7 +37,6 @@ from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX
 from smtp_edge.core.queue.entry import Claim, HistoryNote, Reclassification
 from smtp_edge.core.queue.fair_share import LaneKey
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.reports import Reports
 from smtp_edge.sinks.engine.rules import MessageFacts

@@ -9,11 +9,11 @@ from datetime import UTC, datetime, timedelta
 
 import structlog
 
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import ActiveSet
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.fair_share import LaneKey
-from smtp_edge.core.queue.store import StoreError
 
 log = structlog.get_logger()
 

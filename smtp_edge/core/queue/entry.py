@@ -326,7 +326,7 @@ def claim_fresh(new: NewEntry) -> tuple[Claim, ...]:
 
 @value
 class Stored:
-    """The result of storing a message with `MessageStore.put`.
+    """The result of storing a message with `DatabaseStore.put`.
 
     If a peer has repeated an earlier transfer, nothing was stored and `duplicate_of` is the queue id of the earlier
     entry.

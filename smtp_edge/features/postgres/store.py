@@ -1,4 +1,4 @@
-"""The queue in a PostgreSQL database: a `MessageStore` that survives the loss of this machine.
+"""The queue in a PostgreSQL database: a `DatabaseStore` that survives the loss of this machine.
 
 Every node has a schema of its own, so that several can use one database:
 
@@ -127,7 +127,7 @@ class PostgresStore(DatabaseStore, FileOwner):
     # -- opening and closing -------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Open the queue (see `MessageStore.open`). Also raises StoreError if the server could lose confirmed mail."""
+        """Open the queue (see `DatabaseStore.open`). Also raises StoreError if the server could lose confirmed mail."""
         if self._writer is not None:
             raise StoreError(f"the queue of {self._name} is open already")
         if len(self._name.encode()) > NAME_BYTES_MAX:

@@ -16,13 +16,13 @@ import structlog
 from gossip.pki.identity import Identity, Member
 from gossip.transport.service import GossipService
 from router.limits.limit import PERIOD_MAX_S, Limit
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.sender_names import NAME_CHARACTERS_MAX, expand_name, parse_name
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.features.senders.exchange import OLD, REFUSES_STOPS, START_WAIT_S, Exchange
 from smtp_edge.features.senders.gate import Gate
 from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED, HeldMail, MailCounts

@@ -17,7 +17,7 @@ from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.features.senders.stops import Stops
 
 STOPPED, ABOVE_LIMIT = "the sender {} is stopped", "the sender {} was above its limit"
@@ -52,7 +52,7 @@ def identify_entry(entry: QueueEntry) -> Sender:
 class HeldMail:
     """Brings the queue of one relay in line with the stops. All methods that wait may raise StoreError."""
 
-    def __init__(self, store: MessageStore, commands: QueueCommands, stops: Stops) -> None:
+    def __init__(self, store: DatabaseStore, commands: QueueCommands, stops: Stops) -> None:
         self._store, self._commands, self._stops = store, commands, stops
         self._changing = asyncio.Lock()
 

@@ -1,7 +1,7 @@
 """Accepts the messages that SMTP clients have sent, and decides when a client gets 250 for its message.
 
 The client gets 250 only when somebody else has the message: either the next hop has accepted it (cut-through), or
-`MessageStore.put` has returned, which means that the entry is on stable storage. After any other reply the client is
+`DatabaseStore.put` has returned, which means that the entry is on stable storage. After any other reply the client is
 still responsible.
 """
 
@@ -20,7 +20,7 @@ from router.policy import NO_SENDER, DestinationClass, Submission
 from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.missing_fields import build_missing
 from smtp_edge.base.smtp.received import build_received
-from smtp_edge.base.storage.errors import NextHopRefusal
+from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES, REFUSED
 from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
@@ -40,7 +40,6 @@ from smtp_edge.core.queue.entry import (
     Stored,
 )
 from smtp_edge.core.queue.fair_share import find_lane
-from smtp_edge.core.queue.store import StoreDoubt, StoreError, StoreFull
 from smtp_edge.envelope import NOT_FORWARDED, Client, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.api import Mail

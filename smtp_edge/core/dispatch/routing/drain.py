@@ -20,10 +20,10 @@ import structlog
 from router.choice.forwarding import NO_SLOT
 from router.decision import RouteQuery
 from router.engine import RoutingEngine
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import EarlyMark
-from smtp_edge.core.queue.store import StoreError
 
 log = structlog.get_logger()
 

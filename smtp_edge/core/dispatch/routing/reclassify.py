@@ -22,12 +22,12 @@ from pathlib import Path
 import structlog
 
 from gossip.durable_file import replace_file
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, Reclassification
-from smtp_edge.core.queue.store import StoreError
 
 log = structlog.get_logger()
 

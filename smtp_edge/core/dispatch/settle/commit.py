@@ -20,6 +20,7 @@ from router.choice.direct import ADDRESS_BLOCKED
 from router.choice.forwarding import NO_PATH
 from router.decision import EXITS_REFUSE, OVER_QUOTA, PEER
 from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import complete_bounces, is_report
@@ -44,7 +45,6 @@ from smtp_edge.core.queue.entry import (
     Settlement,
 )
 from smtp_edge.core.queue.retry_schedule import LOOKS_PER_S
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
 from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline

@@ -17,7 +17,7 @@ KEPT_S = 86400
 
 
 def build_token(key_digest: str, request_digest: str) -> str:
-    """Build the token that is passed to `MessageStore.put`."""
+    """Build the token that is passed to `DatabaseStore.put`."""
     return f"{PREFIX}{key_digest}0{request_digest}"
 
 

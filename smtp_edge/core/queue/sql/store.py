@@ -1,4 +1,7 @@
-"""The part of `MessageStore` that SQLite and PostgreSQL share. Subclasses open the database and run its threads.
+"""`DatabaseStore`, the durable queue. Its subclasses for SQLite and PostgreSQL open the database and run its threads.
+
+Responsibility for a message passes from the client to this node when `put` returns, because the entry is then on stable
+storage. Every subclass passes the tests in `tests/unit/smtp_edge/core/queue/store_contract.py`.
 
 Changes go through a writer with group commit (group_commit.py), queries through a second connection, and totals are
 answered from memory (totals.py). Mail data above `queue.inline_bytes_max` is in spool files (spool.py).
@@ -65,7 +68,6 @@ from smtp_edge.core.queue.sql.transfer import (
     find_received,
     read_messages,
 )
-from smtp_edge.core.queue.store import MessageStore
 from smtp_edge.core.queue.tally import Tally
 from smtp_edge.envelope import MailData
 
@@ -80,8 +82,8 @@ COUNT_WAIT_S = 0.2
 """How long opening the store waits for its rows to be counted. For a large queue, counting continues afterwards."""
 
 
-class DatabaseStore(MessageStore):
-    """The base class of stores on an SQL database. The spool files are below `directory`."""
+class DatabaseStore:
+    """A queue in an SQL database, with spool files below `directory`. Calls may overlap, on one event loop."""
 
     def __init__(
         self,
@@ -104,6 +106,7 @@ class DatabaseStore(MessageStore):
         self._counting: asyncio.Task[None] | None = None
         self._giving_back: set[asyncio.Task[None]] = set()
         self.tally = Tally()
+        """The counts for reports. The store counts what it accepts and cuts through, and callers what they settle."""
         self.finder = MailFinder(
             self.tally,
             ask=self._ask,
@@ -130,6 +133,14 @@ class DatabaseStore(MessageStore):
         self._settings = settings
 
     # -- for the implementations ---------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def open(self) -> None:
+        """Open or create the queue, and release the claims of earlier processes. Raises StoreError if it is in use."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Commit pending changes and close the queue. The next `open` releases the remaining claims."""
 
     @abstractmethod
     async def _ask(self, query: Callable[[Connection], T]) -> T:
@@ -189,7 +200,12 @@ class DatabaseStore(MessageStore):
     # -- new mail ------------------------------------------------------------------------------------------------------
 
     async def put(self, new: NewEntry, *, accept_token: str = "", claim: bool = True) -> Stored:
-        """Store an entry (see `MessageStore.put`). Raises StoreFull if `entries_max` messages are undelivered."""
+        """Store an entry durably. Raises StoreError, or StoreFull if `entries_max` messages are undelivered.
+
+        `accept_token` is the transfer token of mail from a peer. A transfer is a repeat, and stores nothing, if an
+        earlier one had the same token and recipients and a trace at least as long. With `claim` the deliveries are
+        stored as claimed and are returned, so that fresh mail is never read back.
+        """
         if self.trouble is not None and self.trouble.kind in (StoreFaultKind.DAMAGED, StoreFaultKind.FULL):
             raise self.trouble.error
         if self._totals.entries + self._puts_pending >= self._settings.entries_max:
@@ -272,6 +288,12 @@ class DatabaseStore(MessageStore):
             self._puts_pending -= 1
 
     def begin(self, new: NewEntry, accept_token: str = "") -> CutThroughMessage | None:
+        """Begin a cut-through: claim an entry with one delivery in memory, to attempt it while its client waits.
+
+        Returns None if the caller must use `put`, as for a transfer that may be a repeat. Otherwise the returned object
+        signals when the client can be answered, and the outcome of the attempt is passed to `settle` as for stored
+        mail.
+        """
         cut, trouble = self._cut, self.trouble
         if not self._settings.cut_through or cut is None or len(new.deliveries) != 1:
             return None
@@ -287,6 +309,7 @@ class DatabaseStore(MessageStore):
         return cut.begin(new, accept_token)
 
     def end_cut_through(self, queue_id: str) -> None:
+        """Store a cut-through message now, because no next hop can take it soon. Does nothing for other messages."""
         if self._cut is not None:
             self._cut.store_if_passing(queue_id)
 
@@ -304,14 +327,27 @@ class DatabaseStore(MessageStore):
     # -- claims --------------------------------------------------------------------------------------------------------
 
     async def claim(self, limit: int, now_at: datetime, *, shares: FairShare | None = None) -> list[Claim]:
+        """Claim up to `limit` deliveries that are queued, or deferred and due, from each class and sender in turn.
+
+        Each sender's oldest mail comes first. `shares` limits the deliveries of each class and sender.
+        """
         return await self._commit(changes.ClaimNext(limit, now_at, shares, self._claimant, self._search_marks))
 
     async def claim_these(self, keys: Sequence[Key], now_at: datetime) -> list[Claim]:
+        """Claim the given deliveries if they are queued or deferred, even if they are not due.
+
+        A delivery that is not due keeps the time of its next attempt.
+        """
         return await self._commit(changes.ClaimThese(keys, now_at, self._claimant))
 
     async def claim_early(
         self, class_id: str, limit: int, now_at: datetime, *, after: EarlyMark | None = None
     ) -> list[Claim]:
+        """Claim deferred deliveries of a class that are not yet due, soonest first, from the position `after` on.
+
+        They keep the time of their next attempt: if they are released unchanged, or the process dies, they are deferred
+        as before.
+        """
         return await self._commit(changes.ClaimEarly(class_id, limit, now_at, after, self._claimant))
 
     @property
@@ -319,7 +355,10 @@ class DatabaseStore(MessageStore):
         return Claimant(self._incarnation, self._find_file)
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Record the outcomes of claims in one transaction (see `MessageStore.settle`)."""
+        """Record the outcomes of claims, and return those that concern stored mail and not a cut-through.
+
+        A settlement whose fencing token is no longer current is ignored.
+        """
         ended = [(settlement.queue_id, settlement.copy) for settlement in settlements]
         if self._cut:  # some messages are in cut-through
             settlements = await self._cut.settle(settlements)
@@ -329,6 +368,7 @@ class DatabaseStore(MessageStore):
         return settlements
 
     def settle_relayed(self, settlement: Settlement) -> bool:
+        """Settle a cut-through message that a next hop has accepted. Return False if the caller must use `settle`."""
         return self._cut is not None and self._cut.settle_relayed(settlement)
 
     async def _settle_stored(self, settlements: Sequence[Settlement]) -> None:
@@ -354,21 +394,21 @@ class DatabaseStore(MessageStore):
             log.error("queue.give_back_failed", claims=len(settlements), reason=str(error))
 
     def note_offer(self, queue_id: str, copy: int, hop: str) -> None:
+        """Record that a claimed delivery is being sent to a peer: if this process dies, the peer may have it."""
         if self._cut is None or not self._cut.offer(queue_id, hop):
             self._offers.note((queue_id, copy), hop)
 
     def withdraw_offer(self, queue_id: str, copy: int) -> None:
+        """Record that the peer named in `note_offer` has not accepted the delivery."""
         if self._cut is None or not self._cut.offer(queue_id, ""):
             self._offers.withdraw((queue_id, copy))
 
     def owns(self, queue_id: str) -> bool:
-        """Return True, because no other relay can take the mail over.
-
-        Subclasses that share their mail override this.
-        """
+        """Return False while another relay may have taken over a message that this process has claimed."""
         return True
 
     def may_attempt(self, queue_id: str) -> bool:
+        """Return True if this process owns the message and could soon record the outcome of an attempt."""
         return True
 
     def _is_passing(self, queue_id: str) -> bool:
@@ -379,23 +419,32 @@ class DatabaseStore(MessageStore):
         """Note that gossip cannot reach `relay`, so that a store in a shared database can take over its mail sooner."""
 
     async def confirm_changes(self) -> None:
-        """Do nothing, because this store has no second copies. Subclasses that make copies override this."""
+        """Wait until the second copies of the mail reflect all changes so far.
+
+        Raises StoreError if another relay may still deliver from outdated copies.
+        """
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
+        """Return, for each dead relay, how many of its messages each other relay is known to have taken over."""
         return self.adopted
 
     async def find_elsewhere(self, name: str) -> str:
+        """Return the relay that has a message in the shared database, or an empty string.
+
+        `name` is a queue id or origin.
+        """
         return ""
 
     # -- other changes -------------------------------------------------------------------------------------------------
 
     async def regroup(self, items: Sequence[Reclassification]) -> int:
+        """Change the classes of deliveries, or split them. Deferred ones become due. Returns how many were changed."""
         if self._cut is not None:
             await self._cut.store(item.queue_id for item in items)
         return await self._commit(changes.Reclassify(items, self._incarnation, self._clock()))
 
     async def wake(self, class_ids: Sequence[str], now_at: datetime) -> int:
-        """Make the deferred deliveries of these classes due, `STEP_COUNT_MAX` in each transaction."""
+        """Make deferred deliveries of these classes due now (a next hop came back). Returns how many."""
         woken = 0
         for class_id in class_ids:
             step = STEP_COUNT_MAX
@@ -405,16 +454,19 @@ class DatabaseStore(MessageStore):
         return woken
 
     async def change(self, decided: Sequence[OperatorDecision]) -> list[bool]:
+        """Carry out an operator's orders. The result is False for each delivery that has changed since it was found."""
         return await self._commit(changes.Decide(decided, self._incarnation, self._clock()))
 
     async def retry_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
+        """Queue the damaged deliveries of these messages again; returns how many."""
         return await self._commit(changes.RetryCorrupt(queue_ids, note))
 
     async def discard_corrupt(self, queue_ids: Sequence[str], note: HistoryNote) -> int:
+        """Give up the damaged deliveries of these messages; returns how many."""
         return await self._commit(changes.DiscardCorrupt(queue_ids, note))
 
     async def prune(self, now_at: datetime) -> int:
-        """Delete old history with its transfer keys, `STEP_COUNT_MAX` entries in each transaction."""
+        """Forget finished messages and transfer tokens after their retention; returns how many rows were removed."""
         removed, before = 0, now_at - timedelta(seconds=self._settings.history_s)
         keys_before, from_us = now_at - timedelta(seconds=requests.KEPT_S), 0
         for _ in range(PRUNE_STEPS_MAX):
@@ -501,13 +553,16 @@ class DatabaseStore(MessageStore):
     # -- queries -------------------------------------------------------------------------------------------------------
 
     async def next_due_at(self) -> datetime | None:
+        """Return when the next deferred delivery is due, or None if there is none."""
         return await self._ask(sql_read.next_due_at)
 
     async def find_accepted(self, new: NewEntry, accept_token: str) -> str:
+        """Return the queue id under which a peer's message was accepted before, or an empty string if it is new."""
         await self._write_down(accept_token)
         return await self._ask(lambda connection: sql_read.find_accepted(connection, new, accept_token))
 
     async def find_request(self, key_digest: str) -> KnownRequest | None:
+        """Return the HTTP request that was accepted with this key (`sql/requests.py`), or None. Raises StoreError."""
         return await self._ask(lambda connection: requests.find_request(connection, key_digest))
 
     async def data(self, queue_id: str) -> MailData:
@@ -515,6 +570,10 @@ class DatabaseStore(MessageStore):
         return await self._ask(lambda connection: sql_read.mail_data(connection, queue_id, self._find_file))
 
     async def page(self, after: Key, limit: int) -> list[Claim]:
+        """Return unclaimed deliveries after a given one, ordered by queue id and copy, without mail data or token.
+
+        To read all of them, begin each page after the last delivery of the previous one until a page is empty.
+        """
         return await self._ask(lambda connection: sql_read.page(connection, after, limit, self._find_file))
 
     async def list(self, *, states: Sequence[DeliveryState] = (), class_id: str = "", limit: int = 100) -> list[Claim]:
@@ -526,7 +585,10 @@ class DatabaseStore(MessageStore):
     async def find(
         self, selection: Selection, limit: int, *, after: SearchPosition = FIRST, with_data: bool = False
     ) -> SearchPage:
-        """Return a page of selected deliveries (see `MessageStore.find`). Other queries run between its steps."""
+        """Return a page of selected deliveries in the order of their ids, with current tokens, without claiming them.
+
+        Mail data is empty, with its true size, unless `with_data` is set.
+        """
         step = partial(sql_search.find, selection=selection, find_file=self._find_file, with_data=with_data)
         found: tuple[Claim, ...] = ()
         while True:
@@ -537,12 +599,22 @@ class DatabaseStore(MessageStore):
             after = page.after
 
     async def list_selected(self, selection: Selection, after: SearchPosition = FIRST) -> SelectedPage:
+        """Return the keys of a page of selected deliveries, which may be empty, and where the next page begins.
+
+        This is many times faster than `find`, because the messages are not decoded.
+        """
         return await self._ask(partial(sql_search.list_selected, selection=selection, after=after))
 
     async def count_by_reply(self, patterns: Sequence[str], *, held: bool = False) -> tuple[int, str]:
+        """Count the deferred and claimed deliveries whose last reply matches one of these patterns for SQL's LIKE.
+
+        Also return one of them as `QUEUE_ID: REPLY`, or an empty string if there is none. With `held`, the held
+        deliveries are counted instead.
+        """
         return await self._ask(lambda connection: sql_search.count_by_reply(connection, patterns, held=held))
 
     async def damaged(self, limit: int) -> tuple[Damaged, ...]:
+        """Return the deliveries that cannot be read, oldest first."""
         return await self._ask(lambda connection: sql_search.find_damaged(connection, limit))
 
     async def shape(self, by: ShapeBy, states: Sequence[DeliveryState], at: datetime) -> AgeHistogram:
@@ -560,16 +632,22 @@ class DatabaseStore(MessageStore):
             await self._cut.write_history()
 
     async def history(self, queue_id: str) -> MessageHistory | None:
+        """Return a message with its history, or None if it is unknown or pruned.
+
+        `queue_id` may also be an origin (`NODE_ID/QUEUE_ID`).
+        """
         await self._write_history()
         return await self._ask(lambda connection: sql_read.history(connection, queue_id, self._find_file))
 
     # -- from memory ---------------------------------------------------------------------------------------------------
 
     async def count_unfinished(self, *, only_mail: bool) -> dict[DeliveryState, int]:
+        """Count the deliveries in each state that is not final, in memory. `only_mail` leaves out delivery events."""
         await self.summary()  # waits for the count after a start
         return self._totals.count_unfinished(only_mail=only_mail)
 
     async def count_held(self) -> dict[str, int]:
+        """Count the held deliveries by their last reply, which may be the reason why they are held."""
         query = "SELECT last_reply, count(*) FROM delivery WHERE state = 'held' GROUP BY last_reply"
         return await self._ask(lambda connection: {row[0]: row[1] for row in connection.execute(query).fetchall()})
 
@@ -580,12 +658,17 @@ class DatabaseStore(MessageStore):
         return self._totals.summary()
 
     async def find_restored(self) -> RestoredMail | None:
+        """Return what was done with the mail after the queue was last restored from a backup.
+
+        Returns None unless this process detected the restore, or some of that mail may still be held.
+        """
         restored = await self.runs.find_restored() if self.runs is not None else None
         if restored is None or restored.just_now or (restored.held and (await self.summary()).held):
             return restored
         return None
 
     def backlog_counts(self) -> dict[str, int]:
+        """Return the number of undelivered deliveries in each class, without held ones. Does not read the disk."""
         return self._totals.backlogs()
 
     def waiting(self) -> tuple[ClassBacklog, ...]:
@@ -593,21 +676,26 @@ class DatabaseStore(MessageStore):
         return self._totals.summary().classes
 
     def moving(self) -> Mapping[str, int]:
+        """Return a live view of the number of deliveries in each class that can be sent now."""
         return self._totals.moving
 
     def count_event_entries(self) -> int:
+        """Return the number of undelivered entries with delivery events. `entries_count` does not include them."""
         return self._totals.event_entries
 
     @property
     def queued_count(self) -> int:
+        """The number of deliveries in the state `queued`."""
         return self._totals.queued
 
     @property
     def entries_count(self) -> int:
+        """The number of undelivered messages."""
         return self._totals.entries
 
     @property
     def trouble(self) -> StoreFault | None:
+        """The reason why no new mail can be stored now, or None."""
         return self._writer.fault if self._writer is not None else None
 
     @property

@@ -21,13 +21,13 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import INCOMING, SPOOL, create_directories, sync, sync_directory
 from smtp_edge.core.queue.folder.layout import DAMAGED, DATABASE, LOCK, PARTS, READY, DirectoryLock, find_ready
 from smtp_edge.core.queue.folder.remote import find_remote
 from smtp_edge.core.queue.folder.wal_check import count_lost_commits
 from smtp_edge.core.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION
 from smtp_edge.core.queue.sqlite.salvage import Salvage, SalvageReport
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.envelope import Recipient
 
 PROBLEMS_MAX = 20

@@ -1,4 +1,4 @@
-"""The default queue: a `MessageStore` on SQLite, in a directory of its own (see `folder.layout`).
+"""The default queue: a `DatabaseStore` on SQLite, in a directory of its own (see `folder.layout`).
 
 The database uses a write-ahead log with synchronous=FULL, so a commit is on stable storage when it returns.
 `disk_faults` explains what happens when the disk fails. A `put` that has failed with a disk error may still be found

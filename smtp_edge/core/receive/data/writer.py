@@ -18,7 +18,7 @@ from typing import Literal, Protocol
 import structlog
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
-from smtp_edge.core.queue.store import StoreError, StoreFull
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.core.receive.data.parser import BdatConversion, LineEnds
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip.transport.recall import Recalled
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.restored_queue import begin_run, order_hold
@@ -17,7 +18,6 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, RestoredMail
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import StoreError
 from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 

@@ -9,7 +9,7 @@ import pytest
 
 HANGING = """
 import asyncio, os, signal
-from smtp_edge.node import process
+from smtp_edge.daemon import process
 
 class Node:
     reloader = type("Reloader", (), {"hang_up": None})

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.dispatch import fetch
 from smtp_edge.core.dispatch.settle import commit
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
 from tests.unit.smtp_edge.core.queue.builders import build_new

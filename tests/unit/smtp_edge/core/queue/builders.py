@@ -18,7 +18,7 @@ from smtp_edge.core.queue.entry import (
 )
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.store import MessageStore
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.envelope import Envelope, MailData, Recipient
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
@@ -82,17 +82,17 @@ def build_note(event: str, minutes: float = 0) -> HistoryNote:
     return HistoryNote(AT + timedelta(minutes=minutes), event, "host:a", "250 ok", "detail")
 
 
-async def hold(store: MessageStore, queue_id: str) -> int:
+async def hold(store: DatabaseStore, queue_id: str) -> int:
     """Hold what waits of a message, as an operator does; how many deliveries."""
     return await _order(store, queue_id, (DeliveryState.QUEUED, DeliveryState.DEFERRED), DeliveryState.HELD)
 
 
-async def release(store: MessageStore, queue_id: str) -> int:
+async def release(store: DatabaseStore, queue_id: str) -> int:
     """Release what is held of a message; how many deliveries."""
     return await _order(store, queue_id, (DeliveryState.HELD,), DeliveryState.QUEUED)
 
 
-async def _order(store: MessageStore, queue_id: str, before: tuple[DeliveryState, ...], after: DeliveryState) -> int:
+async def _order(store: DatabaseStore, queue_id: str, before: tuple[DeliveryState, ...], after: DeliveryState) -> int:
     page = await store.find(Selection(queue_ids=(queue_id,), states=before), 100)
     note = HistoryNote(AT, {"held": "held", "queued": "released"}[after.value], detail="by sue")
     decided = [

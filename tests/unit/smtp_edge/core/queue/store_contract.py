@@ -1,4 +1,4 @@
-"""What every MessageStore backend must do: a backend's test class inherits `StoreContract` and gives `make_store`."""
+"""What every DatabaseStore backend must do: a backend's test class inherits `StoreContract` and gives `make_store`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from router.priority import Priority
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.age_histogram import ShapeBy
 from smtp_edge.core.queue.entry import (
@@ -26,7 +27,7 @@ from smtp_edge.core.queue.entry import (
 )
 from smtp_edge.core.queue.selection import FIRST, Selection
 from smtp_edge.core.queue.sql.requests import build_token
-from smtp_edge.core.queue.store import MessageStore, StoreError, StoreFull
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.envelope import MailData, Recipient
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
@@ -41,21 +42,21 @@ from tests.unit.smtp_edge.core.queue.builders import (
 
 ENTRIES_MAX = 8
 HISTORY = timedelta(hours=1)
-MakeStore = Callable[[], Awaitable[MessageStore]]
+MakeStore = Callable[[], Awaitable[DatabaseStore]]
 
 
 class StoreContract:
     """The clock of a store under test stands at AT, it keeps history for HISTORY and at most ENTRIES_MAX entries."""
 
     @pytest.fixture
-    async def store(self, make_store: MakeStore) -> AsyncIterator[MessageStore]:
+    async def store(self, make_store: MakeStore) -> AsyncIterator[DatabaseStore]:
         store = await make_store()
         yield store
         await store.close()
 
     # -- put and claim -------------------------------------------------------------------------------------------------
 
-    async def test_urgent_mail_is_claimed_first_and_then_senders_take_turns(self, store: MessageStore) -> None:
+    async def test_urgent_mail_is_claimed_first_and_then_senders_take_turns(self, store: DatabaseStore) -> None:
         bulk, rare = 0xFFFFFFFF, 5
         for minute, lane in enumerate((bulk, bulk, bulk, rare, rare)):
             await store.put(build_new(lane=lane, received_at=AT + timedelta(minutes=minute)), claim=False)
@@ -64,7 +65,7 @@ class StoreContract:
         assert [item.lane for item in claimed] == [1, bulk, rare, bulk, rare]
         assert claimed[0].priority is Priority.HIGH
 
-    async def test_fresh_mail_is_born_claimed(self, store: MessageStore) -> None:
+    async def test_fresh_mail_is_born_claimed(self, store: DatabaseStore) -> None:
         new = build_new("one", "two")
         stored = await store.put(new)
         assert [claim.entry for claim in stored.claims] == [new.entry, new.entry]
@@ -73,21 +74,21 @@ class StoreContract:
         ]
         assert await store.claim(10, AT) == []
 
-    async def test_unclaimed_mail_comes_back_whole(self, store: MessageStore) -> None:
+    async def test_unclaimed_mail_comes_back_whole(self, store: DatabaseStore) -> None:
         new = build_new(addresses=("ä@exämple.org", "b@example.org"))
         assert (await store.put(new, claim=False)).claims == ()
         (claim,) = await store.claim(10, AT)
         assert claim.entry == new.entry
         assert claim.delivery == new.deliveries[0].but(state=DeliveryState.CLAIMED)
 
-    async def test_no_delivery_is_claimed_twice(self, store: MessageStore) -> None:
+    async def test_no_delivery_is_claimed_twice(self, store: DatabaseStore) -> None:
         for _ in range(6):
             await store.put(build_new(), claim=False)
         batches = await asyncio.gather(*(store.claim(2, AT) for _ in range(5)))
         ids = [claim.delivery.queue_id for batch in batches for claim in batch]
         assert len(ids) == len(set(ids)) == 6
 
-    async def test_claims_come_oldest_first(self, store: MessageStore) -> None:
+    async def test_claims_come_oldest_first(self, store: DatabaseStore) -> None:
         late = build_new(received_at=AT - timedelta(minutes=1))
         early = build_new(received_at=AT - timedelta(minutes=2))
         await store.put(late, claim=False)
@@ -95,7 +96,7 @@ class StoreContract:
         claims = await store.claim(10, AT)
         assert [claim.entry.queue_id for claim in claims] == [early.entry.queue_id, late.entry.queue_id]
 
-    async def test_deferred_mail_waits_until_it_is_due(self, store: MessageStore) -> None:
+    async def test_deferred_mail_waits_until_it_is_due(self, store: DatabaseStore) -> None:
         stored = await store.put(build_new())
         await store.settle([build_deferral(stored.claims[0], 10)])
         assert await store.next_due_at() == AT + timedelta(minutes=10)
@@ -109,7 +110,7 @@ class StoreContract:
         )
         assert await store.next_due_at() is None
 
-    async def test_deferred_and_claimed_mail_is_counted_by_its_last_reply(self, store: MessageStore) -> None:
+    async def test_deferred_and_claimed_mail_is_counted_by_its_last_reply(self, store: DatabaseStore) -> None:
         first, second, held = (await store.put(build_new("a", "b", "c"))).claims
         await store.settle([build_deferral(first, 1), build_deferral(second, 9)])
         await store.settle([build_end(held, DeliveryState.HELD, reply="451 later")])
@@ -117,7 +118,7 @@ class StoreContract:
         assert await store.count_by_reply(["550 %", "%later"]) == (2, f"{first.entry.queue_id}: 451 later")
         assert await store.count_by_reply(["later%"]) == (0, "")
 
-    async def test_repeated_transfer_stores_nothing(self, store: MessageStore) -> None:
+    async def test_repeated_transfer_stores_nothing(self, store: DatabaseStore) -> None:
         first = build_new()
         await store.put(first, accept_token="n/q/0")
         again = await store.put(build_new(), accept_token="n/q/0")
@@ -125,11 +126,11 @@ class StoreContract:
         assert again.claims == ()
         assert store.backlog_counts() == {"default": 1}
 
-    async def test_simultaneous_repeats_store_one(self, store: MessageStore) -> None:
+    async def test_simultaneous_repeats_store_one(self, store: DatabaseStore) -> None:
         answers = await asyncio.gather(*(store.put(build_new(), accept_token="n/q/0") for _ in range(5)))
         assert sorted(bool(answer.duplicate_of) for answer in answers) == [False, True, True, True, True]
 
-    async def test_repeat_is_known_after_delivery_until_history_is_over(self, store: MessageStore) -> None:
+    async def test_repeat_is_known_after_delivery_until_history_is_over(self, store: DatabaseStore) -> None:
         first = build_new()
         stored = await store.put(first, accept_token="n/q/0")
         await store.settle([build_end(stored.claims[0])])
@@ -138,7 +139,7 @@ class StoreContract:
         await store.prune(AT + HISTORY * 2)
         assert (await store.put(build_new(), accept_token="n/q/0")).duplicate_of == ""
 
-    async def test_the_key_of_a_request_outlasts_the_history_for_a_day(self, store: MessageStore) -> None:
+    async def test_the_key_of_a_request_outlasts_the_history_for_a_day(self, store: DatabaseStore) -> None:
         first, other, token = build_new(), build_new(), build_token("aa", "ab")
         for stored in (await store.put(first, accept_token=token), await store.put(other)):
             await store.settle([build_end(stored.claims[0])])
@@ -149,13 +150,13 @@ class StoreContract:
         await store.prune(AT + timedelta(hours=25))
         assert await store.find_request("aa") is None
 
-    async def test_same_token_with_other_recipients_is_another_transfer(self, store: MessageStore) -> None:
+    async def test_same_token_with_other_recipients_is_another_transfer(self, store: DatabaseStore) -> None:
         await store.put(build_new(addresses=("a@example.org",)), accept_token="n/q/0")
         other = await store.put(build_new(addresses=("b@example.org",)), accept_token="n/q/0")
         assert other.duplicate_of == ""
         assert store.backlog_counts() == {"default": 2}
 
-    async def test_queue_id_that_is_taken_is_refused_and_spoils_no_neighbour(self, store: MessageStore) -> None:
+    async def test_queue_id_that_is_taken_is_refused_and_spoils_no_neighbour(self, store: DatabaseStore) -> None:
         taken = build_new()
         await store.put(taken)
         answers = await asyncio.gather(store.put(taken), store.put(build_new()), return_exceptions=True)
@@ -163,21 +164,21 @@ class StoreContract:
         assert not isinstance(answers[1], BaseException)
         assert store.backlog_counts() == {"default": 2}
 
-    async def test_full_queue_refuses_until_something_is_delivered(self, store: MessageStore) -> None:
+    async def test_full_queue_refuses_until_something_is_delivered(self, store: DatabaseStore) -> None:
         stored = [await store.put(build_new()) for _ in range(ENTRIES_MAX)]
         with pytest.raises(StoreFull):
             await store.put(build_new())
         await store.settle([build_end(stored[0].claims[0])])
         await store.put(build_new())
 
-    async def test_delivery_events_take_no_room_from_mail_and_are_not_in_its_totals(self, store: MessageStore) -> None:
+    async def test_delivery_events_take_no_room_from_mail_and_are_not_in_its_totals(self, store: DatabaseStore) -> None:
         stored = [await store.put(build_new(EVENTS_CLASS)) for _ in range(ENTRIES_MAX + 1)]
         await store.settle([build_end(stored[0].claims[0])])
         await store.put(build_new())
         assert (store.entries_count, store.count_event_entries()) == (1, ENTRIES_MAX)
         assert (await store.summary()).relayed == 0
 
-    async def test_cancelled_put_leaves_mail_that_can_be_claimed(self, store: MessageStore) -> None:
+    async def test_cancelled_put_leaves_mail_that_can_be_claimed(self, store: DatabaseStore) -> None:
         task = asyncio.create_task(store.put(build_new()))
         await asyncio.sleep(0)
         task.cancel()
@@ -190,7 +191,7 @@ class StoreContract:
 
     # -- settlements ---------------------------------------------------------------------------------------------------
 
-    async def test_late_finisher_changes_nothing(self, store: MessageStore) -> None:
+    async def test_late_finisher_changes_nothing(self, store: DatabaseStore) -> None:
         stored = await store.put(build_new())
         await store.settle([build_deferral(stored.claims[0], 0)])
         (second,) = await store.claim(10, AT)
@@ -200,14 +201,14 @@ class StoreContract:
         await store.settle([build_end(second)])
         assert await store.list() == []
 
-    async def test_second_settlement_of_a_claim_changes_nothing(self, store: MessageStore) -> None:
+    async def test_second_settlement_of_a_claim_changes_nothing(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         await store.settle([build_end(claim), build_deferral(claim, 1)])
         await store.settle([build_end(claim, DeliveryState.FAILED)])
         summary = await store.summary()
         assert (summary.relayed, summary.failed, summary.classes) == (1, 0, ())
 
-    async def test_recipients_that_remain_are_kept(self, store: MessageStore) -> None:
+    async def test_recipients_that_remain_are_kept(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new(addresses=("a@example.org", "b@example.org")))).claims[0]
         left = (Recipient("b@example.org"),)
         await store.settle([build_deferral(claim, 1, recipients=left, in_doubt_hop="peer:x", delay_notified=True)])
@@ -217,13 +218,13 @@ class StoreContract:
         assert again.delivery.delay_notified
         assert again.entry.envelope.recipients == claim.entry.envelope.recipients
 
-    async def test_waiting_without_an_attempt_counts_none(self, store: MessageStore) -> None:
+    async def test_waiting_without_an_attempt_counts_none(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         await store.settle([build_deferral(claim, 0, attempted=False)])
         (again,) = await store.claim(10, AT)
         assert again.delivery.attempts == 0
 
-    async def test_claim_given_back_is_untouched(self, store: MessageStore) -> None:
+    async def test_claim_given_back_is_untouched(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         await store.settle([build_end(claim, DeliveryState.QUEUED)])
         (again,) = await store.claim(10, AT)
@@ -231,12 +232,12 @@ class StoreContract:
 
     # -- before the time -----------------------------------------------------------------------------------------------
 
-    async def _defer(self, store: MessageStore, minutes: float, class_id: str = "default") -> str:
+    async def _defer(self, store: DatabaseStore, minutes: float, class_id: str = "default") -> str:
         claim = (await store.put(build_new(class_id))).claims[0]
         await store.settle([build_deferral(claim, minutes, delay_notified=True)])
         return claim.delivery.queue_id
 
-    async def test_what_is_not_due_is_claimed_early_in_the_order_of_the_times(self, store: MessageStore) -> None:
+    async def test_what_is_not_due_is_claimed_early_in_the_order_of_the_times(self, store: DatabaseStore) -> None:
         late, soon, due = [await self._defer(store, minutes) for minutes in (9, 3, -1)]
         await self._defer(store, 3, "other")
         first = await store.claim_early("default", 1, AT)
@@ -248,7 +249,7 @@ class StoreContract:
         assert await store.claim_early("default", 5, AT, after=EarlyMark.of(second[0])) == []
         assert [claim.delivery.queue_id for claim in await store.claim(5, AT)] == [due]
 
-    async def test_a_mark_parts_deliveries_of_one_time(self, store: MessageStore) -> None:
+    async def test_a_mark_parts_deliveries_of_one_time(self, store: DatabaseStore) -> None:
         ids = sorted([await self._defer(store, 3) for _ in range(3)])
         found, mark = [], None
         while claims := await store.claim_early("default", 1, AT, after=mark):
@@ -256,7 +257,7 @@ class StoreContract:
             mark = EarlyMark.of(claims[0])
         assert found == ids
 
-    async def test_an_early_claim_given_back_is_deferred_as_it_was(self, store: MessageStore) -> None:
+    async def test_an_early_claim_given_back_is_deferred_as_it_was(self, store: DatabaseStore) -> None:
         await self._defer(store, 3)
         before = await store.list()
         (claim,) = await store.claim_early("default", 5, AT)
@@ -277,7 +278,7 @@ class StoreContract:
         assert (await store.list(), await store.summary()) == (before, summary)
         await store.close()
 
-    async def test_mail_that_arrives_deferred_waits_for_its_time(self, store: MessageStore) -> None:
+    async def test_mail_that_arrives_deferred_waits_for_its_time(self, store: DatabaseStore) -> None:
         new = build_new()
         due_at = AT + timedelta(minutes=5)
         state = {"state": DeliveryState.DEFERRED, "next_attempt_at": due_at, "attempts": 4, "delay_notified": True}
@@ -288,7 +289,7 @@ class StoreContract:
         (claim,) = await store.claim(5, due_at)
         assert (claim.delivery.attempts, claim.delivery.delay_notified) == (4, True)
 
-    async def test_a_transfer_that_is_here_is_found_without_storing_anything(self, store: MessageStore) -> None:
+    async def test_a_transfer_that_is_here_is_found_without_storing_anything(self, store: DatabaseStore) -> None:
         new = build_new()
         assert await store.find_accepted(new, "n/q/0") == ""
         await store.put(new, accept_token="n/q/0")
@@ -297,14 +298,14 @@ class StoreContract:
         assert await store.find_accepted(build_new(addresses=("other@example.org",)), "n/q/0") == ""
         assert len(await store.list()) == 1
 
-    async def test_report_is_committed_with_the_failure(self, store: MessageStore) -> None:
+    async def test_report_is_committed_with_the_failure(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         report = build_new("mx:sender.example")
         await store.settle([build_end(claim, DeliveryState.FAILED, reports=(report,))])
         (found,) = await store.claim(10, AT)
         assert found.entry == report.entry
 
-    async def test_report_that_cannot_be_stored_keeps_the_claim(self, store: MessageStore) -> None:
+    async def test_report_that_cannot_be_stored_keeps_the_claim(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         bad = build_new(queue_id=claim.entry.queue_id)
         with pytest.raises(StoreError):
@@ -313,16 +314,16 @@ class StoreContract:
         await store.settle([build_end(claim)])
         assert await store.list() == []
 
-    async def test_stale_settlement_stores_no_report(self, store: MessageStore) -> None:
+    async def test_stale_settlement_stores_no_report(self, store: DatabaseStore) -> None:
         claim = (await store.put(build_new())).claims[0]
         stale = replace(build_end(claim, DeliveryState.FAILED, reports=(build_new(),)), token=claim.token + 1)
         await store.settle([stale])
         assert await store.claim(10, AT) == []
 
-    async def test_settling_what_is_unknown_is_harmless(self, store: MessageStore) -> None:
+    async def test_settling_what_is_unknown_is_harmless(self, store: DatabaseStore) -> None:
         await store.settle([Settlement("unknown", 0, 1, DeliveryState.RELAYED)])
 
-    async def test_mail_data_lasts_until_the_last_delivery(self, store: MessageStore) -> None:
+    async def test_mail_data_lasts_until_the_last_delivery(self, store: DatabaseStore) -> None:
         new = build_new("one", "two")
         one, two = (await store.put(new)).claims
         await store.settle([build_end(one)])
@@ -333,7 +334,7 @@ class StoreContract:
 
     # -- operators -----------------------------------------------------------------------------------------------------
 
-    async def test_wake_makes_deferred_mail_of_a_class_due(self, store: MessageStore) -> None:
+    async def test_wake_makes_deferred_mail_of_a_class_due(self, store: DatabaseStore) -> None:
         for class_id in ("one", "two"):
             claim = (await store.put(build_new(class_id))).claims[0]
             await store.settle([build_deferral(claim, 60)])
@@ -341,7 +342,7 @@ class StoreContract:
         (claim,) = await store.claim(10, AT)
         assert claim.delivery.class_id == "one"
 
-    async def test_held_mail_rests_until_it_is_released(self, store: MessageStore) -> None:
+    async def test_held_mail_rests_until_it_is_released(self, store: DatabaseStore) -> None:
         new = build_new()
         await store.put(new, claim=False)
         assert await hold(store, new.entry.queue_id) == 1
@@ -353,12 +354,12 @@ class StoreContract:
         assert await release(store, new.entry.queue_id) == 1
         assert len(await store.claim(10, AT)) == 1
 
-    async def test_what_is_in_flight_is_not_changed_from_outside(self, store: MessageStore) -> None:
+    async def test_what_is_in_flight_is_not_changed_from_outside(self, store: DatabaseStore) -> None:
         new = build_new()
         await store.put(new)
         assert await hold(store, new.entry.queue_id) == 0
 
-    async def test_a_decision_counts_only_for_what_is_still_as_it_was_found(self, store: MessageStore) -> None:
+    async def test_a_decision_counts_only_for_what_is_still_as_it_was_found(self, store: DatabaseStore) -> None:
         await store.put(build_new(), claim=False)
         (found,) = (await store.find(Selection(), 10)).found
         ended = OperatorDecision(DeliveryState.QUEUED, build_end(found, DeliveryState.FAILED))
@@ -373,7 +374,7 @@ class StoreContract:
         summary = await store.summary()
         assert (summary.failed, summary.relayed) == (1, 0)
 
-    async def test_a_delivery_that_moves_to_another_class_is_counted_there(self, store: MessageStore) -> None:
+    async def test_a_delivery_that_moves_to_another_class_is_counted_there(self, store: DatabaseStore) -> None:
         await store.put(build_new("one"), claim=False)
         (found,) = (await store.find(Selection(), 10)).found
         moved = replace(build_deferral(found, 0), class_id="two")
@@ -382,7 +383,7 @@ class StoreContract:
         (claim,) = await store.claim(10, AT)
         assert claim.delivery.class_id == "two"
 
-    async def test_what_an_operator_means_is_found(self, store: MessageStore) -> None:
+    async def test_what_an_operator_means_is_found(self, store: DatabaseStore) -> None:
         old = build_new("one", addresses=("a@x.example",), received_at=AT - timedelta(hours=2))
         other = build_new("two", addresses=("b@Y.example", "c@z.example"))
         report = build_new(EVENTS_CLASS, addresses=("d@y.example.org",))
@@ -416,7 +417,7 @@ class StoreContract:
         assert await find(after_at=AT - timedelta(hours=1)) == ["other", "null"]
         assert await find(states=(DeliveryState.HELD,)) == []
 
-    async def test_a_delivered_message_is_found_by_its_message_id(self, store: MessageStore) -> None:
+    async def test_a_delivered_message_is_found_by_its_message_id(self, store: DatabaseStore) -> None:
         header = b"Subject: x\r\nMessage-Id: <a_b%1@x.example>\r\n\r\n"
         new = build_new("one", data=MailData(len(header), header, header=header))
         await store.put(new, claim=False)
@@ -430,7 +431,7 @@ class StoreContract:
         found = [await find(name) for name in ("<a_b%1@x.example>", "<aXb%1@x.example>", "<a_b@x.example>")]
         assert found == [1, 0, 0]
 
-    async def test_pages_go_on_where_the_last_one_ended(self, store: MessageStore) -> None:
+    async def test_pages_go_on_where_the_last_one_ended(self, store: DatabaseStore) -> None:
         for _ in range(5):
             await store.put(build_new("one", "two"), claim=False)
         found, after = [], FIRST
@@ -442,7 +443,7 @@ class StoreContract:
             after = page.after
         assert len(found) == len(set(found)) == 5
 
-    async def test_mail_data_is_found_only_if_asked_for(self, store: MessageStore) -> None:
+    async def test_mail_data_is_found_only_if_asked_for(self, store: DatabaseStore) -> None:
         new = build_new()
         await store.put(new, claim=False)
         (bare,) = (await store.find(Selection(), 10)).found
@@ -450,7 +451,7 @@ class StoreContract:
         assert (bare.entry.data.inline, bare.entry.data.size_bytes) == (b"", new.entry.data.size_bytes)
         assert whole.entry == new.entry
 
-    async def test_chosen_deliveries_are_claimed_as_far_as_they_wait(self, store: MessageStore) -> None:
+    async def test_chosen_deliveries_are_claimed_as_far_as_they_wait(self, store: DatabaseStore) -> None:
         waits, flies, rests = [build_new() for _ in range(3)]
         await store.put(waits, claim=False)
         await store.put(flies)
@@ -459,7 +460,7 @@ class StoreContract:
         claims = await store.claim_these([(new.entry.queue_id, 0) for new in (waits, flies, rests)], AT)
         assert [claim.delivery.queue_id for claim in claims] == [waits.entry.queue_id]
 
-    async def test_the_shape_counts_domains_by_age(self, store: MessageStore) -> None:
+    async def test_the_shape_counts_domains_by_age(self, store: DatabaseStore) -> None:
         for minutes, addresses in [
             (1, ("a@x.example",)),
             (7, ("b@x.example", "c@Y.example")),
@@ -477,7 +478,7 @@ class StoreContract:
         by_class = await store.shape(ShapeBy.CLASS, (DeliveryState.QUEUED,), AT)
         assert [(row.name, row.total) for row in by_class.rows(10)] == [("default", 3)]
 
-    async def test_the_shape_reads_addresses_of_every_form(self, store: MessageStore) -> None:
+    async def test_the_shape_reads_addresses_of_every_form(self, store: DatabaseStore) -> None:
         for address in (
             "A@X.example",
             '"a@b"@x.example',
@@ -493,11 +494,11 @@ class StoreContract:
             rows = (await store.shape(by, (), AT)).rows(10)
             assert {row.name: row.total for row in rows} == {"x.example": 4, "bü.example": 1, "[192.0.2.1]": 1}
 
-    async def test_a_value_with_the_separator_of_bulk_reads_stays_whole(self, store: MessageStore) -> None:
+    async def test_a_value_with_the_separator_of_bulk_reads_stays_whole(self, store: DatabaseStore) -> None:
         await store.put(build_new("one\x1etwo"), claim=False)
         assert [row.name for row in (await store.shape(ShapeBy.CLASS, (), AT)).rows(10)] == ["one\x1etwo"]
 
-    async def test_list_filters_and_leaves_out_finished_mail(self, store: MessageStore) -> None:
+    async def test_list_filters_and_leaves_out_finished_mail(self, store: DatabaseStore) -> None:
         done, waits, other = build_new("one"), build_new("one"), build_new("two")
         claim = (await store.put(done)).claims[0]
         await store.settle([build_end(claim)])
@@ -509,12 +510,12 @@ class StoreContract:
         assert await self._listed(store, states=[DeliveryState.QUEUED], class_id="two") == []
         assert await self._listed(store, limit=1) == [waits.entry.queue_id]
 
-    async def _listed(self, store: MessageStore, **filters: object) -> list[str]:
+    async def _listed(self, store: DatabaseStore, **filters: object) -> list[str]:
         return [claim.delivery.queue_id for claim in await store.list(**filters)]  # type: ignore[arg-type]
 
     # -- history and totals --------------------------------------------------------------------------------------------
 
-    async def test_history_is_found_by_queue_id_and_by_origin(self, store: MessageStore) -> None:
+    async def test_history_is_found_by_queue_id_and_by_origin(self, store: DatabaseStore) -> None:
         new = build_new()
         claim = (await store.put(new)).claims[0]
         await store.settle([build_end(claim, notes=(build_note("attempt", 1), build_note("relayed", 2)))])
@@ -527,7 +528,7 @@ class StoreContract:
         assert found.entry.envelope == new.entry.envelope
         assert await store.history("unknown") is None
 
-    async def test_prune_forgets_what_is_finished_and_old_only(self, store: MessageStore) -> None:
+    async def test_prune_forgets_what_is_finished_and_old_only(self, store: DatabaseStore) -> None:
         done, waits = build_new(), build_new()
         claim = (await store.put(done)).claims[0]
         await store.settle([build_end(claim, notes=(build_note("relayed"),))])
@@ -538,7 +539,7 @@ class StoreContract:
         assert await store.history(waits.entry.queue_id) is not None
         assert (await store.summary()).relayed == 0
 
-    async def test_summary_counts_by_class(self, store: MessageStore) -> None:
+    async def test_summary_counts_by_class(self, store: DatabaseStore) -> None:
         old = AT - timedelta(minutes=5)
         first = await store.put(build_new("one", received_at=old))
         await store.put(build_new("one", "two"), claim=False)
@@ -588,7 +589,7 @@ class StoreContract:
         assert doubts == {offered: "peer:b", refused: "", never: ""}
         await store.close()
 
-    async def test_closed_store_refuses(self, store: MessageStore) -> None:
+    async def test_closed_store_refuses(self, store: DatabaseStore) -> None:
         await store.close()
         with pytest.raises(StoreError):
             await store.put(build_new(queue_id=IDS.new(AT)))
@@ -597,7 +598,7 @@ class StoreContract:
 
     # -- other classes -------------------------------------------------------------------------------------------------
 
-    async def test_pages_show_all_that_waits_unclaimed_once(self, store: MessageStore) -> None:
+    async def test_pages_show_all_that_waits_unclaimed_once(self, store: DatabaseStore) -> None:
         for _ in range(4):
             await store.put(build_new("one", "two"), claim=False)
         await store.claim(1, AT)
@@ -609,7 +610,7 @@ class StoreContract:
         assert seen == sorted(seen)
         assert {token for *_, token in seen} == {0}
 
-    async def test_a_delivery_that_waits_gets_another_class_and_is_due_at_once(self, store: MessageStore) -> None:
+    async def test_a_delivery_that_waits_gets_another_class_and_is_due_at_once(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new("old"))).claims
         await store.settle([build_deferral(claim, 30)])
         (waiting,) = await store.page(("", -1), 10)
@@ -623,7 +624,7 @@ class StoreContract:
         assert history is not None
         assert [(note.event, note.detail) for note in history.notes][-1] == ("rerouted", "old -> new")
 
-    async def test_a_delivery_is_parted_with_tokens_and_rows_of_their_own(self, store: MessageStore) -> None:
+    async def test_a_delivery_is_parted_with_tokens_and_rows_of_their_own(self, store: DatabaseStore) -> None:
         await store.put(build_new("old", "kept", addresses=("a@a.test", "b@b.test", "c@a.test")), claim=False)
         waiting = (await store.page(("", -1), 10))[0]
         assert await store.regroup([build_regrouping(waiting, "x", "y")]) == 1
@@ -638,7 +639,7 @@ class StoreContract:
         assert store.backlog_counts() == {"x": 1, "kept": 1, "y": 1}
         assert store.entries_count == 1
 
-    async def test_the_message_is_done_when_all_its_parts_are(self, store: MessageStore) -> None:
+    async def test_the_message_is_done_when_all_its_parts_are(self, store: DatabaseStore) -> None:
         await store.put(build_new("old", addresses=("a@a.test", "b@b.test")), claim=False)
         await store.regroup([build_regrouping((await store.page(("", -1), 10))[0], "x", "y")])
         first, second = await store.claim(10, AT)
@@ -647,7 +648,7 @@ class StoreContract:
         await store.settle([build_end(second)])
         assert (store.entries_count, store.backlog_counts()) == (0, {})
 
-    async def test_a_claim_ends_with_its_regrouping_and_only_the_current_one(self, store: MessageStore) -> None:
+    async def test_a_claim_ends_with_its_regrouping_and_only_the_current_one(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new("old"))).claims
         assert await store.regroup([replace(build_regrouping(claim, "new"), token=claim.token + 1)]) == 0
         assert await store.regroup([replace(build_regrouping(claim, "new"), token=0)]) == 0
@@ -655,7 +656,7 @@ class StoreContract:
         await store.settle([build_end(claim)])  # too late
         assert store.backlog_counts() == {"new": 1}
 
-    async def test_what_has_fewer_recipients_by_now_is_left_alone(self, store: MessageStore) -> None:
+    async def test_what_has_fewer_recipients_by_now_is_left_alone(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new("old", addresses=("a@a.test", "b@b.test")))).claims
         plan = replace(build_regrouping(claim, "x", "y"), token=0)
         await store.settle([build_deferral(claim, 1, recipients=(Recipient("b@b.test"),))])
@@ -663,7 +664,7 @@ class StoreContract:
         (left,) = await store.page(("", -1), 10)
         assert [recipient.address for recipient in left.delivery.recipients] == ["b@b.test"]
 
-    async def test_what_is_held_stays_held(self, store: MessageStore) -> None:
+    async def test_what_is_held_stays_held(self, store: DatabaseStore) -> None:
         new = build_new("old")
         await store.put(new, claim=False)
         await hold(store, new.entry.queue_id)
@@ -672,7 +673,7 @@ class StoreContract:
         (held,) = await store.list(states=[DeliveryState.HELD])
         assert held.delivery.class_id == "new"
 
-    async def test_a_doubt_stays_with_what_is_whole_and_ends_with_what_is_parted(self, store: MessageStore) -> None:
+    async def test_a_doubt_stays_with_what_is_whole_and_ends_with_what_is_parted(self, store: DatabaseStore) -> None:
         for classes in (("new",), ("x", "y")):
             (claim,) = (await store.put(build_new("old", addresses=("a@a.test", "b@b.test")))).claims
             await store.settle([build_deferral(claim, 1, in_doubt_hop="peer:p")])
@@ -681,7 +682,7 @@ class StoreContract:
         doubts = {claim.delivery.class_id: claim.delivery.in_doubt_hop for claim in await store.list()}
         assert doubts == {"new": "peer:p", "x": "", "y": ""}
 
-    async def test_a_reply_is_recorded_whatever_characters_it_has(self, store: MessageStore) -> None:
+    async def test_a_reply_is_recorded_whatever_characters_it_has(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new())).claims
         await store.settle([build_end(claim, DeliveryState.DEFERRED, reply='451 \0 \udcfc ü " \\ %s')])
         (waiting,) = await store.list()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue import cut_through
@@ -24,7 +25,6 @@ from smtp_edge.core.queue.sql import history as sql_history
 from smtp_edge.core.queue.sql import insert as sql_insert
 from smtp_edge.core.queue.sql.rows import ROWS_TOGETHER
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import StoreDoubt, StoreError, StoreFull
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new, build_note

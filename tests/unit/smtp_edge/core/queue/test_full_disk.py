@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.storage.errors import StoreFaultKind
+from smtp_edge.base.storage.errors import StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import Spool, SpoolWriter
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.sqlite import writer as writer_module
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import StoreFull
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store, eventually_put

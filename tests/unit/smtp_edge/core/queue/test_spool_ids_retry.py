@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import Spool, make_durable
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.store import StoreError, StoreFull
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.folder.wal_check import FRAME_BYTES, HEADER, count_lost_commits
 from smtp_edge.core.queue.sql.rows import PAGE_BYTES
 from smtp_edge.core.queue.sqlite.repair import check, repair
-from smtp_edge.core.queue.store import StoreError
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 

@@ -18,8 +18,8 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote
 from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.sql.moved import TAKEN_OVER
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers, read_messages
-from smtp_edge.core.queue.store import MessageStore
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges, merge
 from smtp_edge.features.copies.kept_queue import KeptMessage, KeptQueue, SessionOverError
@@ -113,7 +113,7 @@ class TestCopiedStore(StoreContract):
     async def make_store(self, tmp_path: Path) -> AsyncIterator[MakeStore]:
         keeper = Keeper(tmp_path)
 
-        async def make() -> MessageStore:
+        async def make() -> DatabaseStore:
             store = build_copied(tmp_path, keeper, ENTRIES_MAX)
             await store.open()
             return store

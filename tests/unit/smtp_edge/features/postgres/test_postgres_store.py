@@ -19,10 +19,10 @@ from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFaultKind
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sqlite.repair import check
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import MessageStore
 from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.connection import connect
 from smtp_edge.node.backends import create_store
@@ -78,7 +78,7 @@ def build_store(
 class TestPostgresStore(StoreContract, CustodyContract, FindingContract):
     @pytest.fixture
     def make_store(self, server: PostgreSQL, name: str, tmp_path: Path) -> MakeStore:
-        async def make() -> MessageStore:
+        async def make() -> DatabaseStore:
             store = build_store(server, name, tmp_path / "queue", ENTRIES_MAX)
             await store.open()
             return store

@@ -13,10 +13,10 @@ from structlog.testing import capture_logs
 from router.decision import OutcomeKind
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from smtp_edge.base.monitoring.overload_monitor import NO_ROOM
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
 from smtp_edge.core.queue.classify import split_token
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.store import StoreError, StoreFull
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Client, Recipient, Transfer
 from smtp_edge.reply import Reply

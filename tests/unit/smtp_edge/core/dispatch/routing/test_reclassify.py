@@ -16,10 +16,10 @@ from msgspec import structs
 from router.choice.forwarding import NO_PATH
 from router.decision import OutcomeKind
 from router.policy import RouteRule, RouteTable
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
 from smtp_edge.core.queue.classify import ROUTES_FILE, Classifier, split_token
 from smtp_edge.core.queue.entry import Claim, DeliveryState, NewEntry, Settlement, Stored
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply

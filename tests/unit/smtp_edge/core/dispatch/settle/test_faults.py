@@ -11,11 +11,11 @@ from typing import NoReturn
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.stuck_mail import HELD_AFTER_FAILURES
 from smtp_edge.core.dispatch.settle import commit, faults
 from smtp_edge.core.queue.entry import DeliveryState, OperatorDecision, QueuedDelivery
 from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Message, Sink, Unreachable

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
 from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA, SCHEMA_VERSION
 from smtp_edge.core.queue.sqlite import migrations
-from smtp_edge.core.queue.store import StoreError
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 

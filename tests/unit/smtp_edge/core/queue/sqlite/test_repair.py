@@ -18,6 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 from smtp_edge.base.smtp.peer_extension import TOKEN
+from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli import cli
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.rows import PAGE_BYTES
@@ -25,7 +26,6 @@ from smtp_edge.core.queue.sqlite import repair as repair_module
 from smtp_edge.core.queue.sqlite.repair import check, repair
 from smtp_edge.core.queue.sqlite.salvage import HELD_REASON, SalvageReport
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import StoreError
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note, hold
 from tests.unit.smtp_edge.core.queue.sqlite.test_migrations import make_old

@@ -16,19 +16,19 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.base.storage.errors import StoreFaultKind
+from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import DeliveryState, Stored
 from smtp_edge.core.queue.sql import insert as sql_insert
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql import store as database_store
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sqlite import checkpoint as wal_module
 from smtp_edge.core.queue.sqlite import store as sqlite_module
 from smtp_edge.core.queue.sqlite import writer as writer_module
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.store import MessageStore, StoreDoubt, StoreError, StoreFull
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
@@ -57,7 +57,7 @@ def build_store(directory: Path, entries_max: int = 100_000) -> SQLiteStore:
 class TestSQLiteStore(StoreContract, CustodyContract, FindingContract):
     @pytest.fixture
     def make_store(self, tmp_path: Path) -> MakeStore:
-        async def make() -> MessageStore:
+        async def make() -> DatabaseStore:
             store = build_store(tmp_path / "queue", ENTRIES_MAX)
             await store.open()
             return store

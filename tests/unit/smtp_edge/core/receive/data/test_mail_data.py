@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import Spool, SpoolWriter
-from smtp_edge.core.queue.store import StoreError, StoreFull
 from smtp_edge.core.receive.data.parser import BinaryChunks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import PARTS_MAX, MailDataOptions, MailDataWriter
