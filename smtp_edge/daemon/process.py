@@ -9,15 +9,12 @@ import gc
 import signal
 import sys
 from collections.abc import Coroutine
-from datetime import UTC, datetime
 from pathlib import Path
 
 import structlog
 
 from gossip.transport.grpc_log import install_core_log
-from smtp_edge.admin.node_view import NodeView
 from smtp_edge.admin.responses.drain_progress import read_progress
-from smtp_edge.admin.running_view import RunningNodeView
 from smtp_edge.base.monitoring.logs import configure_logs, flush_logs
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.busy_loop import end_if_busy
@@ -97,7 +94,7 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
     notify("READY=1")
     background = BackgroundTasks()
     background.start("busy loop", end_if_busy)
-    background.start("watchdog", lambda: report_alive(lambda: describe(RunningNodeView(node))))
+    background.start("watchdog", lambda: report_alive(lambda: describe(node)))
     if worker.retiring:
         await _wait_empty(node, stop)
     else:
@@ -109,10 +106,10 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
     return EXIT_DONE
 
 
-def describe(view: NodeView) -> str:
+def describe(node: Node) -> str:
     """Return the status line that `systemctl status` shows."""
-    counters, overload = view.counters, view.overload.pressure
-    state = "drains" if view.overrides.draining else f"takes no mail: {overload}" if overload.overloaded else "serves"
+    counters, overload = node.counters, node.overload.pressure
+    state = "drains" if node.overrides.draining else f"takes no mail: {overload}" if overload.overloaded else "serves"
     return f"{state}; {counters.accepted} messages accepted, {counters.relayed} deliveries made"
 
 
@@ -130,7 +127,7 @@ def _tune_garbage_collector() -> None:
 async def _wait_empty(node: Node, stop: asyncio.Event) -> None:
     """Wait until the node holds no mail, or until `stop` is set."""
     while not stop.is_set():
-        progress = await read_progress(RunningNodeView(node), datetime.now(UTC))
+        progress = await read_progress(node)
         if progress.done:
             log.info("worker.empty", data_dir=str(node.settings.node.data_dir))
             return

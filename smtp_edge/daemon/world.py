@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from smtp_edge.admin.front import Servers
+from smtp_edge.admin.server.server import AdminServer
 from smtp_edge.core.queue.entry import utc_now
 from smtp_edge.node.running import Node
 
@@ -15,5 +15,5 @@ class RealWorld:
     now = staticmethod(time.monotonic)
     clock = staticmethod(utc_now)
 
-    def open_admin(self, node: Node) -> Servers:
-        return Servers(node)
+    def open_admin(self, node: Node) -> AdminServer:
+        return AdminServer(node)

@@ -219,7 +219,7 @@ def measure(folder: Path, settings: QueueSettings, now: datetime) -> bool:
     """Print the time of each call, and return True if all are below the bar."""
     view = FakeView(folder, make_identity(folder))
     view.store = create_store(folder / "queue", settings, name="relay-a")
-    view.finder, view.queue_commands._store = view.store.finder, view.store
+    view.queue_commands._store = view.store
     served, rows, puts_s, lags_s = Served(view, f"unix:{folder}/admin.sock"), [], list[float](), list[float]()
     storing = asyncio.run_coroutine_threadsafe(keep_storing(view.store, puts_s, lags_s), served._loop)
     while not puts_s and not storing.done():

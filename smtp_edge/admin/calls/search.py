@@ -7,24 +7,18 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
-import grpc
-
-from smtp_edge.admin.calls.orders import fail, node_names
-from smtp_edge.admin.calls.queue import QueueService
+from smtp_edge.admin.calls.handler import reads
+from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
 from smtp_edge.admin.responses.records import convert_mail, convert_refusal, narrow_recipients
-from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.query import Field, Query, Status, build_condition, build_word_condition
 from smtp_edge.core.queue.sql.finding.finder import find_span
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
 from smtp_edge.core.queue.tally import DELAY_BOUNDS_S, NAMES_STORED, QUARTER_S
+from smtp_edge.node.running import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
-
-if TYPE_CHECKING:
-    Context = grpc.aio.ServicerContext[object, object]
 
 RECORDS_DEFAULT, RECORDS_MAX = 50, 500
 RECIPIENTS_DEFAULT = 20
@@ -41,70 +35,58 @@ FILTERED = tuple(field for field in Field if field is not Field.QUEUE_ID)
 _NETWORK = re.compile(r"[0-9a-fA-F.:]+[.:][0-9a-fA-F]*/\d+")
 
 
-class SearchService(QueueService):
-    """Implements the calls of the gRPC service smtpmesh.admin.v1.Admin that search for mail and sum it up."""
+@reads
+async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
+    """Return a page of the messages and refusals that match a filter, or all records of some messages."""
+    finder, settings, names = node.store.finder, node.settings.queue, node_names(node)
+    query = read_query(request.filter, names)
+    _check_texts("origins", [request.before, *request.origins], RECORDS_MAX + 1)
+    response = pb.SearchResponse(history_s=settings.history_s, keeps_subjects=settings.history_subjects)
+    if request.origins:
+        found = await finder.look_up(request.origins)
+    else:
+        page = await finder.search(query, request.before, min(RECORDS_MAX, request.limit or RECORDS_DEFAULT))
+        found, response.before = list(page.found), page.before
+    response.finished_since, response.refused_since = map(convert_time, await finder.find_reach())
+    span, recipients = find_span(query), build_condition(Field.RECIPIENT, request.filter.recipients)
+    named = recipients or build_condition(Field.RECIPIENT, request.filter.words)
+    for item in found:
+        if isinstance(item, FoundRefusal):
+            record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
+        else:
+            record = convert_mail(item, node.settings.node.name, names, with_events=request.with_events)
+        narrow_recipients(record, recipients, named, request.recipients_max or RECIPIENTS_DEFAULT)
+        record.matches = span.first_id <= item.queue_id < span.end_id and query.matches(item.facts)
+        record.matches &= _has_name_and_status(record, query)
+        if record.matches or request.origins:
+            response.records.append(record)
+    return response
 
-    async def Search(self, request: pb.SearchRequest, context: Context) -> pb.SearchResponse:
-        """Return a page of the messages and refusals that match a filter, or all records of some messages."""
-        finder, settings, names = self._view.finder, self._view.settings.queue, node_names(self._view)
-        try:
-            query = read_query(request.filter, names)
-            _check_texts("origins", [request.before, *request.origins], RECORDS_MAX + 1)
-        except SelectionError as error:
-            await fail(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        response = pb.SearchResponse(history_s=settings.history_s, keeps_subjects=settings.history_subjects)
-        try:
-            if request.origins:
-                found = await finder.look_up(request.origins)
-            else:
-                page = await finder.search(query, request.before, min(RECORDS_MAX, request.limit or RECORDS_DEFAULT))
-                found, response.before = list(page.found), page.before
-            response.finished_since, response.refused_since = map(convert_time, await finder.find_reach())
-        except StoreError as error:
-            await fail(context, grpc.StatusCode.ABORTED, str(error))
-        span, recipients = find_span(query), build_condition(Field.RECIPIENT, request.filter.recipients)
-        named = recipients or build_condition(Field.RECIPIENT, request.filter.words)
-        for item in found:
-            if isinstance(item, FoundRefusal):
-                record = convert_refusal(item, self._name, with_events=request.with_events)
-            else:
-                record = convert_mail(item, self._name, names, with_events=request.with_events)
-            narrow_recipients(record, recipients, named, request.recipients_max or RECIPIENTS_DEFAULT)
-            record.matches = span.first_id <= item.queue_id < span.end_id and query.matches(item.facts)
-            record.matches &= _has_name_and_status(record, query)
-            if record.matches or request.origins:
-                response.records.append(record)
-        return response
 
-    async def GetReport(self, request: pb.GetReportRequest, context: Context) -> pb.GetReportResponse:
-        """Add up the counts of the quarters of an hour that begin in a period."""
-        try:
-            starts_s = _read_periods(request)
-        except SelectionError as error:
-            await fail(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        volumes, delays = [Counter[str]() for _ in starts_s], Counter[int]()
-        rankings = defaultdict[str, Counter[str]](Counter)
-        try:
-            async for start_s, counts in self._view.finder.read_counts(starts_s.start, starts_s.stop):
-                volumes[(start_s - starts_s.start) // starts_s.step].update(counts.volumes)
-                delays.update(counts.delays)
-                for ranking, names in counts.rankings.items():
-                    rankings[ranking].update(names)
-            counted_since = convert_time(await self._view.finder.find_first_count())
-        except StoreError as error:
-            await fail(context, grpc.StatusCode.ABORTED, str(error))
-        response = pb.GetReportResponse(
-            total=pb.Volumes(**sum(volumes, Counter())),
-            delay_bounds_s=DELAY_BOUNDS_S,
-            delay_counts=[delays[number] for number in range(len(DELAY_BOUNDS_S) + 1)],
-            counted_since=counted_since,
-        )
-        for start_s, volume in zip(starts_s, volumes, strict=True):
-            response.periods.add(start_unix_s=start_s, volumes=pb.Volumes(**volume))
-        for ranking, ranked in rankings.items():
-            for name, count in ranked.most_common(NAMES_STORED):
-                getattr(response, ranking).add(name=name, count=count)
-        return response
+@reads
+async def get_report(node: Node, request: pb.GetReportRequest) -> pb.GetReportResponse:
+    """Add up the counts of the quarters of an hour that begin in a period."""
+    starts_s = _read_periods(request)
+    volumes, delays = [Counter[str]() for _ in starts_s], Counter[int]()
+    rankings = defaultdict[str, Counter[str]](Counter)
+    async for start_s, counts in node.store.finder.read_counts(starts_s.start, starts_s.stop):
+        volumes[(start_s - starts_s.start) // starts_s.step].update(counts.volumes)
+        delays.update(counts.delays)
+        for ranking, names in counts.rankings.items():
+            rankings[ranking].update(names)
+    counted_since = convert_time(await node.store.finder.find_first_count())
+    response = pb.GetReportResponse(
+        total=pb.Volumes(**sum(volumes, Counter())),
+        delay_bounds_s=DELAY_BOUNDS_S,
+        delay_counts=[delays[number] for number in range(len(DELAY_BOUNDS_S) + 1)],
+        counted_since=counted_since,
+    )
+    for start_s, volume in zip(starts_s, volumes, strict=True):
+        response.periods.add(start_unix_s=start_s, volumes=pb.Volumes(**volume))
+    for ranking, ranked in rankings.items():
+        for name, count in ranked.most_common(NAMES_STORED):
+            getattr(response, ranking).add(name=name, count=count)
+    return response
 
 
 def read_query(asked: pb.MailFilter, node_ids: Collection[str]) -> Query:

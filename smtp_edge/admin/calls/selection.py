@@ -11,7 +11,7 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import NULL_SENDER, Selection
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
-E = TypeVar("E", bound=enum.StrEnum)
+E = TypeVar("E", bound=enum.Enum)
 VALUES_MAX = 500
 """Most values in one filter of a request, such as its domains. Each becomes a parameter of an SQL statement."""
 

@@ -32,7 +32,7 @@ FORWARD_MARGIN_S = 4.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 """The largest response that is accepted. A cluster may have many nodes, links and classes."""
 SERVICE = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
-_METHODS = admin_pb2.DESCRIPTOR.services_by_name["Admin"].methods_by_name
+METHODS = admin_pb2.DESCRIPTOR.services_by_name["Admin"].methods_by_name
 NOT_FOUND = "NOT_FOUND"
 USER_HEADER = "smtpmesh-user"
 """The gRPC metadata key under which the client sends the name of the user who runs the command."""
@@ -104,11 +104,11 @@ class AdminClient:
 
     def call(self, method: str, request: dict[str, Any], *, timeout_s: float = TIMEOUT_S) -> Any:
         """Call the admin method named `method` and return the response. Raises UnreachableError or CallError."""
-        return self._invoke(getattr(self._stub, method), _build_request(method, request), timeout_s)
+        return self._invoke(getattr(self._stub, method), build_request(method, request), timeout_s)
 
     def forward(self, node_id: str, method: str, request: dict[str, Any], *, timeout_s: float = TIMEOUT_S) -> Any:
         """Make an admin call at another member through this node. Raises UnreachableError or CallError."""
-        message = _build_request(method, request).SerializeToString()
+        message = build_request(method, request).SerializeToString()
         wrapped = admin_pb2.ForwardRequest(node_id=node_id, method=method, request=message, timeout_s=timeout_s)
         try:
             answer = self._invoke(self._forwarding.Forward, wrapped, timeout_s + FORWARD_MARGIN_S)
@@ -120,7 +120,7 @@ class AdminClient:
             raise UnreachableError(f"did not answer: {answer.reason}")
         if answer.code:
             raise CallError(answer.reason, answer.code)
-        return getattr(admin_pb2, _METHODS[method].output_type.name).FromString(answer.response)
+        return getattr(admin_pb2, METHODS[method].output_type.name).FromString(answer.response)
 
     def _invoke(self, method: Any, message: Any, timeout_s: float) -> Any:
         try:
@@ -136,7 +136,7 @@ class AdminClient:
 
         `on_open` is called with the node's name when the stream begins.
         """
-        call, begun = getattr(self._stub, method)(_build_request(method, request)), False
+        call, begun = getattr(self._stub, method)(build_request(method, request)), False
         try:
             # A failing call may send empty metadata before its error, so only the node's name shows success.
             name = dict(call.initial_metadata() or ()).get(NODE_HEADER)
@@ -163,8 +163,9 @@ def describe_refusal(code: grpc.StatusCode, details: str | None) -> str:
     return details or code.name.lower().replace("_", " ")
 
 
-def _build_request(method: str, request: dict[str, Any]) -> Any:
-    return json_format.ParseDict(request, getattr(admin_pb2, _METHODS[method].input_type.name)())
+def build_request(method: str, request: dict[str, Any]) -> Any:
+    """Build the request message of an admin call from its fields."""
+    return json_format.ParseDict(request, getattr(admin_pb2, METHODS[method].input_type.name)())
 
 
 def _user() -> tuple[tuple[str, str], ...]:

@@ -12,17 +12,18 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 
 from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
 from router.decision import HopKind, HopState
 from router.links.measured_link import MeasuredLink
-from smtp_edge.admin.node_view import NodeView
+from smtp_edge.admin.calls.status import list_certificate_ends
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 from smtp_edge.core.queue.entry import QueueSummary
 from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
+from smtp_edge.node.running import Node
 from smtp_edge.setup.file_watcher import PROBLEM as FILE_PROBLEM
 from smtp_edge.setup.reload import NO_CONFIGURATION, ActiveConfiguration
 
@@ -91,42 +92,42 @@ class MetricsSample:
     """The number of changed files, such as certificates, of which the previous content is still in use."""
 
 
-async def read_sample(view: NodeView) -> MetricsSample:
+async def read_sample(node: Node) -> MetricsSample:
     """Read all metrics of a node. Long lists are read in slices, so that mail does not wait for a scrape."""
-    hops, states = await _read_hops(view)
-    queue = await view.store.summary()
+    hops, states = await _read_hops(node)
+    queue = await node.store.summary()
     return MetricsSample(
-        node_id=view.identity.node_id,
-        name=view.settings.node.name,
-        cluster=view.identity.cluster,
-        uptime_s=view.uptime_s(),
-        counters=dataclasses.replace(view.counters),
+        node_id=node.identity.node_id,
+        name=node.settings.node.name,
+        cluster=node.identity.cluster,
+        uptime_s=node.context.now() - node.started_at,
+        counters=dataclasses.replace(node.counters),
         queue=queue,
-        at=datetime.now(UTC),
-        gossip=view.gossip_stats(),
-        members=Counter(member.state for member in view.members()),
+        at=node.context.clock(),
+        gossip=node.gossip.stats(),
+        members=Counter(member.state for member in node.gossip.members()),
         hops=hops,
         hop_states=states,
-        watchers=view.events.subscriber_count,
-        draining=view.overrides.draining,
-        copies=view.copies(),
-        pressure=view.overload.pressure,
-        readings=view.overload.readings,
-        pinned=len(view.overrides.orders.pins),
-        plans=view.engine.planning.made,
-        shares_moved=view.engine.planning.churn,
-        configuration=view.configuration,
-        ends=view.certificate_ends(),
-        unusable_files=sum(problem.key.startswith(FILE_PROBLEM) for problem in view.problems.current()),
+        watchers=node.events.subscriber_count,
+        draining=node.overrides.draining,
+        copies=node.copies.status(),
+        pressure=node.overload.pressure,
+        readings=node.overload.readings,
+        pinned=len(node.overrides.orders.pins),
+        plans=node.engine.planning.made,
+        shares_moved=node.engine.planning.churn,
+        configuration=node.reloader.active,
+        ends=list_certificate_ends(node),
+        unusable_files=sum(problem.key.startswith(FILE_PROBLEM) for problem in node.problems.current()),
     )
 
 
-async def _read_hops(view: NodeView) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
-    edges = view.engine.edges()
+async def _read_hops(node: Node) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
+    edges = node.engine.edges()
     states = Counter(edge.breaker.state for edge in edges)
     shown = heapq.nsmallest(HOPS_MAX, edges, key=_rank)
     names = {edge.hop for edge in shown}
-    now = view.now()
+    now = node.context.now()
     hops = [_read_hop(edge, now) for edge in shown]
     rest: list[HopSample] = []
     for number, edge in enumerate(edges):

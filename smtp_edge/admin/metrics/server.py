@@ -26,8 +26,8 @@ from prometheus_client.registry import Collector
 
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import MetricsSample, read_sample
-from smtp_edge.admin.node_view import NodeView
 from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.node.running import Node
 
 log = structlog.get_logger()
 
@@ -60,8 +60,8 @@ class _OneScrape(Collector):
 class MetricsServer:
     """An HTTP server that answers Prometheus scrapes and health probes for one node on `listen` (host:port)."""
 
-    def __init__(self, view: NodeView, listen: str) -> None:
-        self._view, self._listen = view, listen
+    def __init__(self, node: Node, listen: str) -> None:
+        self._node, self._listen = node, listen
         self._server: asyncio.Server | None = None
         self._answering: set[asyncio.Task[None]] = set()
         self._process = ProcessCollector(registry=None)
@@ -127,7 +127,7 @@ class MetricsServer:
             return _build_answer(status, TEXT, f"{reason or 'ok'}\n".encode(), with_body=with_body)
         if path != PATH:
             return _refuse(HTTPStatus.NOT_FOUND)
-        if self._view.closed_because not in ("", STOPPING):  # the queue is not open yet
+        if self._node.closed_because not in ("", STOPPING):  # the queue is not open yet
             return _refuse(HTTPStatus.SERVICE_UNAVAILABLE)
         try:
             body, kind = await self._scrape(_find_field(fields, "accept"))
@@ -138,19 +138,19 @@ class MetricsServer:
 
     def _find_obstacle(self) -> str:
         """Return the reason why the node is not ready for mail, or "" if it is ready."""
-        if self._view.closed_because:
-            return self._view.closed_because
-        if self._view.overrides.draining:
+        if self._node.closed_because:
+            return self._node.closed_because
+        if self._node.overrides.draining:
             return "draining"
-        overload = self._view.overload.pressure
+        overload = self._node.overload.pressure
         if overload.overloaded:
             return f"overloaded: {overload}"
-        trouble = self._view.store.trouble
+        trouble = self._node.store.trouble
         return trouble.reason if trouble is not None else ""
 
     async def _scrape(self, accept: str) -> tuple[bytes, str]:
         registry = CollectorRegistry(auto_describe=False)
-        registry.register(_OneScrape(await read_sample(self._view)))
+        registry.register(_OneScrape(await read_sample(self._node)))
         registry.register(self._process)
         encode, kind = choose_encoder(accept)
         return encode(registry), kind

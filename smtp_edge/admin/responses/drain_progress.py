@@ -6,9 +6,9 @@ from datetime import datetime
 
 from router.decision import RouteQuery
 from router.engine import RoutingEngine
-from smtp_edge.admin.node_view import NodeView
 from smtp_edge.admin.responses import convert
 from smtp_edge.core.queue.entry import Claim, ClassBacklog, DeliveryState
+from smtp_edge.node.running import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 READ_MAX = 1000
@@ -20,18 +20,18 @@ SHOWN_MAX = 20
 HELD = "held by an operator"
 
 
-async def read_progress(view: NodeView, at: datetime) -> pb.GetDrainResponse:
+async def read_progress(node: Node) -> pb.GetDrainResponse:
     """Return the progress of a drain: the mail and client sessions that are left on the node, with reasons."""
-    summary = await view.store.summary()
-    oldest = await view.store.list(limit=READ_MAX)
+    summary = await node.store.summary()
+    oldest = await node.store.list(limit=READ_MAX)
     waiting = sum(item.count for item in summary.classes)
-    sessions = view.client_sessions()
-    engine, now = view.engine, view.now()
-    names = {f"peer:{node.node_id}": node.info.name for node in view.snapshot().nodes}
+    sessions = node.inbound.session_count
+    engine, now, at = node.engine, node.context.now(), node.context.clock()
+    names = {f"peer:{record.node_id}": record.info.name for record in node.gossip.snapshot().nodes}
     return pb.GetDrainResponse(
-        node_id=view.identity.node_id,
-        node_name=view.settings.node.name,
-        drain=convert.convert_order(view.overrides.orders.drain),
+        node_id=node.identity.node_id,
+        node_name=node.settings.node.name,
+        drain=convert.convert_order(node.overrides.orders.drain),
         done=not (waiting or summary.held or summary.corrupt or sessions),
         waiting=waiting,
         deferred=sum(item.deferred for item in summary.classes),

@@ -1,7 +1,7 @@
 """Passes an admin call on to another member of the cluster, at that member's gossip port.
 
 Requests and responses pass as bytes, so every unary call of the admin service can be forwarded, and the member decides
-what it allows (`roles.py`). The member sees this node's certificate. So that a caller gains no rights from that, the
+what it allows (`roles`). The member sees this node's certificate. So that a caller gains no rights from that, the
 call is marked as read-only unless the caller may make changes here. The gossip port does not offer this service, so a
 call is never forwarded twice.
 """
@@ -24,14 +24,14 @@ from smtp_edge.admin.client.connection import (
     USER_HEADER,
     describe_refusal,
 )
-from smtp_edge.admin.node_view import NodeView
-from smtp_edge.admin.roles import NotAllowedError, Roles
+from smtp_edge.admin.server.roles import NotAllowedError, Roles
 from smtp_edge.admin.wording import duration
+from smtp_edge.node.running import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 
 if TYPE_CHECKING:
-    Context = grpc.aio.ServicerContext[Any, Any]
+    from smtp_edge.admin.server.roles import Context
 
 CONNECT_S = 2.0
 """How long a member may take to accept a connection."""
@@ -55,8 +55,8 @@ class NoAnswerError(Exception):
 class Forwarder:
     """Calls the admin services of other members, and keeps one idle connection to each for the next call."""
 
-    def __init__(self, view: NodeView) -> None:
-        self._view = view
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._idle: dict[NodeId, tuple[tuple[str, bytes, bytes], grpc.aio.Channel]] = {}
         """Each idle channel, with the address and the certificates that it was opened with."""
         self._count = 0
@@ -82,32 +82,32 @@ class Forwarder:
 
     async def _call_while_present(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
         """Make a call, and give up as soon as gossip does, which is much sooner than the call's timeout."""
-        node = NodeId(request.node_id)
-        self._demand_present(node)
-        call = asyncio.ensure_future(self._call(node, request, metadata))
+        peer = NodeId(request.node_id)
+        self._demand_present(peer)
+        call = asyncio.ensure_future(self._call(peer, request, metadata))
         try:
             while not (await asyncio.wait([call], timeout=WATCH_S))[0]:
-                self._demand_present(node)
+                self._demand_present(peer)
             return call.result()
         finally:
             call.cancel()
 
-    def _demand_present(self, node: NodeId) -> None:
-        member = next((member for member in self._view.members() if member.node_id == node), None)
+    def _demand_present(self, peer: NodeId) -> None:
+        member = next((member for member in self._node.gossip.members() if member.node_id == peer), None)
         if member is None:
             raise NoAnswerError("not a member of this cluster")
         if member.state in AWAY:
             raise NoAnswerError(AWAY[member.state].format(duration(member.since_s)))
 
-    async def _call(self, node: NodeId, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
-        identity = self._view.identity
-        address = next((session.address for session in self._view.sessions() if session.node_id == node), "")
+    async def _call(self, peer: NodeId, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
+        identity = self._node.identity
+        address = next((session.address for session in self._node.gossip.sessions() if session.node_id == peer), "")
         opened_with = (address, identity.certificate_pem, identity.ca_pem)
-        before, channel = self._idle.pop(node, (None, None))
+        before, channel = self._idle.pop(peer, (None, None))
         if channel is not None and before != opened_with:
             await channel.close(None)
         if channel is None or before != opened_with:
-            channel = open_channel(identity, node, address, receive_bytes_max=RESPONSE_BYTES_MAX)
+            channel = open_channel(identity, peer, address, receive_bytes_max=RESPONSE_BYTES_MAX)
         timeout_s = min(request.timeout_s, CALL_MAX_S) if request.timeout_s > 0 else TIMEOUT_S
         reusable = False
         try:
@@ -123,8 +123,8 @@ class Forwarder:
                 raise NoAnswerError(f"the connection to {address} was lost") from None
             raise
         finally:
-            if reusable and node not in self._idle:
-                self._idle[node] = (opened_with, channel)
+            if reusable and peer not in self._idle:
+                self._idle[peer] = (opened_with, channel)
             else:
                 await channel.close(None)
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import structlog
 
-from gossip.pki.identity import Identity
-from smtp_edge.admin.roles import NotAllowedError, demand_member
+from smtp_edge.admin.server.roles import NotAllowedError, demand_member
+from smtp_edge.node.running import Node
 
 log = structlog.get_logger()
 
@@ -34,8 +34,8 @@ MAKERS = {
 class MembersOnly(ServerInterceptor):
     """A gRPC interceptor that refuses callers whose certificate is not valid in this cluster, or was revoked."""
 
-    def __init__(self, identity: Identity) -> None:
-        self._identity = identity
+    def __init__(self, node: Node) -> None:
+        self._node = node
 
     async def intercept_service(
         self,
@@ -62,7 +62,7 @@ class MembersOnly(ServerInterceptor):
 
     async def _check(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         try:
-            demand_member(self._identity, context)
+            demand_member(self._node, context)
         except NotAllowedError as error:
             log.warning("admin.caller_refused", client=context.peer(), reason=str(error))
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(error))

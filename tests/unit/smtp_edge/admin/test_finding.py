@@ -303,7 +303,7 @@ def test_find_says_that_another_date_among_the_words_was_taken_as_text(served: S
 
 
 def test_a_refusal_is_found_and_reported_as_plain_text(served: Served) -> None:
-    served.view.finder.record_refusal(build_refused("192.0.2.7", "\x1b[2J@x.test"))
+    served.view.store.finder.record_refusal(build_refused("192.0.2.7", "\x1b[2J@x.test"))
     text = show(served, "find", "192.0.2.*", "--status", "refused")
     assert "?[2J@x.test  refused" in text
     assert "\x1b" not in text

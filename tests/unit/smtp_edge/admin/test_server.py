@@ -16,10 +16,10 @@ from click.testing import CliRunner, Result
 
 from gossip.pki.identity import Authority, Identity
 from gossip.status import EventKind
-from smtp_edge.admin.server.server import AdminError
 from smtp_edge.cli import cli
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.rows import CORRUPT
+from smtp_edge.node.errors import NodeError
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.e2e import reflection_client
@@ -80,9 +80,9 @@ def test_a_socket_left_by_a_killed_node_is_taken_over(folder: Path) -> None:
 
 
 def refusal(folder: Path, listen: str) -> str:
-    with pytest.raises(AdminError) as caught:
+    with pytest.raises(NodeError, match=r"^admin\.listen: ") as caught:
         Served(FakeView(folder, make_identity(folder)), listen)
-    return str(caught.value)
+    return str(caught.value.__cause__)
 
 
 def test_a_file_in_the_sockets_place_is_not_removed(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""A node's view for tests of the admin service: real engine, table, identity and store; a snapshot made by hand.
+"""A stand-in for a node in tests of the admin service: real engine, table, identity and store; a snapshot made by hand.
 
 The server runs on an event loop of its own thread, as the blocking client needs it answered meanwhile.
 """
@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import grpc
+from msgspec import structs
 
 from gossip.linkstate import (
     ClassLoad,
@@ -45,11 +47,10 @@ from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.core.dispatch.class_queues import Attempt, QueuePosition, WaitingDelivery
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Configuration, Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
-from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
@@ -57,7 +58,6 @@ from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarg
 from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.node.events import EventFeed
 from smtp_edge.setup.reload import ActiveConfiguration, ReloadReport
-from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from smtp_edge.sinks.engine.rules import MessageFacts
@@ -152,7 +152,6 @@ class FakeView:
         self.clock_at = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
         self.drains: list[bool] = []
         """Orders about the node that were carried out."""
-        self.open_clients = 0
         self.problems = Problems()
         self.ends: tuple[CertificateEnd, ...] = ()
         self.forgotten: list[str] = []
@@ -170,7 +169,7 @@ class FakeView:
         )
         self.table = RouteTable(ROUTES)
         self.counters = Counters(accepted=7, relayed=1)
-        self.addresses: Mapping[str, str] = {"smtp": "127.0.0.1:2525", "mesh": "127.0.0.1:7925"}
+        self.addresses = {"smtp": "127.0.0.1:2525", "mesh": "127.0.0.1:7925"}
         self.events = EventFeed(self._name_of, lambda: datetime(2026, 3, 1, 12, 0, tzinfo=UTC))
         self.engine = RoutingEngine(
             node_id=identity.node_id,
@@ -185,7 +184,6 @@ class FakeView:
         self.store = SQLiteStore(
             folder / "queue", self.settings.queue, incarnation="test", clock=lambda: datetime.now(UTC)
         )
-        self.finder = self.store.finder
         self.overload = OverloadMonitor(
             self.settings.queue,
             folder,
@@ -196,7 +194,13 @@ class FakeView:
         )
         self.reloads: list[tuple[str, bool]] = []
         self.report = ReloadReport()
-        self.configuration = ActiveConfiguration(datetime(2026, 3, 1, 11, 58, tzinfo=UTC))
+        active = ActiveConfiguration(datetime(2026, 3, 1, 11, 58, tzinfo=UTC))
+        self.reloader = SimpleNamespace(active=active, reload=self._reload)
+        self.started_at = NOW - 120
+        self.gossip = self
+        self.inbound = SimpleNamespace(bound={}, listeners=(), session_count=0)
+        self.outbound = SimpleNamespace(files=SimpleNamespace(list_ends=tuple))
+        self.copies = SimpleNamespace(status=lambda: CopiesStatus(wanted=True, keeper="relay-b", owners=("relay-c",)))
         self.closed_because = ""
         self.trouble = ""
         """Of the queue's disk."""
@@ -211,7 +215,7 @@ class FakeView:
             ),
         )
         sinks = SinkChain([Binding("mesh", MeshRouter(self.engine, self.now))])
-        context = Context(
+        self.context = context = Context(
             node_id=identity.node_id,
             configuration=Configuration(
                 self.table, sinks, hostname="relay-a.example", queue=self.settings.queue, reporting=reporting
@@ -228,6 +232,7 @@ class FakeView:
         )
         self.dispatcher = Dispatcher(context)
         """Not started: nothing is claimed from disk, and what is submitted by hand waits."""
+        self.dispatcher.expanders_of = self._find_expanders
         self.queue_commands = QueueCommands(context, self.dispatcher)
         self.overrides = Overrides(
             folder / "orders.json",
@@ -244,26 +249,14 @@ class FakeView:
         self.drains.append(draining)
         self.engine.draining = draining
         if self.server is not None:
-            await self.server.show_draining(draining)
+            self.server.note_change()
 
-    def find_position(self, queue_id: str, copy: int) -> QueuePosition | None:
-        return self.dispatcher.standing(queue_id, copy)
-
-    def request_of(self, claim: Claim) -> RouteRequest:
-        return self.dispatcher.request_of(claim)
-
-    def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
+    def _find_expanders(self, facts: MessageFacts) -> tuple[str, ...]:
         return self.expanders if any(item.domain == "lists.test" for item in facts.recipients) else ()
 
-    def count_in_memory(self, class_id: str) -> int:
-        return self.dispatcher.count_of(class_id)
-
-    async def reload(self, by: str, *, dry_run: bool) -> ReloadReport:
+    async def _reload(self, by: str, *, dry_run: bool) -> ReloadReport:
         self.reloads.append((by, dry_run))
         return self.report
-
-    def client_sessions(self) -> int:
-        return self.open_clients
 
     def snapshot(self) -> Snapshot:
         exits = tuple(
@@ -308,19 +301,13 @@ class FakeView:
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
         return self.ends
 
-    def forget_member(self, name: str) -> MemberStatus:
+    def forget(self, name: str) -> MemberStatus:
         member = find_forgettable(self.members(), name)
         self.forgotten.append(member.name)
         return member
 
-    def copies(self) -> CopiesStatus:
-        return CopiesStatus(wanted=True, keeper="relay-b", owners=("relay-c",))
-
-    def gossip_stats(self) -> GossipStats:
+    def stats(self) -> GossipStats:
         return STATS
-
-    def uptime_s(self) -> float:
-        return 120.0
 
     def now(self) -> float:
         return NOW
@@ -338,13 +325,16 @@ class Served:
         try:
             self.run(view.store.open())
             self._server = self.run(self._build(listen))
-            self.address = self.run(self._server.start())
+            self.run(self._server.start())
+            self.address = view.addresses.pop("admin")
         except BaseException:
             self._end()
             raise
 
     async def _build(self, listen: str) -> AdminServer:
-        self.view.server = AdminServer(self.view, listen, self.view.identity)
+        settings = self.view.settings
+        self.view.settings = structs.replace(settings, admin=structs.replace(settings.admin, listen=listen))
+        self.view.server = AdminServer(self.view)
         return self.view.server
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -356,7 +346,7 @@ class Served:
 
         async def start() -> str:
             self._gossip = grpc.aio.server()
-            self._server.add_peer_calls(self._gossip)
+            self._server.add_calls(self._gossip)
             port = self._gossip.add_secure_port("127.0.0.1:0", ServerCertificates(self.view.identity).credentials())
             await self._gossip.start()
             return f"127.0.0.1:{port}"

@@ -90,7 +90,7 @@ def test_waiting_names_what_could_not_leave(served: Served) -> None:
     held = claims[1].delivery.queue_id
     served.run(served.view.store.settle([build_deferral(claims[1], later)]))
     served.run(hold(served.view.store, held))
-    served.view.open_clients = 1
+    served.view.inbound.session_count = 1
     for hop in ("a", "b"):
         show(served, "host", "drain", hop)
     served.view.engine.peer_session(PEER, False, served.view.now())
@@ -129,7 +129,7 @@ def test_what_is_deferred_and_can_leave_says_where_it_goes(served: Served) -> No
 
 
 async def _progress(served: Served) -> pb.GetDrainResponse:
-    return await read_progress(served.view, datetime.now(UTC))
+    return await read_progress(served.view)
 
 
 # -- hosts -------------------------------------------------------------------------------------------------------------
@@ -416,8 +416,8 @@ def test_a_wrong_configuration_is_told_with_every_mistake_and_ends_with_78(serve
 
 def test_status_shows_what_the_node_goes_by_and_what_a_reload_left_open(served: Served) -> None:
     assert cells(show(served, "status"), "config")[1] == "in use since 2026-03-01T11:58:00.000Z"
-    served.view.configuration = replace(
-        served.view.configuration, restart=("metrics.listen", "node.name"), mistakes=("node.toml: a.b: is required",)
+    served.view.reloader.active = replace(
+        served.view.reloader.active, restart=("metrics.listen", "node.name"), mistakes=("node.toml: a.b: is required",)
     )
     lines = [line.strip() for line in show(served, "status").splitlines()]
     first = lines.index("needs restart: metrics.listen, node.name")

@@ -263,7 +263,7 @@ def test_health_in_json_names_every_finding(well: Served) -> None:
 
 
 def test_waiting_ends_at_once_when_the_node_is_ready(well: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(well.view, "gossip_stats", lambda: replace(views.STATS, sessions=8))
+    monkeypatch.setattr(well.view, "stats", lambda: replace(views.STATS, sessions=8))
     result = ask(well, "status", "--wait")
     assert result.exit_code == 0
     assert "node       relay-a" in result.stdout
@@ -271,7 +271,7 @@ def test_waiting_ends_at_once_when_the_node_is_ready(well: Served, monkeypatch: 
 
 def test_waiting_names_what_is_missing_when_it_is_not_in_time(well: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.cli.watch.status.POLL_S", 0.01)
-    monkeypatch.setattr(well.view, "uptime_s", lambda: 5.0)
+    monkeypatch.setattr(well.view, "started_at", views.NOW - 5)
     result = ask(well, "status", "--wait", "--timeout", "0.05s")
     assert result.exit_code == 75
     assert result.stderr == "smtpmesh: not ready after 0 s: 6 of 8 sessions with other nodes are up\n"
@@ -279,7 +279,7 @@ def test_waiting_names_what_is_missing_when_it_is_not_in_time(well: Served, monk
 
 
 def test_a_node_is_ready_although_others_stay_away(well: Served) -> None:
-    assert well.view.gossip_stats().sessions < well.view.gossip_stats().sessions_wanted
+    assert well.view.stats().sessions < well.view.stats().sessions_wanted
     assert ask(well, "status", "--wait", "--timeout", "5s").exit_code == 0
 
 

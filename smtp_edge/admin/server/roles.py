@@ -11,16 +11,15 @@ The permission depends on the address at which a call arrives:
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Collection
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Protocol
 
 import grpc
 
-from gossip.pki.identity import Identity, IdentityError, Member
-from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER
-from smtp_edge.admin.node_view import NodeView
+from gossip.pki.identity import IdentityError, Member
+from smtp_edge.admin.calls.handler import ABORTED, PERMISSION_DENIED
+from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER, CallError
 from smtp_edge.config.values.endpoints import UNIX, needs_certificates
+from smtp_edge.node.running import Node
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
@@ -28,12 +27,18 @@ if TYPE_CHECKING:
 USER_MAX = 64
 
 
-class NotAllowedError(Exception):
+class NotAllowedError(CallError):
     """The caller of the admin service may not make this call. The exception's text says who may."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, PERMISSION_DENIED)
 
 
 class Roles(Protocol):
-    """Decides which of the callers at one address may make changes."""
+    """Decides which of the callers at one address may read, and which may make changes."""
+
+    def admit(self, context: Context) -> None:
+        """Raise CallError if the caller may not make any call now."""
 
     def demand_operator(self, context: Context) -> str:
         """Return the caller's name for the log. Raises NotAllowedError if the caller may not make changes."""
@@ -43,8 +48,11 @@ class Roles(Protocol):
 class ListenerRoles:
     """The rights of the callers at the local socket or at `admin.listen`."""
 
-    def __init__(self, listen: str, identity: Identity, operators: Callable[[], Collection[str]]) -> None:
-        self._listen, self._identity, self._operators = listen, identity, operators
+    def __init__(self, node: Node, listen: str) -> None:
+        self._node, self._listen = node, listen
+
+    def admit(self, context: Context) -> None:
+        """Let everybody read. Where certificates are needed, `member_check` guards all services of the server."""
 
     def demand_operator(self, context: Context) -> str:
         """Return the caller's name for the log. Raises NotAllowedError if the caller may not make changes."""
@@ -55,7 +63,7 @@ class ListenerRoles:
                 "changes are not accepted over loopback, where any local user can connect; use the Unix socket, as"
                 " the node's user or as root"
             )
-        member, operators = demand_member(self._identity, context), set(self._operators())
+        member, operators = demand_member(self._node, context), set(self._node.settings.admin.operators)
         if not operators & {member.name, member.node_id}:
             named = ", ".join(sorted(operators)) or "nobody"
             raise NotAllowedError(
@@ -72,34 +80,42 @@ class PeerRoles:
     monitoring program is not enough.
     """
 
-    def __init__(self, view: NodeView) -> None:
-        self._view = view
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.ready = False
+        """Calls are refused while this is False. Gossip starts before the rest of the node is ready for them."""
 
-    def demand_reader(self, context: Context) -> Member:
+    def admit(self, context: Context) -> None:
+        """Raise CallError if the caller may not read, or if the node is still starting."""
+        self._demand_reader(context)
+        if not self.ready:
+            raise CallError("the node is still starting; try again", ABORTED)
+
+    def _demand_reader(self, context: Context) -> Member:
         """Return the member that calls. Raises NotAllowedError if the caller may not even read."""
-        member = demand_member(self._view.identity, context)
-        if self._view.settings.admin.peers == "none":
+        member = demand_member(self._node, context)
+        if self._node.settings.admin.peers == "none":
             raise NotAllowedError('does not answer other nodes (admin.peers = "none")')
         return member
 
     def demand_operator(self, context: Context) -> str:
         """Return the caller's name for the log. Raises NotAllowedError if the caller may not make changes."""
-        member = self.demand_reader(context)
-        if self._view.settings.admin.peers != "change":
+        member = self._demand_reader(context)
+        if self._node.settings.admin.peers != "change":
             raise NotAllowedError('accepts no changes from other nodes (admin.peers = "read")')
         if READER_HEADER in dict(context.invocation_metadata() or ()):
             raise NotAllowedError(f"accepts no changes from a caller who may only read at {member.name}")
-        if not any(known.node_id == member.node_id for known in self._view.members()):
+        if not any(known.node_id == member.node_id for known in self._node.gossip.members()):
             raise NotAllowedError(f"accepts no changes from {member.name}, which does not run a node")
         return _name_caller(member, context)
 
 
-def demand_member(identity: Identity, context: Context) -> Member:
+def demand_member(node: Node, context: Context) -> Member:
     """Return the member that makes a call. Raises NotAllowedError if its certificate is foreign, expired or revoked."""
     pem = next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
     try:
         der = ssl.PEM_cert_to_DER_cert(pem.decode("ascii")) if pem else b""
-        return identity.member(der, at=datetime.now(UTC))
+        return node.identity.member(der, at=node.context.clock())
     except (IdentityError, ValueError) as error:
         raise NotAllowedError(f"not a member of this cluster: {error}") from error
 

@@ -1,0 +1,87 @@
+"""The admin calls that list the members of the cluster and their links, and remove a member."""
+
+from __future__ import annotations
+
+import structlog
+
+from router.decision import Hop
+from smtp_edge.admin.calls.handler import changes, reads
+from smtp_edge.admin.responses import convert
+from smtp_edge.node.running import Node
+from smtp_edge.sinks.engine.bindings import digest_of
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+log = structlog.get_logger()
+
+
+@reads
+async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesResponse:
+    """List the members of the cluster."""
+    snapshot = node.gossip.snapshot()
+    sessions = {session.node_id: session for session in node.gossip.sessions()}
+    members = {member.node_id: member for member in node.gossip.members()}
+    names = {str(record.node_id): record.info.name for record in snapshot.nodes}
+    at = node.context.clock()
+    queue = None if request.brief else convert.convert_backlogs((await node.store.summary()).classes, at)
+    nodes = [
+        convert.convert_node(
+            record,
+            members[record.node_id],
+            session=sessions.get(record.node_id),
+            routes_digest=node.table.digest(),
+            sinks_digest=digest_of(node.settings.sink),
+            names=names,
+            at=at,
+            queue=queue if record.node_id == node.identity.node_id else None,
+        )
+        for record in sorted(snapshot.nodes, key=lambda record: record.info.name)
+        if record.node_id in members  # leaves out nodes that an operator removed with `node forget`
+    ]
+    known = {record.node_id for record in snapshot.nodes}
+    nodes += [convert.convert_lost(member, at) for member in members.values() if member.node_id not in known]
+    copies = node.copies.status()
+    for shown in nodes:
+        convert.show_heirs(shown, node.store.heirs())
+        shown.keeps_copies, shown.copied_here = shown.name == copies.keeper, shown.name in copies.owners
+    return pb.ListNodesResponse(database_root=snapshot.root, nodes=nodes, peers=node.settings.admin.peers)
+
+
+@reads
+async def list_links(node: Node, _request: pb.ListLinksRequest) -> pb.ListLinksResponse:
+    """List the links from every node to its next hops, with the measurements that the nodes advertise."""
+    snapshot = node.gossip.snapshot()
+    names = {str(record.node_id): record.info.name for record in snapshot.nodes}
+    links = [
+        convert.convert_link(record, link, names)
+        for record in sorted(snapshot.nodes, key=lambda record: record.info.name)
+        for link in record.links
+    ]
+    for link in links:
+        if link.origin == node.identity.node_id and (domain := node.engine.sites.get(Hop.parse(link.hop))):
+            link.site = domain.site.name
+    return pb.ListLinksResponse(database_root=snapshot.root, links=links)
+
+
+@reads
+async def get_gossip_stats(node: Node, _request: pb.GetGossipStatsRequest) -> pb.GetGossipStatsResponse:
+    """Return the counters of the gossip protocol."""
+    return convert.convert_stats(node.gossip.stats())
+
+
+@changes
+async def forget_node(node: Node, request: pb.ForgetNodeRequest, by: str) -> pb.ForgetNodeResponse:
+    """Remove a node that will not come back from the lists of all nodes."""
+    member = node.gossip.forget(request.name)
+    log.warning("order", order="forget", what=f"the node {member.name} is removed from the cluster's lists", by=by)
+    return pb.ForgetNodeResponse(
+        node_name=node.settings.node.name,
+        forgotten=pb.NodeName(node_id=member.node_id, name=member.name),
+        waiting=convert.convert_waiting(member, node.context.clock()),
+    )
+
+
+def node_names(node: Node) -> dict[str, str]:
+    """Return the names of all known nodes by their ids."""
+    nodes = {str(record.node_id): record.info.name for record in node.gossip.snapshot().nodes}
+    nodes[node.identity.node_id] = node.settings.node.name
+    return nodes

@@ -1,0 +1,137 @@
+"""The admin calls that show where mail goes, and where it would go after a failure."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from dataclasses import replace
+
+from router.decision import RouteQuery
+from router.planning.graph_copy import FORMATS
+from router.policy import Submission
+from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, NOT_FOUND, reads
+from smtp_edge.admin.calls.members import node_names
+from smtp_edge.admin.client.connection import CallError
+from smtp_edge.admin.responses import convert
+from smtp_edge.admin.responses.what_if import HypothesisError, NameLookup, convert_answer, read_hypothesis, read_load
+from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
+from smtp_edge.config.own_classes import EXPANSION
+from smtp_edge.core.dispatch.route_selectors import RouteSelectors
+from smtp_edge.envelope import Recipient
+from smtp_edge.node.running import Node
+from smtp_edge.sinks.engine.rules import MessageFacts
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+_NODE_ID = re.compile(r"[0-9a-f]{32}")
+
+
+@reads
+async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesResponse:
+    """Return the routing table."""
+    _check_class(node, request.class_id)
+    waiting, routes = node.store.backlog_counts(), []
+    for class_id in [request.class_id] if request.class_id else node.engine.class_ids:
+        row = node.engine.row(class_id, node.context.now())
+        routes.append(convert.convert_row(replace(row, backlog=waiting.get(class_id, 0))))
+        await asyncio.sleep(0)  # thousands of classes take seconds, in which mail goes on
+    return pb.GetRoutesResponse(
+        node_id=node.identity.node_id,
+        node_name=node.settings.node.name,
+        database_root=node.gossip.snapshot().root,
+        routes=routes,
+        plan=convert.convert_plan(node.engine.planning, node.context.now()),
+        limits=convert.convert_limits(node.engine.edges()),
+    )
+
+
+@reads
+async def get_graph(node: Node, request: pb.GetGraphRequest) -> pb.GetGraphResponse:
+    """Return the routing graph as text."""
+    name = request.format or "json"
+    if name not in FORMATS:
+        text = f"there is no format {name!r}; there are: {', '.join(FORMATS)}"
+        raise CallError(text, INVALID_ARGUMENT)
+    _check_class(node, request.class_id)
+    graph = node.engine.graph(request.class_id, node.context.now())
+    # The graph is a read-only copy, so a thread may format it while mail goes on.
+    return pb.GetGraphResponse(format=name, text=await asyncio.to_thread(FORMATS[name], graph))
+
+
+@reads
+async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
+    """Explain where mail for an address would go, and why."""
+    try:
+        recipient = Recipient(parse_mailbox(request.address))
+    except SyntaxFault as fault:
+        raise CallError(f"{request.address!r} is not an address: {fault}", INVALID_ARGUMENT) from fault
+    domain = recipient.domain or node.settings.node.hostname.lower()
+    expanders = node.dispatcher.expanders_of(MessageFacts(recipients=(recipient,), size_bytes=request.size_bytes))
+    header = "".join(f"{field}\r\n" for field in (*request.headers, "")).encode()
+    selected = RouteSelectors(node.table.rules).select(request.listener, header)
+    submission = Submission(request.sender, request.user, selected=selected)
+    address = recipient.address if recipient.domain else f"{recipient.address}@{domain}"
+    rule = node.table.find_rule(domain, submission, address)
+    wanted = node.table.classify(domain, request.size_bytes, submission, address)
+    if (rule is None or wanted is None) and expanders:
+        return pb.ExplainResponse(address=request.address, class_id=EXPANSION, expanded_by=expanders)
+    if rule is None or wanted is None:
+        what = f"mail for {domain}" if domain else "addresses without a domain"
+        text = f"no [[route]] accepts {what}: clients get 550 for {request.address}"
+        raise CallError(text, NOT_FOUND)
+    trace = [_find_node(node, step) for step in request.trace]
+    explanation = node.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), node.context.now())
+    answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
+    answer.route.backlog = node.store.backlog_counts().get(wanted.class_id, 0)
+    answer.expanded_by.extend(expanders)
+    return answer
+
+
+@reads
+async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
+    """Predict where mail would go after the failures and slowdowns that the request assumes."""
+    snapshot = node.gossip.snapshot()
+    nodes = node_names(node)
+    linked = {link.hop for record in snapshot.nodes for link in record.links if link.hop.startswith("host:")}
+    hosts = {host.name for host in node.settings.smart_host} | {hop.partition(":")[2] for hop in linked}
+    names = NameLookup(nodes, hosts)
+    try:
+        hypothesis = read_hypothesis(request, names)
+        at = [names.node(name) for name in request.at]
+    except HypothesisError as error:
+        raise CallError(str(error), INVALID_ARGUMENT) from error
+    offered = read_load(snapshot, at) if request.current_load and not request.load_mps else {}
+    answers = node.engine.what_if(
+        hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered or None
+    )
+    chosen = [answer for answer in answers if request.class_id in ("", answer.class_id)]
+    if not chosen:
+        known = (
+            ", ".join(answer.class_id for answer in answers)
+            or "none: domains that are delivered directly cannot be predicted"
+        )
+        text = f"there is no class {request.class_id!r}; there are: {known}"
+        raise CallError(text, NOT_FOUND)
+    return pb.WhatIfResponse(
+        node_id=node.identity.node_id,
+        node_name=node.settings.node.name,
+        database_root=snapshot.root,
+        classes=[convert_answer(answer, nodes) for answer in chosen],
+        current_load=bool(offered),
+    )
+
+
+def _check_class(node: Node, class_id: str) -> None:
+    """Raise CallError if `class_id` names a destination class that this node does not have."""
+    known = node.engine.class_ids
+    if class_id and class_id not in known:
+        raise CallError(f"no class {class_id!r} here; there are: {', '.join(known)}", NOT_FOUND)
+
+
+def _find_node(node: Node, name_or_id: str) -> str:
+    """Return the id of the node with this name. An id is returned unchanged, since its node may have left."""
+    names = {record.info.name: str(record.node_id) for record in node.gossip.snapshot().nodes}
+    found = name_or_id if _NODE_ID.fullmatch(name_or_id) else names.get(name_or_id, "")
+    if not found:
+        text = f"no node {name_or_id!r}; there are: {', '.join(sorted(names))}"
+        raise CallError(text, INVALID_ARGUMENT)
+    return found

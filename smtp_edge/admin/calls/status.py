@@ -1,0 +1,62 @@
+"""The admin calls that report the state of this node, and the events that it sees."""
+
+from __future__ import annotations
+
+from gossip.pki.expiry import CertificateEnd
+from gossip.status import EventKind
+from smtp_edge import __version__
+from smtp_edge.admin.calls.handler import reads
+from smtp_edge.admin.calls.selection import read_words
+from smtp_edge.admin.responses import convert
+from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.node.events import Subscription
+from smtp_edge.node.running import Node
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+
+@reads
+async def get_status(node: Node, _request: pb.GetStatusRequest) -> pb.GetStatusResponse:
+    """Return the status of this node."""
+    counters = node.counters
+    return pb.GetStatusResponse(
+        node_id=node.identity.node_id,
+        name=node.settings.node.name,
+        cluster_id=node.identity.cluster,
+        version=__version__,
+        uptime_s=node.context.now() - node.started_at,
+        database_root=node.gossip.snapshot().root,
+        listeners=[f"{name} {address}" for name, address in {**node.addresses, **node.inbound.bound}.items()],
+        accepted=counters.accepted,
+        relayed=counters.relayed,
+        duplicates_dropped=counters.duplicates_dropped,
+        orders=convert.convert_orders(node.overrides.orders),
+        room=convert.convert_overload(node.overload),
+        configuration=convert.convert_configuration(node.reloader.active),
+        attempts=[
+            pb.AttemptCount(class_id=class_id, hop=hop, outcome=outcome, count=count)
+            for (class_id, hop, outcome), count in counters.attempts.items()
+        ],
+        ending=convert.convert_ending(list_certificate_ends(node), node.context.clock()),
+        copies=convert.convert_copies(node.copies.status()),
+        smart_hosts={
+            host.name: str(Endpoint(host.host.lower(), host.port)) if host.host else ""
+            for host in node.settings.smart_host
+            if not host.elsewhere
+        },
+        problems=[
+            pb.Problem(key=p.key, text=p.text, critical=p.critical, advice=p.advice) for p in node.problems.current()
+        ],
+    )
+
+
+@reads
+async def watch_events(node: Node, request: pb.WatchEventsRequest) -> Subscription:
+    """Subscribe to events. The caller reads them until it closes the subscription or the node stops."""
+    return node.events.subscribe(read_words(request.kinds, EventKind, "kind"), request.recent)
+
+
+def list_certificate_ends(node: Node) -> tuple[CertificateEnd, ...]:
+    """Return the expiry dates of the certificates of the cluster, the listeners and the smart hosts, earliest first."""
+    listeners = filter(None, (listener.certificate_end for listener in node.inbound.listeners))
+    ends = (*node.gossip.certificate_ends(), *listeners, *node.outbound.files.list_ends())
+    return tuple(sorted(ends, key=lambda end: end.not_after))

@@ -1,0 +1,66 @@
+"""Offers the handlers of `smtp_edge.admin.calls` as the gRPC service smtpmesh.admin.v1.Admin."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import structlog
+
+from smtp_edge.admin.calls.table import Calls
+from smtp_edge.admin.client.connection import METHODS, NODE_HEADER, SERVICE, CallError
+from smtp_edge.admin.responses.convert import convert_event
+from smtp_edge.admin.server.roles import NotAllowedError, Roles
+from smtp_edge.node.running import Node
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+if TYPE_CHECKING:
+    from smtp_edge.admin.server.roles import Context
+
+log = structlog.get_logger()
+
+
+class AdminService:
+    """Answers the admin calls that arrive at one address, as far as `roles` allows them."""
+
+    def __init__(self, node: Node, roles: Roles) -> None:
+        self._node, self._roles, self._calls = node, roles, Calls(node)
+
+    def add_calls(self, server: grpc.aio.Server, *, with_events: bool) -> None:
+        """Register every unary call with a server, and the stream of events if `with_events` is set."""
+        handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            name: grpc.unary_unary_rpc_method_handler(partial(self._answer, name), *_find_codecs(name))
+            for name, method in METHODS.items()
+            if not method.server_streaming
+        }
+        if with_events:
+            handlers["WatchEvents"] = grpc.unary_stream_rpc_method_handler(self._watch, *_find_codecs("WatchEvents"))
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, handlers)])
+
+    async def _answer(self, method: str, request: Any, context: Context) -> Any:
+        try:
+            self._roles.admit(context)
+            return await self._calls.answer(method, request, partial(self._demand_operator, context))
+        except CallError as error:
+            await context.abort(grpc.StatusCode[error.code], str(error))
+
+    async def _watch(self, request: pb.WatchEventsRequest, context: Context) -> AsyncIterator[pb.WatchEventsResponse]:
+        with await self._answer("WatchEvents", request, context) as subscription:
+            await context.send_initial_metadata(((NODE_HEADER, self._node.settings.node.name),))
+            async for item in subscription:
+                yield convert_event(item)
+
+    def _demand_operator(self, context: Context) -> str:
+        try:
+            return self._roles.demand_operator(context)
+        except NotAllowedError as error:
+            log.warning("order.refused", client=context.peer(), reason=str(error))
+            raise
+
+
+def _find_codecs(method: str) -> tuple[Callable[[bytes], Any], Callable[[Any], bytes]]:
+    """Return the functions that decode the request of a call and encode its response."""
+    request, response = METHODS[method].input_type.name, METHODS[method].output_type.name
+    return getattr(pb, request).FromString, getattr(pb, response).SerializeToString
