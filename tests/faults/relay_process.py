@@ -51,9 +51,9 @@ from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from tests.unit.smtp_edge.core.send.clients import build_client
 
 INLINE_BYTES_MAX = 4096
 HOP = Hop(HopKind.SMART_HOST, "out")
@@ -140,9 +140,7 @@ class Relay:
             target = DeliveryTarget(Hop(HopKind.PEER, mesh.peer), "127.0.0.1", host_port, tls="mesh")
         queue = replace(QUEUE, cut_through=cut_through)
         self.store = SQLiteStore(directory, queue, incarnation=uuid.uuid4().hex, clock=lambda: datetime.now(UTC))
-        self._client = DeliveryClient(
-            hostname="relay.test", identity=identity, connect_timeout_s=5, attempt_timeout_s=10
-        )
+        self._client = build_client(identity=identity, connect_timeout_s=5, attempt_timeout_s=10)
         reporting = Reporting(
             policy=RetryPolicy.from_settings(QUEUE),
             reporter=Reporter(

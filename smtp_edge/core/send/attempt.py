@@ -16,6 +16,9 @@ from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
 from smtp_edge.envelope import Envelope, MailData, Recipient, Transfer
 from smtp_edge.reply import Reply
 
+NO_SMART_HOST = SmartHostSettings(name="")
+"""The defaults that apply to peers and MX hosts."""
+
 
 @value
 class DeliveryTarget:
@@ -34,25 +37,13 @@ class DeliveryTarget:
     an MX hop the `[[tls]]` table applies instead of this field.
     """
     protocol: Literal["smtp", "lmtp"] = "smtp"
-    api: SmartHostSettings | None = None
-    """The settings of an exit that is reached by a provider's HTTP API instead of `protocol`; None for any other."""
-    mx_lookup: bool = False
-    """Whether the servers of a smart host are the MX hosts of `host`."""
-    socket: Path | None = None
-    """The path of a Unix socket to connect to instead of `host` and `port`."""
+    settings: SmartHostSettings = NO_SMART_HOST
+    """The section of a smart host, for the keys that no other kind of next hop has."""
     sink: str = ""
     """The name of a sink (plug-in) that delivers the mail in place of an SMTP server; empty for SMTP."""
-    tls_ca: Path | None = None
-    tls_version_min: str = ""
-    certificate: Path | None = None
-    """The client certificate to present. Its key is in the file `key`, or else in the same file."""
-    key: Path | None = None
     user: str = ""
     password_file: Path | None = None
-    password_without_tls: bool = False
     oauth: OAuthSettings | None = None
-    auth_mechanisms: tuple[str, ...] = ()
-    """The AUTH mechanisms to try, in order. If empty, all that suit the password or token are tried."""
     source: tuple[str, ...] = ()
     """Local addresses to connect from. If empty, the system chooses."""
     helo: str = ""
@@ -149,9 +140,10 @@ class AttemptResult:
     stage: Stage | None = None
     """The point of the transaction at which `reply` came. None if no transaction began."""
     reading: Reading | None = None
-    """What the exit's negative reply is about (`send.readings`); None if there was none.
+    """What the exit's negative reply is about (`readings`); None if there was none.
 
-    If the recipients got different replies, it is a reading that concerns more than the message, if there is one.
+    The client that makes the result adds it. If the recipients got different replies, it is a reading that concerns
+    more than the message, if there is one.
     """
     readings: tuple[Reading | None, ...] = ()
     """The reading of each of `replies`, with None for those that are not negative. Empty if `reading` is None."""

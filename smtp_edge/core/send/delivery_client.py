@@ -21,14 +21,12 @@ if it fails before the server has answered anything, or gets 421 before the fina
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
 
 import msgspec
-import structlog
 
 from gossip.pki.identity import Identity
 from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
@@ -36,7 +34,7 @@ from router.reading import ABOUT_A_LIMIT, About, Reading, blames_address
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_thread import run_in_content_thread
 from smtp_edge.base.smtp.conversion import CannotConvert
-from smtp_edge.config.settings import OutboundSettings
+from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import (
     AttemptHandle,
     AttemptResult,
@@ -50,13 +48,12 @@ from smtp_edge.core.send.connection.access_tokens import AccessTokens
 from smtp_edge.core.send.connection.addresses import AddressFinder, Unresolved
 from smtp_edge.core.send.connection.connector import ConnectFailed, Connector, ServerAddress, SmtpConnection
 from smtp_edge.core.send.connection.local_address import find_local_address
-from smtp_edge.core.send.connection.pool import IDLE_S, ConnectionPool
+from smtp_edge.core.send.connection.pool import ConnectionPool
 from smtp_edge.core.send.connection.reply_stream import ConnectionLost
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.dns.mx import NoExchanger
-from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.core.send.readings import add_readings
-from smtp_edge.core.send.tls.policy import RequestedTls, TlsDemand, wish_of
+from smtp_edge.core.send.tls.policy import RequestedTls, wish_of
 from smtp_edge.core.send.transaction.downgrade import FORMS_MAX, convert_job, needs_other_form
 from smtp_edge.core.send.transaction.driver import OutboundTransaction, StaleConnection
 from smtp_edge.core.send.transaction.parameters import NO_REQUIRETLS, NO_TLS
@@ -64,8 +61,6 @@ from smtp_edge.core.send.transaction.pipelines import Pipelines
 from smtp_edge.core.send.transaction.result import TransactionProgress, merge
 from smtp_edge.core.send.transaction.stream_sender import JUST_ANSWERED_S, PeerStreams
 from smtp_edge.reply import Reply
-
-log = structlog.get_logger()
 
 ROUNDS_MAX = 1000
 """Most transactions for one message in one attempt. Each of them takes at least one recipient."""
@@ -127,76 +122,35 @@ class DeliveryClient:
 
     def __init__(
         self,
+        settings: Settings,
+        address_finder: AddressFinder,
         *,
         hostname: str,
         identity: Identity | None,
-        connect_timeout_s: float,
-        attempt_timeout_s: float,
-        greeting_timeout_s: float = 0.0,
-        final_timeout_s: float = 0.0,
-        idle_s: float = IDLE_S,
-        settings: OutboundSettings | None = None,
-        address_finder: AddressFinder | None = None,
-        rng: random.Random | None = None,
-        tokens: AccessTokens | None = None,
-        files: CredentialFiles | None = None,
+        tokens: AccessTokens,
+        files: CredentialFiles,
         exits: Sequence[ExitClient] = (),
     ) -> None:
-        """Create a client with the timeouts of `[queue]`.
-
-        `greeting_timeout_s` counts as at least `connect_timeout_s`, and `final_timeout_s` as at least
-        `attempt_timeout_s`.
-        """
-        self._exits = exits
-        self._identity = identity
-        self._pool = ConnectionPool(idle_s)
+        self._identity, self._tokens, self._files, self._exits = identity, tokens, files, exits
+        self._pool = ConnectionPool()
         self._streams = PeerStreams()
         self._refused_at: dict[Hop, tuple[str, tuple[str, ...]]] = {}
         """For each domain that has refused this relay's address, the MX host that did, and the setting `source`."""
-        self._tokens, self._files = tokens or AccessTokens(), files or CredentialFiles()
         self._transactions: dict[OutboundTransaction, None] = {}
         """The transactions under way, oldest first."""
         self._pipelines = Pipelines(self._pool, self._transactions, self._register)
         self._timer: asyncio.TimerHandle | None = None
-        self.configure(
-            hostname=hostname,
-            connect_timeout_s=connect_timeout_s,
-            attempt_timeout_s=attempt_timeout_s,
-            greeting_timeout_s=greeting_timeout_s,
-            final_timeout_s=final_timeout_s,
-            settings=settings,
-            address_finder=address_finder
-            or AddressFinder(Resolver(), own_names=(hostname,), now=time.monotonic, rng=rng or random.Random()),
-        )
+        self.configure(settings, address_finder, hostname=hostname)
 
-    def configure(
-        self,
-        *,
-        hostname: str,
-        connect_timeout_s: float,
-        attempt_timeout_s: float,
-        greeting_timeout_s: float = 0.0,
-        final_timeout_s: float = 0.0,
-        settings: OutboundSettings | None,
-        address_finder: AddressFinder,
-    ) -> None:
+    def configure(self, settings: Settings, address_finder: AddressFinder, *, hostname: str) -> None:
         """Use these settings for new connections.
 
         Open connections get no further messages, unless they lead to another relay of the cluster.
         """
-        self._connector = Connector(
-            hostname=hostname,
-            identity=self._identity,
-            connect_timeout_s=connect_timeout_s,
-            greeting_timeout_s=greeting_timeout_s,
-            settings=settings,
-            on_fallback=_log_fallback,
-            tokens=self._tokens,
-            files=self._files,
-        )
-        self._address_finder, self._attempt_timeout_s = address_finder, attempt_timeout_s
-        self._pool.mx_connections_max = address_finder.settings.total_connections_max
-        self._final_timeout_s = max(attempt_timeout_s, final_timeout_s)
+        self._connector = Connector(settings, hostname, self._identity, self._tokens, self._files)
+        self._address_finder, self._attempt_timeout_s = address_finder, settings.queue.attempt_timeout_s
+        self._final_timeout_s = max(self._attempt_timeout_s, settings.queue.final_timeout_s)
+        self._pool.mx_connections_max = settings.mx.total_connections_max
         for hop in self._pool.hops():
             if hop.kind is not HopKind.PEER:
                 self._pool.drop(hop)
@@ -639,15 +593,3 @@ def _refused(reply: Reply, job: DeliveryJob, reason: str) -> AttemptResult:
     """Build a permanent refusal by this node, for a message that no hop can take."""
     replies = (reply,) * len(job.envelope.recipients)
     return AttemptResult(OutcomeKind.MESSAGE_REFUSED, replies, reply, reason, own_reply=True)
-
-
-def _log_fallback(server: ServerAddress, demand: TlsDemand, reason: str) -> None:
-    """Log that a TLS handshake failed, and that the connection is tried again with weaker TLS requirements."""
-    log.info(
-        "tls.fallback",
-        host=server.host,
-        address=server.address,
-        wanted=demand.level.name.lower(),
-        source=demand.source,
-        reason=reason,
-    )

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossip.pki.identity import Identity
-from router.policy import MX_VIA, RouteTable
+from router.policy import MX_VIA
 from smtp_edge.base.runtime.late_import import import_late
-from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import ExitClient
 from smtp_edge.core.send.connection.access_tokens import AccessTokens
@@ -22,10 +20,9 @@ from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.dns.own_hosts import NO_OWN_HOSTS, OwnHosts
 from smtp_edge.core.send.dns.resolver import DNS_CLIENT, Resolver
-from smtp_edge.core.send.tls.policy import Level
 
 if TYPE_CHECKING:
-    from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache, PolicyFetcher
+    from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache
 
 
 class Outbound:
@@ -51,24 +48,14 @@ class Outbound:
         self.files = CredentialFiles()
         self.files.configure(settings)
         self.tokens = AccessTokens(folder=token_folder, files=self.files)
-        self._identity, self._clock, self._rng = identity, clock, rng
-        self._mta_sts_cache: MtaStsCache | None = None
+        self._clock, self._rng = clock, rng
         self._running = False
         self._closing_tasks: set[asyncio.Task[None]] = set()
         resolver = self._resolver(settings)
         self._mta_sts_cache = self._build_cache(settings, resolver)
+        finder = self._build_address_finder(settings, resolver, hostname)
         self.client = DeliveryClient(
-            hostname=hostname,
-            identity=identity,
-            connect_timeout_s=settings.queue.connect_timeout_s,
-            attempt_timeout_s=settings.queue.attempt_timeout_s,
-            greeting_timeout_s=settings.queue.greeting_timeout_s,
-            final_timeout_s=settings.queue.final_timeout_s,
-            settings=settings.outbound,
-            address_finder=self._build_address_finder(settings, resolver, hostname),
-            tokens=self.tokens,
-            files=self.files,
-            exits=exits,
+            settings, finder, hostname=hostname, identity=identity, tokens=self.tokens, files=self.files, exits=exits
         )
 
     async def prepare(self, settings: Settings) -> MtaStsCache | None:
@@ -97,10 +84,9 @@ class Outbound:
             cache = None
         self._mta_sts_cache = cache
         if cache is not None:
-            sts = settings.mta_sts
-            cache.configure(
-                resolver, _fetcher(settings, resolver, self.files), policies_max=sts.policies_max, wait_s=sts.timeout_s
-            )
+            from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher  # loaded together with the cache
+
+            cache.configure(settings.mta_sts, resolver, HttpsFetcher(settings.mta_sts, resolver, self.files))
         self._configure_client(settings, resolver, hostname)
 
     def reconnect(self, settings: Settings, *, hostname: str) -> None:
@@ -109,15 +95,7 @@ class Outbound:
 
     def _configure_client(self, settings: Settings, resolver: Resolver, hostname: str) -> None:
         self.tokens.configure(settings.oauth)
-        self.client.configure(
-            hostname=hostname,
-            connect_timeout_s=settings.queue.connect_timeout_s,
-            attempt_timeout_s=settings.queue.attempt_timeout_s,
-            greeting_timeout_s=settings.queue.greeting_timeout_s,
-            final_timeout_s=settings.queue.final_timeout_s,
-            settings=settings.outbound,
-            address_finder=self._build_address_finder(settings, resolver, hostname),
-        )
+        self.client.configure(settings, self._build_address_finder(settings, resolver, hostname), hostname=hostname)
 
     def _close_in_background(self, cache: MtaStsCache) -> None:
         task = asyncio.get_running_loop().create_task(cache.close())
@@ -125,36 +103,20 @@ class Outbound:
         task.add_done_callback(self._closing_tasks.discard)
 
     def _resolver(self, settings: Settings) -> Resolver:
-        mx = settings.mx
-        return Resolver(settings.dns, family=mx.family, refuse_networks=mx.refuse_networks, rng=self._rng)
+        return Resolver(settings.dns, settings.mx, self._rng)
 
     def _build_cache(self, settings: Settings, resolver: Resolver) -> MtaStsCache | None:
         if not _heeds_policies(settings):
             return None
-        from smtp_edge.core.send.tls.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython
+        from smtp_edge.core.send.tls.mta_sts_cache import FILE, MtaStsCache  # it needs dnspython and aiohttp
+        from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
 
-        return MtaStsCache(
-            resolver,
-            _fetcher(settings, resolver, self.files),
-            path=settings.node.data_dir / FILE,
-            clock=self._clock,
-            policies_max=settings.mta_sts.policies_max,
-            wait_s=settings.mta_sts.timeout_s,
-        )
+        fetcher = HttpsFetcher(settings.mta_sts, resolver, self.files)
+        return MtaStsCache(settings.mta_sts, resolver, fetcher, path=settings.node.data_dir / FILE, clock=self._clock)
 
     def _build_address_finder(self, settings: Settings, resolver: Resolver, hostname: str) -> AddressFinder:
-        table = build_table(settings)
-        return AddressFinder(
-            resolver,
-            settings=settings.mx,
-            tls=settings.tls,
-            policies=self._mta_sts_cache,
-            own_names=(hostname, *settings.mx.own_names),
-            own_hosts=self._own_hosts,
-            route_floor=lambda domain: find_floor(table, domain),
-            now=time.monotonic,
-            rng=self._rng,
-        )
+        cache, own_hosts = self._mta_sts_cache, self._own_hosts
+        return AddressFinder(settings, resolver, hostname=hostname, policies=cache, own_hosts=own_hosts, rng=self._rng)
 
     async def start(self) -> None:
         """Load the MTA-STS policies that the previous run stored."""
@@ -173,15 +135,3 @@ class Outbound:
 
 def _heeds_policies(settings: Settings) -> bool:
     return settings.mta_sts.enabled and any(MX_VIA in route.via for route in settings.route)
-
-
-def _fetcher(settings: Settings, resolver: Resolver, files: CredentialFiles) -> PolicyFetcher:
-    from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher  # it needs aiohttp, which is large
-
-    sts = settings.mta_sts
-    return HttpsFetcher(resolver, timeout_s=sts.timeout_s, ca=sts.ca, port=sts.port, files=files)
-
-
-def find_floor(table: RouteTable, domain: str) -> Level:
-    """Return the highest `tls_min` of the routes that deliver directly to a domain's MX hosts, or NONE without one."""
-    return max((Level[rule.policy.tls_min.name] for rule in table.list_direct_rules(domain)), default=Level.NONE)

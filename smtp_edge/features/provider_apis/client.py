@@ -92,7 +92,7 @@ class ApiClient:
 
     def serves(self, target: DeliveryTarget) -> bool:
         """Return True if the target is a provider's API."""
-        return target.api is not None
+        return target.settings.is_api
 
     def forget(self, hop: Hop) -> None:
         """Abort the requests to an exit that is down, as far as they can safely be retried."""
@@ -113,8 +113,7 @@ class ApiClient:
 
     async def attempt(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
         """Try to deliver a message. Raises MailDataLost."""
-        host = target.api
-        assert host is not None
+        host = target.settings
         if obstacle := _find_obstacle(job):
             return results.build_unable(obstacle, len(job.envelope.recipients))
         if host.protocol == "ses" and time.monotonic() >= self._account_due_at.get(target.hop, 0.0):
@@ -178,8 +177,7 @@ class ApiClient:
 
         The other providers have no request that a key which may only send is allowed to make.
         """
-        host = target.api
-        assert host is not None
+        host = target.settings
         try:
             if host.protocol == "ses":
                 self._account_due_at[target.hop] = time.monotonic() + ACCOUNT_S

@@ -78,7 +78,7 @@ class Transport:
     def configure(self, settings: Settings) -> None:
         """Use these timeouts and TLS settings, and the current certificate authorities, for new requests."""
         self._queue, self._outbound = settings.queue, settings.outbound
-        self._contexts: dict[tuple[Path | None, str], ssl.SSLContext] = {}
+        self._contexts: dict[tuple[Path | None, str | None], ssl.SSLContext] = {}
         self._proxies: dict[str, str | None] = {}
 
     async def fetch(
@@ -136,13 +136,13 @@ class Transport:
         yield body[last:]
 
     def _find_context(self, target: DeliveryTarget) -> ssl.SSLContext:
-        key = target.tls_ca, target.tls_version_min
+        key = target.settings.tls_ca, target.settings.tls_version_min
         if key not in self._contexts:
             try:
-                context = self._files.create_context(target.tls_ca)
+                context = self._files.create_context(target.settings.tls_ca)
             except OSError as error:
-                raise NoResponse(OutcomeKind.TLS_FAILED, f"TLS: authority {target.tls_ca}: {error}") from error
-            apply_bounds(context, self._outbound, target.tls_version_min)
+                raise NoResponse(OutcomeKind.TLS_FAILED, f"TLS: authority {target.settings.tls_ca}: {error}") from error
+            apply_bounds(context, self._outbound, target.settings.tls_version_min or "")
             self._contexts[key] = context
         return self._contexts[key]
 

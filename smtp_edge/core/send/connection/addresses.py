@@ -16,17 +16,20 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from itertools import groupby
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from router.addresses import canonical_domain
 from router.decision import HopKind
 from router.patterns import DOMAINS, PatternMap
-from smtp_edge.config.settings import MxSettings, TlsSettings
+from router.policy import RouteTable
+from smtp_edge.config.routes import build_table
+from smtp_edge.config.settings import Settings, TlsSettings
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.connector import ServerAddress
 from smtp_edge.core.send.dns.answer import LookupFailed, Tlsa
@@ -37,6 +40,9 @@ from smtp_edge.core.send.dns.system_resolver import SystemResolver
 from smtp_edge.core.send.tls.dane import NOT_APPLICABLE, DanePlan, TlsaLookup, judge
 from smtp_edge.core.send.tls.mta_sts import MtaStsPolicy
 from smtp_edge.core.send.tls.policy import CLEAR, LeftOut, Level, RequestedTls, RequiredTls, TlsDemand, plan_tls
+
+if TYPE_CHECKING:  # it needs dnspython, which only direct delivery loads
+    from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache
 
 LEVELS = {
     "none": Level.NONE,
@@ -81,14 +87,6 @@ class FailedAddresses:
         return sorted(addresses, key=lambda address: self._until.get(address, 0.0) > now)
 
 
-class Policies(Protocol):
-    """A source of MTA-STS policies, such as `MtaStsCache`."""
-
-    async def find(self, domain: str) -> MtaStsPolicy | None:
-        """Return the current policy of a domain, or None if it has none."""
-        ...
-
-
 @dataclass(frozen=True, slots=True)
 class Unresolved:
     """A mail server that cannot be tried, because it has no known address or a TLS policy excludes it."""
@@ -106,24 +104,19 @@ class AddressFinder:
 
     def __init__(
         self,
+        settings: Settings,
         resolver: Resolver,
         *,
-        settings: MxSettings | None = None,
-        tls: Sequence[TlsSettings] = (),
-        policies: Policies | None = None,
-        own_names: Sequence[str] = (),
+        hostname: str,
+        policies: MtaStsCache | None = None,
         own_hosts: Callable[[], OwnHosts] = lambda: NO_OWN_HOSTS,
-        route_floor: Callable[[str], Level] = lambda _domain: Level.NONE,
-        now: Callable[[], float],
         rng: random.Random,
     ) -> None:
-        """Create a finder. `route_floor` returns the lowest TLS level that a domain's route allows for MX hosts."""
-        self._resolver, self.settings = resolver, settings or MxSettings()
-        self._floor_table, self._route_floor = FloorTable(tls), route_floor
-        self._policies = policies
-        self._own_names = frozenset(canonical_domain(name) for name in own_names if name)
-        self._own_hosts, self._now, self._rng = own_hosts, now, rng
-        self._system_resolver = SystemResolver(now)
+        self._mx, self._resolver, self._policies = settings.mx, resolver, policies
+        self._floor_table, self._routes = FloorTable(settings.tls), build_table(settings)
+        self._own_names = frozenset(canonical_domain(name) for name in (hostname, *settings.mx.own_names) if name)
+        self._own_hosts, self._rng = own_hosts, rng
+        self._system_resolver = SystemResolver(time.monotonic)
         self.failed_addresses = FailedAddresses()
         self.with_several: set[str] = set()
         """The hop ids of the smart hosts that were found to have more than one address or MX host."""
@@ -152,7 +145,7 @@ class AddressFinder:
                     yield found
 
     def _order(self, host: str, addresses: Sequence[str], demands: tuple[TlsDemand, ...]) -> ServerAddress:
-        first, *others = self.failed_addresses.order(addresses, self._now())
+        first, *others = self.failed_addresses.order(addresses, time.monotonic())
         return ServerAddress(host, first, demands, tuple(others))
 
     # -- configured hosts ----------------------------------------------------------------------------------------------
@@ -160,8 +153,8 @@ class AddressFinder:
     async def _find_configured(
         self, target: DeliveryTarget, wish: RequestedTls
     ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
-        if target.socket is not None:
-            yield ServerAddress(str(target.socket), "", (CLEAR,))
+        if target.settings.socket is not None:
+            yield ServerAddress(str(target.settings.socket), "", (CLEAR,))
             return
         try:
             exchangers = await self._find_smart_hosts(target)
@@ -170,7 +163,9 @@ class AddressFinder:
             return
         for host in exchangers.hosts:
             by_dns = target.tls == "dane" or host != target.host
-            found = await (self._resolve(host, anywhere=target.mx_lookup) if by_dns else self._by_machine(host))
+            found = await (
+                self._resolve(host, anywhere=target.settings.mx_lookup) if by_dns else self._by_machine(host)
+            )
             if isinstance(found, Unresolved):
                 yield found
                 continue
@@ -184,11 +179,11 @@ class AddressFinder:
 
     async def _find_smart_hosts(self, target: DeliveryTarget) -> Exchangers:
         """Return the configured host, or with `mx_lookup` the MX hosts of its name. Raises NoExchanger."""
-        if not target.mx_lookup:
+        if not target.settings.mx_lookup:
             return Exchangers(target.host, (target.host,), secure=True)
         own_names = self._own_names | self._own_hosts().alike.names
         return await find_exchangers(
-            target.host, self._resolver, self._rng, own_names=own_names, hosts_max=self.settings.hosts_max
+            target.host, self._resolver, self._rng, own_names=own_names, hosts_max=self._mx.hosts_max
         )
 
     async def _plan_configured(
@@ -203,8 +198,9 @@ class AddressFinder:
         names: tuple[str, ...] = ()
         if host != target.host:
             names = (configured, host) if exchangers.secure or host.endswith(f".{configured}") else (configured,)
-        floor = RequiredTls(LEVELS[target.tls], names, target.tls_ca)
-        if target.certificate is not None:  # without TLS the host would not know this node, and refuse its mail
+        keys = target.settings
+        floor = RequiredTls(LEVELS[target.tls], names, keys.tls_ca)
+        if keys.certificate is not None:  # without TLS the host would not know this node, and refuse its mail
             floor = floor.raised_to(Level.ENCRYPTED)
         if floor.level is Level.DANE:
             dane = await self._judge(host, found, target.port, list_secure=exchangers.secure)
@@ -212,7 +208,7 @@ class AddressFinder:
         if isinstance(plan, LeftOut):
             return plan
         return tuple(
-            replace(demand, certificate=target.certificate, key=target.key, version_min=target.tls_version_min)
+            replace(demand, certificate=keys.certificate, key=keys.key, version_min=keys.tls_version_min or "")
             for demand in plan
         )
 
@@ -238,7 +234,7 @@ class AddressFinder:
     async def _find_exchangers(
         self, target: DeliveryTarget, wish: RequestedTls, preferred: Collection[str]
     ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
-        domain, settings, own = target.host, self.settings, self._own_hosts()
+        domain, settings, own = target.host, self._mx, self._own_hosts()
         exchangers = await find_exchangers(
             domain,
             self._resolver,
@@ -247,7 +243,7 @@ class AddressFinder:
             hosts_max=settings.hosts_max,
             preferred=preferred,
         )
-        floor = self._floor_table.find(domain).raised_to(self._route_floor(domain))
+        floor = self._floor_table.find(domain).raised_to(find_floor(self._routes, domain))
         wants_policy = self._policies is not None and floor.level is not Level.NONE and not exchangers.literal
         policy = await self._policies.find(domain) if wants_policy and self._policies is not None else None
         left = settings.addresses_max
@@ -262,7 +258,7 @@ class AddressFinder:
             if isinstance(demands, LeftOut):
                 yield Unresolved(host, demands.reason, by_policy=True)
                 continue
-            if addresses := self.failed_addresses.order(found.addresses, self._now())[:left]:
+            if addresses := self.failed_addresses.order(found.addresses, time.monotonic())[:left]:
                 left -= len(addresses)
                 yield replace(self._order(host, addresses, demands), own_names=own.alike.names)
         if hopeless:
@@ -324,7 +320,7 @@ class AddressFinder:
         wish: RequestedTls,
     ) -> tuple[TlsDemand, ...] | LeftOut:
         dane = NOT_APPLICABLE
-        if (self.settings.dane or floor.level is Level.DANE) and floor.level is not Level.NONE:
+        if (self._mx.dane or floor.level is Level.DANE) and floor.level is not Level.NONE:
             dane = await self._judge(found.host, found, target.port, list_secure=exchangers.secure)
         names = (dane.base, *((target.host, exchangers.domain) if exchangers.secure else ()))
         return plan_tls(
@@ -408,3 +404,8 @@ def _is_address(host: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def find_floor(table: RouteTable, domain: str) -> Level:
+    """Return the highest `tls_min` of the routes that deliver directly to a domain's MX hosts, or NONE without one."""
+    return max((Level[rule.policy.tls_min.name] for rule in table.list_direct_rules(domain)), default=Level.NONE)

@@ -15,16 +15,17 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 
 import aiosmtplib
+import structlog
 
 from gossip.pki.identity import Identity
 from router.decision import HopKind, OutcomeKind
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.config.settings import OutboundSettings
+from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import AccessTokens, TokenFault
@@ -37,6 +38,8 @@ from smtp_edge.core.send.tls.contexts import TlsContexts, TlsRefused, describe_s
 from smtp_edge.core.send.tls.policy import CLEAR, Level, TlsDemand
 from smtp_edge.core.send.tls.sessions import TlsEndpoint, TlsSessions, offering
 from smtp_edge.reply import Reply, clean_text
+
+log = structlog.get_logger()
 
 INSECURE_STATUS = "4.7.5"
 CONNECT, GREETING = "connect", "greeting"
@@ -211,21 +214,11 @@ class Connector:
     """Opens outbound SMTP connections, including the TLS handshake and the login."""
 
     def __init__(
-        self,
-        *,
-        hostname: str,
-        identity: Identity | None,
-        connect_timeout_s: float,
-        greeting_timeout_s: float = 0.0,
-        settings: OutboundSettings | None = None,
-        on_fallback: Callable[[ServerAddress, TlsDemand, str], None] | None = None,
-        tokens: AccessTokens | None = None,
-        files: CredentialFiles | None = None,
+        self, settings: Settings, hostname: str, identity: Identity | None, tokens: AccessTokens, files: CredentialFiles
     ) -> None:
-        self._tokens, self._files = tokens or AccessTokens(), files or CredentialFiles()
-        self._hostname, self._on_fallback = hostname, on_fallback
-        self._timeouts = ConnectTimeouts(connect_timeout_s, greeting_timeout_s)
-        self._contexts = TlsContexts(identity, settings, self._files)
+        self._hostname, self._tokens, self._files = hostname, tokens, files
+        self._timeouts = ConnectTimeouts(settings.queue.connect_timeout_s, settings.queue.greeting_timeout_s)
+        self._contexts = TlsContexts(identity, settings.outbound, files)
         self._sessions = TlsSessions()
 
     async def open(self, target: DeliveryTarget, server: ServerAddress) -> SmtpConnection:
@@ -297,13 +290,12 @@ class Connector:
                 if error.kind is not OutcomeKind.TLS_FAILED or not demands:
                     raise
                 opening.fallback = Fallback.CLEAR
-                if self._on_fallback is not None:
-                    self._on_fallback(opening.server, opening.demand, error.reason)
+                _log_fallback(opening.server, opening.demand, error.reason)
 
     async def _open_resuming(self, opening: _Opening) -> SmtpConnection:
         """Open a session with TLS resumption. If that fails, try a full handshake before giving up on TLS."""
         target = opening.target
-        endpoint = TlsEndpoint(opening.server.address or str(target.socket), target.port, opening.demand)
+        endpoint = TlsEndpoint(opening.server.address or str(target.settings.socket), target.port, opening.demand)
         session = self._sessions.find(endpoint, time.monotonic())
         try:
             with offering(session):
@@ -318,7 +310,7 @@ class Connector:
 
     async def _open_in_time(self, opening: _Opening) -> SmtpConnection:
         target, opening.stage = opening.target, CONNECT
-        endpoint = (opening.server.address or str(target.socket), target.port)
+        endpoint = (opening.server.address or str(target.settings.socket), target.port)
         began, allowed_s = time.monotonic(), min(self._timeouts.allow(endpoint), self._most_s(target))
         try:
             async with asyncio.timeout(allowed_s * 3):
@@ -369,13 +361,13 @@ class Connector:
             context = self._contexts.mesh()
         elif target.tls == "implicit":
             context = self._contexts.find(demand)
-        if not target.socket:
+        if not target.settings.socket:
             connected = opening.connected or (await self._connect(target, server.addresses))[0]
             opening.connected = None
             opening.stage = GREETING
         handshake = Handshake(
             hostname=server.host,
-            socket_path=target.socket,
+            socket_path=target.settings.socket,
             sock=connected,
             local_hostname=self._hostname,
             timeout=allowed_s,
@@ -429,12 +421,14 @@ class Connector:
 
 
 async def _log_in(handshake: Handshake, target: DeliveryTarget, secret: str) -> None:
-    if handshake.stream.info("ssl_object") is None and (target.oauth or not target.password_without_tls):
+    if handshake.stream.info("ssl_object") is None and (target.oauth or not target.settings.password_without_tls):
         raise TlsRefused("the session is in the clear, where no password goes")
     if target.oauth is None:
-        await handshake.log_in(target.user, secret, target.auth_mechanisms)
+        await handshake.log_in(target.user, secret, target.settings.auth_mechanisms)
     else:
-        await handshake.log_in_by_token(target.user, secret, (target.host, target.port), target.auth_mechanisms)
+        await handshake.log_in_by_token(
+            target.user, secret, (target.host, target.port), target.settings.auth_mechanisms
+        )
 
 
 def choose_name(name: str, local: object, remote: object) -> str:
@@ -477,7 +471,7 @@ def _adopt(
         target,
         stream,
         extensions,
-        remote=f"{server.host}[{peer[0]}]:{peer[1]}" if isinstance(peer, tuple) else str(target.socket),
+        remote=f"{server.host}[{peer[0]}]:{peer[1]}" if isinstance(peer, tuple) else str(target.settings.socket),
         tls=" ".join(word for word in words if word),
         server=server,
         demand=demand,
@@ -550,3 +544,15 @@ def _is_tls(error: BaseException | None) -> bool:
 
 def _reply_of(error: aiosmtplib.SMTPResponseException) -> Reply | None:
     return Reply(error.code, clean_text(error.message)) if 200 <= error.code <= 599 else None
+
+
+def _log_fallback(server: ServerAddress, demand: TlsDemand, reason: str) -> None:
+    """Log that a TLS handshake failed, and that the connection is tried again with weaker TLS requirements."""
+    log.info(
+        "tls.fallback",
+        host=server.host,
+        address=server.address,
+        wanted=demand.level.name.lower(),
+        source=demand.source,
+        reason=reason,
+    )

@@ -9,11 +9,11 @@ import asyncio
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network, IPv6Network, ip_address
-from typing import TYPE_CHECKING, Literal
+from ipaddress import ip_address
+from typing import TYPE_CHECKING
 
 from smtp_edge.base.runtime.late_import import import_late
-from smtp_edge.config.settings import DnsSettings
+from smtp_edge.config.settings import DnsSettings, MxSettings
 from smtp_edge.core.send.dns.answer import DnsAnswer, LookupFailed
 
 if TYPE_CHECKING:
@@ -40,17 +40,9 @@ class ResolvedAddresses:
 class Resolver:
     """Looks up DNS records and the addresses of hosts, leaving out addresses in `refuse_networks`."""
 
-    def __init__(
-        self,
-        settings: DnsSettings | None = None,
-        *,
-        family: Literal["any", "ipv4", "ipv6"] = "any",
-        refuse_networks: Sequence[IPv4Network | IPv6Network] = (),
-        rng: random.Random | None = None,
-    ) -> None:
-        self._settings = settings or DnsSettings()
-        self._types = {"any": ("AAAA", "A"), "ipv4": ("A",), "ipv6": ("AAAA",)}[family]
-        self._refuse = tuple(refuse_networks)
+    def __init__(self, settings: DnsSettings, mx: MxSettings, rng: random.Random | None = None) -> None:
+        self._settings, self._refuse = settings, mx.refuse_networks
+        self._types = {"any": ("AAAA", "A"), "ipv4": ("A",), "ipv6": ("AAAA",)}[mx.family]
         self._rng = rng or random.Random()
         self._client: DnsClient | None = None
 
@@ -87,12 +79,9 @@ class Resolver:
 
     def permits(self, address: str) -> bool:
         """Return True if `refuse_networks` allows mail to this address."""
-        return not self._is_refused(address)
-
-    def _is_refused(self, address: str) -> bool:
         parsed = ip_address(address)
         mapped = getattr(parsed, "ipv4_mapped", None)
-        return any((mapped or parsed) in network for network in self._refuse)
+        return not any((mapped or parsed) in network for network in self._refuse)
 
     async def _open(self) -> DnsClient:
         try:

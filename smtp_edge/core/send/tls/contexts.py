@@ -34,11 +34,9 @@ class TlsRefused(Exception):
 class TlsContexts:
     """Creates and caches the TLS contexts of outbound sessions."""
 
-    def __init__(
-        self, identity: Identity | None, settings: OutboundSettings | None = None, files: CredentialFiles | None = None
-    ) -> None:
-        self._files = files or CredentialFiles()
-        self._identity, self._settings = identity, settings or OutboundSettings()
+    def __init__(self, identity: Identity | None, settings: OutboundSettings, files: CredentialFiles) -> None:
+        self._files = files
+        self._identity, self._settings = identity, settings
         self._made: dict[tuple[object, ...], ssl.SSLContext] = {}
         self._mesh: ssl.SSLContext | None = None
 

@@ -47,6 +47,10 @@ _HOST = re.compile(r"(?:\*\.)?[a-z0-9_](?:[a-z0-9_-]*)(?:\.[a-z0-9_][a-z0-9_-]*)
 _FIELD = re.compile(r"([A-Za-z0-9][A-Za-z0-9_.-]{0,31}):[ \t]*(.*)")
 
 
+class FetchFailed(Exception):
+    """A policy could not be fetched. The message gives the reason."""
+
+
 class PolicyError(ValueError):
     """The policy that a domain published is invalid. The message gives the reason without quoting the policy."""
 

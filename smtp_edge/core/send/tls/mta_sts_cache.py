@@ -15,18 +15,19 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Protocol
 
 import structlog
 
 from gossip.durable_file import replace_file
 from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.dns.answer import LookupFailed
 from smtp_edge.core.send.dns.client import parse_name
 from smtp_edge.core.send.dns.resolver import Resolver
 from smtp_edge.core.send.tls.mta_sts import (
     ABSENT_S,
     CachedPolicy,
+    FetchFailed,
     MtaStsPolicy,
     PolicyError,
     pack,
@@ -34,6 +35,7 @@ from smtp_edge.core.send.tls.mta_sts import (
     parse_record,
     unpack,
 )
+from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
 
 log = structlog.get_logger()
 
@@ -46,18 +48,6 @@ LEARNING_MAX = 50
 """Most policies that are fetched at the same time. Further domains wait."""
 
 
-class FetchFailed(Exception):
-    """A policy could not be fetched. The message gives the reason."""
-
-
-class PolicyFetcher(Protocol):
-    """Fetches the MTA-STS policy files of domains."""
-
-    async def fetch(self, domain: str) -> bytes:
-        """Fetch the policy file of a domain. Raises FetchFailed."""
-        ...
-
-
 class MtaStsCache:
     """Fetches and caches the MTA-STS policy of each recipient domain.
 
@@ -66,16 +56,15 @@ class MtaStsCache:
 
     def __init__(
         self,
+        settings: MtaStsSettings,
         resolver: Resolver,
-        fetcher: PolicyFetcher,
+        fetcher: HttpsFetcher,
         *,
         path: Path,
         clock: Callable[[], datetime],
-        policies_max: int,
-        wait_s: float,
     ) -> None:
         self._path, self._clock = path, clock
-        self.configure(resolver, fetcher, policies_max=policies_max, wait_s=wait_s)
+        self.configure(settings, resolver, fetcher)
         self._known: OrderedDict[str, CachedPolicy] = OrderedDict()
         self._absent: OrderedDict[str, datetime] = OrderedDict()
         """The domains that have no policy, each with the time at which it is checked again."""
@@ -86,10 +75,9 @@ class MtaStsCache:
         self._saving: asyncio.Task[None] | None = None
         self._background = BackgroundTasks()
 
-    def configure(self, resolver: Resolver, fetcher: PolicyFetcher, *, policies_max: int, wait_s: float) -> None:
-        """Replace resolver and fetcher; known policies are kept."""
-        self._resolver, self._fetcher = resolver, fetcher
-        self._policies_max, self._wait_s = policies_max, wait_s
+    def configure(self, settings: MtaStsSettings, resolver: Resolver, fetcher: HttpsFetcher) -> None:
+        """Replace the settings, the resolver and the fetcher. Known policies are kept."""
+        self._settings, self._resolver, self._fetcher = settings, resolver, fetcher
 
     # -- start and stop ------------------------------------------------------------------------------------------------
 
@@ -140,7 +128,7 @@ class MtaStsCache:
         if at < self._absent.get(domain, at):
             return None
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._wait_s):
+            async with asyncio.timeout(self._settings.timeout_s):
                 await asyncio.shield(self._learn_soon(domain))
         cached = self._known.get(domain)
         return cached.policy if cached is not None and cached.is_fresh(at) else None
@@ -192,7 +180,7 @@ class MtaStsCache:
         self._known.pop(domain, None)
         self._absent[domain] = at + timedelta(seconds=ABSENT_S)
         self._absent.move_to_end(domain)
-        while len(self._absent) > self._policies_max:
+        while len(self._absent) > self._settings.policies_max:
             self._absent.popitem(last=False)
 
     def _remember(self, domain: str, cached: CachedPolicy) -> None:
@@ -201,7 +189,7 @@ class MtaStsCache:
         self._known.move_to_end(domain)
         self._absent.pop(domain, None)
         self._used.discard(domain)
-        while len(self._known) > self._policies_max:
+        while len(self._known) > self._settings.policies_max:
             self._used.discard(self._known.popitem(last=False)[0])
         self._save_soon()
 

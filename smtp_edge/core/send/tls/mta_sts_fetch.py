@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from pathlib import Path
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.http_client import read_body
+from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.dns.answer import LookupFailed
 from smtp_edge.core.send.dns.resolver import Resolver
-from smtp_edge.core.send.tls.mta_sts import POLICY_BYTES_MAX
-from smtp_edge.core.send.tls.mta_sts_cache import FetchFailed
+from smtp_edge.core.send.tls.mta_sts import POLICY_BYTES_MAX, FetchFailed
 from smtp_edge.reply import clean_text
 
 PATH = "/.well-known/mta-sts.txt"
@@ -28,25 +27,17 @@ class HttpsFetcher:
     Each fetch has its own HTTP session, because a policy is fetched only once in days.
     """
 
-    def __init__(
-        self,
-        resolver: Resolver,
-        *,
-        timeout_s: float,
-        ca: Path | None = None,
-        port: int = 443,
-        files: CredentialFiles | None = None,
-    ) -> None:
-        self._resolver, self._timeout_s = _Addresses(resolver), timeout_s
-        self._ca, self._port, self._files = ca, port, files or CredentialFiles()
+    def __init__(self, settings: MtaStsSettings, resolver: Resolver, files: CredentialFiles) -> None:
+        self._settings, self._resolver, self._files = settings, _Addresses(resolver), files
 
     async def fetch(self, domain: str) -> bytes:
         """Fetch the policy file of a domain. Raises FetchFailed."""
-        url = f"https://mta-sts.{domain}{f':{self._port}' if self._port != 443 else ''}{PATH}"
+        port = self._settings.port
+        url = f"https://mta-sts.{domain}{f':{port}' if port != 443 else ''}{PATH}"
         try:
-            context = self._files.create_context(self._ca)
+            context = self._files.create_context(self._settings.ca)
             connector = aiohttp.TCPConnector(resolver=self._resolver, ssl=context, use_dns_cache=False)
-            limit = aiohttp.ClientTimeout(total=self._timeout_s)
+            limit = aiohttp.ClientTimeout(total=self._settings.timeout_s)
             async with (
                 aiohttp.ClientSession(
                     connector=connector, timeout=limit, headers=HEADERS, auto_decompress=False, trust_env=False

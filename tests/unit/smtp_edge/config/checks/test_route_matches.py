@@ -12,7 +12,7 @@ from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
-from smtp_edge.core.send.outbound import find_floor
+from smtp_edge.core.send.connection.addresses import find_floor
 from smtp_edge.core.send.tls.policy import Level
 
 HOSTS = [{"name": "h", "host": "a.example"}, {"name": "account", "host": "b.example", "user": "b"}]

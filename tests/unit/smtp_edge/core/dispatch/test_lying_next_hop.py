@@ -23,9 +23,9 @@ from smtp_edge.core.dispatch.schedule import scheduler
 from smtp_edge.core.dispatch.settle import settlement
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.tools.demo.cluster import find_port
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.servers import (
     DROP,
     ENDLESS,
@@ -102,9 +102,7 @@ def haste(monkeypatch: pytest.MonkeyPatch, steady_monotonic: None) -> None:
 async def relay(folder: Path, server: SmtpServer) -> Counter[str]:
     """A message for two people through a relay; who got how many copies when all is over."""
     folder.mkdir()  # noqa: ASYNC240
-    client = DeliveryClient(
-        hostname="relay.test", identity=None, connect_timeout_s=TIMEOUT_S, attempt_timeout_s=TIMEOUT_S
-    )
+    client = build_client(connect_timeout_s=TIMEOUT_S, attempt_timeout_s=TIMEOUT_S)
     bench = Bench(folder, Ordered("host:sink"), client=client, retry_first_s=0.02)
     bench.targets["host:sink"] = DeliveryTarget(Hop.parse("host:sink"), "127.0.0.1", server.port)
     async with bench:

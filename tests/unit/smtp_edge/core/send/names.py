@@ -22,6 +22,7 @@ import dns.rrset
 
 from smtp_edge.config.settings import DnsSettings
 from smtp_edge.core.send.dns.resolver import Resolver
+from tests.unit.smtp_edge.core.send.clients import ANYWHERE
 
 NXDOMAIN, BARE_NXDOMAIN, SERVFAIL, SILENT = ("NXDOMAIN",), ("BARE",), ("SERVFAIL",), ("SILENT",)
 """BARE: without the SOA that a real resolver shows beside it."""
@@ -99,6 +100,6 @@ async def names(table: Table, *, trust_ad: bool = True) -> AsyncIterator[Resolve
     port = transport.get_extra_info("sockname")[1]
     settings = DnsSettings(servers=(f"127.0.0.1:{port}",), timeout_s=0.5, trust_ad=trust_ad)
     try:
-        yield Resolver(settings)
+        yield Resolver(settings, ANYWHERE)
     finally:
         transport.close()

@@ -11,9 +11,9 @@ import pytest
 from gossip.pki.identity import Authority
 from router.decision import Hop, OutcomeKind
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, Notify, Recipient, Transfer
 from tests.unit.smtp_edge.core.receive.listening import build_identity, open_peer_listener
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.test_delivery_client import PREFIX, job
 
@@ -34,7 +34,7 @@ async def transfer(tmp_path: Path, envelope: Envelope, body: bytes) -> tuple[Env
     """Envelope and mail data as the next relay has them."""
     authority = Authority.create("test", at=datetime.now(UTC))
     us, them = build_identity(authority, "us"), build_identity(authority, "them")
-    client = DeliveryClient(hostname="relay.test", identity=us, connect_timeout_s=5, attempt_timeout_s=5)
+    client = build_client(identity=us, connect_timeout_s=5, attempt_timeout_s=5)
     async with open_peer_listener(tmp_path, them) as door:
         target = DeliveryTarget(Hop.parse(f"peer:{them.node_id}"), door.host, door.port, tls="mesh")
         what = replace(

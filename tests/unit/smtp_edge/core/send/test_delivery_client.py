@@ -18,6 +18,7 @@ from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.receive.listening import build_identity, write_certificate
+from tests.unit.smtp_edge.core.send.clients import build_client, build_target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, Script, SmtpServer, smtp_server
 
@@ -30,7 +31,7 @@ HOST = Hop.parse("host:sink")
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=1, attempt_timeout_s=0.5)
+    made = build_client(connect_timeout_s=1, attempt_timeout_s=0.5)
     yield made
     await made.close()
 
@@ -38,13 +39,13 @@ async def client() -> AsyncIterator[DeliveryClient]:
 @pytest.fixture
 async def patient_client() -> AsyncIterator[DeliveryClient]:
     """For much data on a busy machine."""
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=60, attempt_timeout_s=60)
+    made = build_client(connect_timeout_s=60, attempt_timeout_s=60)
     yield made
     await made.close()
 
 
 def target(server: SmtpServer, **changes: object) -> DeliveryTarget:
-    return replace(DeliveryTarget(HOST, "127.0.0.1", server.port, tls="none"), **changes)  # type: ignore[arg-type]
+    return build_target(**{"hop": HOST, "host": "127.0.0.1", "port": server.port, "tls": "none", **changes})
 
 
 def job(*recipients: Recipient, body: bytes = BODY, sender: str = "sue@example.net", **changes: object) -> DeliveryJob:
@@ -427,7 +428,7 @@ async def test_a_verdict_that_is_given_up_leaves_the_message_in_doubt(client: De
 async def test_a_peer_is_known_by_its_certificate_and_told_token_trace_and_age() -> None:
     authority = Authority.create("test", at=datetime.now(UTC))
     us, them = build_identity(authority, "us"), build_identity(authority, "them")
-    client = DeliveryClient(hostname="relay.test", identity=us, connect_timeout_s=2, attempt_timeout_s=2)
+    client = build_client(identity=us, connect_timeout_s=2, attempt_timeout_s=2)
     script = Script(keywords=("XSMTPMESH", "PIPELINING"), final="250 2.0.0 Ok: queued as X; backlog default=7")
     what = replace(job(), transfer=Transfer(f"{us.node_id}/Q1/0", (us.node_id,), 3))
     async with smtp_server(script, implicit=them.server_context()) as server:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -17,33 +16,28 @@ from pathlib import Path
 
 import pytest
 import structlog.testing
+from msgspec import structs
 
 from gossip.linkstate import TlsLevel
 from router.decision import Hop, OutcomeKind
 from router.policy import RoutePolicy as RoutePolicy
 from router.policy import RouteRule, RouteTable
-from smtp_edge.config.settings import MxSettings, OutboundSettings, TlsSettings
+from smtp_edge.config.settings import MxSettings, OutboundSettings, RouteSettings, TlsSettings
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
-from smtp_edge.core.send.connection.addresses import SHUN_S, AddressFinder, FailedAddresses
+from smtp_edge.core.send.connection.access_tokens import AccessTokens
+from smtp_edge.core.send.connection.addresses import SHUN_S, AddressFinder, FailedAddresses, find_floor
+from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.dns.own_hosts import NO_OWN_HOSTS, OwnHosts
 from smtp_edge.core.send.dns.resolver import Resolver
-from smtp_edge.core.send.outbound import find_floor
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
 from smtp_edge.core.send.tls.policy import Level
 from smtp_edge.envelope import BodyType, MailData
 from tests.unit.smtp_edge.core.send.certificates import Pair, issue, row, server_context, tlsa
+from tests.unit.smtp_edge.core.send.clients import build_settings
 from tests.unit.smtp_edge.core.send.names import SERVFAIL, Table, names
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
-from tests.unit.smtp_edge.core.send.servers import (
-    DROP,
-    HANG,
-    KEYWORDS,
-    Script,
-    SmtpServer,
-    smtp_server,
-    smtp_servers,
-)
+from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, Script, SmtpServer, smtp_server, smtp_servers
 from tests.unit.smtp_edge.core.send.test_delivery_client import EIGHT_BIT, PREFIX, job
 
 DOMAIN = "example.test"
@@ -102,25 +96,20 @@ async def lab(
 ) -> AsyncIterator[Lab]:
     table = Table({key.replace("PORT", str(port)): rows for key, rows in records.items()}, secure or set())
     async with names(table) as plain:
-        refused = [ip_network(network) for network in refuse]
+        mx_keys = structs.replace(mx or MxSettings(port=port), refuse_networks=tuple(map(ip_network, refuse)))
+        route = RouteSettings(via=("mx",), tls_min=route_floor.name.lower())
+        sections = {"mx": mx_keys, "tls": tuple(tls), "route": (route,), "outbound": outbound or OutboundSettings()}
+        settings = build_settings(sections, connect_timeout_s=1, attempt_timeout_s=attempt_timeout_s)
         ways = AddressFinder(
-            Resolver(plain._settings, refuse_networks=refused) if refused else plain,
-            settings=mx or MxSettings(port=port),
-            tls=tls,
+            settings,
+            Resolver(plain._settings, mx_keys) if refuse else plain,
+            hostname="relay.test",
             policies=policies,
-            own_names=("relay.test",),
             own_hosts=lambda: own_hosts,
-            route_floor=lambda _: route_floor,
-            now=time.monotonic,
             rng=random.Random(1),
         )
         client = DeliveryClient(
-            hostname="relay.test",
-            identity=None,
-            connect_timeout_s=1,
-            attempt_timeout_s=attempt_timeout_s,
-            address_finder=ways,
-            settings=outbound,
+            settings, ways, hostname="relay.test", identity=None, tokens=AccessTokens(), files=CredentialFiles()
         )
         yield Lab(client, port, table, ways)
         await client.close()

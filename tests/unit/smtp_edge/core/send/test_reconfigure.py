@@ -21,6 +21,7 @@ from smtp_edge.core.send.tls.mta_sts import CachedPolicy, Mode, MtaStsPolicy, pa
 from smtp_edge.core.send.tls.mta_sts_cache import FILE
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from tests.unit.smtp_edge.core.receive.listening import build_identity
+from tests.unit.smtp_edge.core.send.clients import build_target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, SmtpServer, smtp_server
 
@@ -47,7 +48,7 @@ def build_outbound(settings: Settings) -> Outbound:
 
 
 def target(server: SmtpServer, tls: str = "none", ca: Path | None = None) -> DeliveryTarget:
-    return DeliveryTarget(Hop.parse("host:sink"), "localhost", server.port, tls=tls, tls_ca=ca)
+    return build_target(Hop.parse("host:sink"), "localhost", server.port, tls=tls, tls_ca=ca)
 
 
 def job() -> DeliveryJob:

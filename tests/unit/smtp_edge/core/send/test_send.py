@@ -11,6 +11,7 @@ from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import dialogue, driver
 from smtp_edge.envelope import BodyType
 from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import job, target
@@ -18,7 +19,7 @@ from tests.unit.smtp_edge.core.send.test_delivery_client import job, target
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=30, attempt_timeout_s=30)
+    made = build_client(connect_timeout_s=30, attempt_timeout_s=30)
     yield made
     await made.close()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -11,9 +10,9 @@ import pytest
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.tools.demo.cluster import find_port
 from tests.conftest import find_command
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, codes, job
 
@@ -77,9 +76,7 @@ async def _listens(port: int) -> bool:
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
 async def test_smtp_sink(switches: tuple[str, ...], kind: OutcomeKind, replies: list[int]) -> None:
-    client = DeliveryClient(
-        hostname="relay.test", identity=None, connect_timeout_s=2, attempt_timeout_s=2, rng=random.Random(1)
-    )
+    client = build_client(connect_timeout_s=2, attempt_timeout_s=2)
     async with smtp_sink(*switches) as port:
         protocol = "lmtp" if "-L" in switches else "smtp"
         target = DeliveryTarget(Hop.parse("host:sink"), "127.0.0.1", port, protocol=protocol)  # type: ignore[arg-type]

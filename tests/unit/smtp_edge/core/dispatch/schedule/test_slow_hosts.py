@@ -9,11 +9,11 @@ import pytest
 from router.decision import Hop
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.long_form import FULL
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.transaction.test_patience import Slow, slow_server
 
 SLOW_S, QUICK_S = 30.0, 0.5
@@ -77,9 +77,7 @@ async def test_a_host_that_thinks_long_after_the_final_dot_gets_one_copy(tmp_pat
     """The configured times, ten minutes for this reply, are a hundred times those of the test."""
     assert (PATIENT.attempt_timeout_s, PATIENT.final_timeout_s) == (300, 600)
     slow = Slow(final_s=4.0)
-    client = DeliveryClient(
-        hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=3.0, final_timeout_s=6.0
-    )
+    client = build_client(connect_timeout_s=5, attempt_timeout_s=3.0, final_timeout_s=6.0)
     async with slow_server(slow) as port, Bench(tmp_path, Ordered("host:slow"), client=client) as bench:
         bench.targets["host:slow"] = DeliveryTarget(Hop.parse("host:slow"), "127.0.0.1", port, tls="none")
         await bench.acceptor.accept(message())

@@ -18,11 +18,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from router.decision import Hop, OutcomeKind
-from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from tests.conftest import find_command
 from tests.unit.smtp_edge.core.receive.listening import OpenListener, open_listener, write_certificate
 from tests.unit.smtp_edge.core.send.certificates import DAY, NOW, Pair, issue
+from tests.unit.smtp_edge.core.send.clients import build_client, build_target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.test_delivery_client import job
 
@@ -92,10 +91,10 @@ async def _attempt(tmp_path: Path, pair: Pair | None, tls: str, demand: str) -> 
     authority = tmp_path / "authority.pem"
     authority.write_bytes(AUTHORITY.pem)
     certificate = pair.write(tmp_path / "server.pem") if pair else None
-    client = DeliveryClient(hostname="client.test", identity=None, connect_timeout_s=2, attempt_timeout_s=5)
+    client = build_client(hostname="client.test", connect_timeout_s=2, attempt_timeout_s=5)
     try:
         async with open_listener(tmp_path, tls=tls, certificate=certificate) as door:
-            target = DeliveryTarget(Hop.parse("host:up"), HOST, door.port, tls=demand, tls_ca=authority)  # type: ignore[arg-type]
+            target = build_target(Hop.parse("host:up"), HOST, door.port, tls=demand, tls_ca=authority)  # type: ignore[arg-type]
             result = await send_and_wait(client, target, job())
             assert len(door.acceptor.messages) == int(result.kind is OutcomeKind.ACCEPTED)
             return result.kind

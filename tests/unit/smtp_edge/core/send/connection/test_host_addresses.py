@@ -6,17 +6,16 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from router.decision import OutcomeKind
-from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection import sockets
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import driver
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+from tests.unit.smtp_edge.core.send.clients import build_client, build_target
 from tests.unit.smtp_edge.core.send.names import SERVFAIL
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, RESET, Script, smtp_server, smtp_servers
@@ -30,7 +29,7 @@ FULL = "452 4.3.1 insufficient system storage"
 async def client(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DeliveryClient]:
     """Provide a client that never times out by itself, and for which every name is 127.0.0.1 and 127.0.0.2."""
     monkeypatch.setattr("smtp_edge.core.send.dns.system_resolver._ask", lambda _host: ["127.0.0.1", "127.0.0.2"])
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=3600, attempt_timeout_s=3600)
+    made = build_client(connect_timeout_s=3600, attempt_timeout_s=3600)
     yield made
     await made.close()
 
@@ -97,7 +96,7 @@ async def test_a_smart_host_is_found_by_its_mx_records_also_in_refused_networks(
         smtp_servers(Script(mail=FULL), Script()) as servers,
         lab(TWO, servers[0].port, refuse=["127.0.0.0/8"]) as made,
     ):
-        result = await send_and_wait(made.client, DeliveryTarget(HOST, DOMAIN, made.port, mx_lookup=True), job())
+        result = await send_and_wait(made.client, build_target(HOST, DOMAIN, made.port, mx_lookup=True), job())
         assert (codes(result), result.remote) == ([250], f"b.test[127.0.0.2]:{made.port}")
         assert len(servers[0].seen.said("MAIL")) == 1
 
@@ -105,7 +104,7 @@ async def test_a_smart_host_is_found_by_its_mx_records_also_in_refused_networks(
 @pytest.mark.parametrize("rows", [["0 ."], SERVFAIL, ["10 gone.test."], ["10 relay.test."]])
 async def test_mail_waits_if_a_smart_host_has_no_usable_mx_host(rows: list[str]) -> None:
     async with lab({"example.test MX": rows}, 25) as made:
-        result = await send_and_wait(made.client, DeliveryTarget(HOST, DOMAIN, 25, mx_lookup=True), job())
+        result = await send_and_wait(made.client, build_target(HOST, DOMAIN, 25, mx_lookup=True), job())
         assert (result.kind, result.replies) == (OutcomeKind.CONNECT_FAILED, ())
 
 
@@ -129,7 +128,7 @@ async def test_an_unconfirmed_mx_record_does_not_choose_the_name_in_the_certific
         smtp_server(Script(keywords=("STARTTLS",), context=context)) as server,
         lab(records, server.port, secure=secure) as made,
     ):
-        chosen = replace(target(server, tls="starttls", tls_ca=tmp_path / "ca.pem"), host=DOMAIN, mx_lookup=True)
+        chosen = target(server, tls="starttls", tls_ca=tmp_path / "ca.pem", host=DOMAIN, mx_lookup=True)
         result = await send_and_wait(made.client, chosen, job())
         assert result.kind is (OutcomeKind.ACCEPTED if accepted else OutcomeKind.TLS_FAILED)
 

@@ -19,8 +19,8 @@ from router.decision import Hop, OutcomeKind
 from smtp_edge.config.settings import OAuthSettings
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.access_tokens import RETRY_S, AccessTokens, TokenFault
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from tests.unit.smtp_edge.core.receive.listening import write_certificate
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import job
@@ -137,7 +137,7 @@ async def test_a_failed_token_request_is_a_refused_login_without_a_session(endpo
     endpoint.status, endpoint.headers = 429, {"Retry-After": "600"}
     clock = Clock()
     tokens = AccessTokens(clock)
-    client = DeliveryClient(hostname="a.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5, tokens=tokens)
+    client = build_client(hostname="a.test", connect_timeout_s=5, attempt_timeout_s=5, tokens=tokens)
     async with smtp_server() as server:
         target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, user="a", oauth=endpoint.settings)
         first = await send_and_wait(client, target, job())
@@ -184,7 +184,7 @@ async def test_tokens_that_expire_in_the_middle_of_a_burst_refuse_nothing(
         return time.monotonic() + ahead_s < endpoint.issued_at[token] + 1
 
     script = Script(keywords=("STARTTLS",), keywords_tls=("AUTH XOAUTH2",), context=context, token=is_valid)
-    client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
+    client = build_client(connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
     async with smtp_server(script) as server:
         target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
         target = replace(target, oauth=endpoint.settings)
@@ -203,7 +203,7 @@ async def test_a_revoked_token_is_replaced_once(endpoint: Endpoint, tmp_path: Pa
     good = {"t1"}
     keywords = ("PIPELINING", f"AUTH {mechanism}")
     script = Script(keywords=("STARTTLS",), keywords_tls=keywords, context=context, token=good.__contains__)
-    client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
+    client = build_client(connect_timeout_s=5, attempt_timeout_s=5, idle_s=0)
     async with smtp_server(script) as server:
         target = DeliveryTarget(Hop.parse("host:m365"), "127.0.0.1", server.port, "encrypted", user="relay@example.org")
         target = replace(target, oauth=endpoint.settings)

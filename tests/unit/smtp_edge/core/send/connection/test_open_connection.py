@@ -14,6 +14,7 @@ from smtp_edge.core.send.connection.reply_stream import ReplyStream
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType
 from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, SLOW, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, BODY, HOST, PREFIX, codes, job, some, target
@@ -23,7 +24,7 @@ PEER = Hop.parse(f"peer:{'ab' * 16}")
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=2, attempt_timeout_s=2)
+    made = build_client(connect_timeout_s=2, attempt_timeout_s=2)
     yield made
     await made.close()
 

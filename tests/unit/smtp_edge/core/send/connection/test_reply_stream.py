@@ -11,6 +11,7 @@ from smtp_edge.core.send.connection.reply_stream import build_reply
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import codes, job, target
@@ -20,7 +21,7 @@ ACCEPTED, REFUSED = OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED
 
 @pytest.fixture
 def client() -> DeliveryClient:
-    return DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5)
+    return build_client(connect_timeout_s=5, attempt_timeout_s=5)
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,11 @@ from ipaddress import ip_network
 
 import pytest
 
-from smtp_edge.config.settings import DnsSettings
+from smtp_edge.config.settings import DnsSettings, MxSettings
 from smtp_edge.core.send.dns.answer import LookupFailed
 from smtp_edge.core.send.dns.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
 from smtp_edge.core.send.dns.resolver import Resolver, interleave
+from tests.unit.smtp_edge.core.send.clients import ANYWHERE
 from tests.unit.smtp_edge.core.send.names import BARE_NXDOMAIN, NXDOMAIN, SERVFAIL, SILENT, Table, names
 
 RNG = random.Random(1)
@@ -163,7 +164,7 @@ async def test_addresses_of_both_families_in_turn_and_never_those_that_are_refus
         }
     )
     async with names(table) as plain:
-        resolver = Resolver(plain._settings, refuse_networks=[ip_network("127.0.0.0/8")], rng=random.Random(1))
+        resolver = Resolver(plain._settings, MxSettings(refuse_networks=(ip_network("127.0.0.0/8"),)), random.Random(1))
         found = await resolver.addresses("host.test")
         assert found.addresses[0] == "2001:db8::1"
         assert sorted(found.addresses[1:]) == ["192.0.2.1", "192.0.2.2"]
@@ -182,7 +183,7 @@ def test_families_take_turns() -> None:
 
 @pytest.mark.rfc("5321 5.1f")
 async def test_a_resolver_that_nobody_reaches_is_a_reason_to_wait() -> None:
-    resolver = Resolver(DnsSettings(servers=("127.0.0.1:1",), timeout_s=0.3))
+    resolver = Resolver(DnsSettings(servers=("127.0.0.1:1",), timeout_s=0.3), ANYWHERE)
     with pytest.raises(LookupFailed):
         await resolver.lookup("good.test", "MX")
 
@@ -193,4 +194,4 @@ async def test_a_first_question_without_a_free_descriptor_is_a_reason_to_wait(mo
 
     monkeypatch.setattr("smtp_edge.core.send.dns.resolver.import_late", fail)
     with pytest.raises(LookupFailed, match="DNS: Too many open files"):
-        await Resolver(DnsSettings(servers=("127.0.0.1:1",))).lookup("good.test", "MX")
+        await Resolver(DnsSettings(servers=("127.0.0.1:1",)), ANYWHERE).lookup("good.test", "MX")

@@ -9,8 +9,8 @@ import pytest
 import uvloop
 
 from router.decision import OutcomeKind
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.dns.system_resolver import STALE_MAX_S, SystemResolver
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import job, target
@@ -50,7 +50,7 @@ def test_a_name_that_gets_no_answer_delays_no_other(names, run):
     names.answers = {"gone.test": SILENT, "well.test": "127.0.0.1"}
 
     async def deliver():
-        client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=30, attempt_timeout_s=30)
+        client = build_client(connect_timeout_s=30, attempt_timeout_s=30)
         async with smtp_server() as server:
             stuck = asyncio.gather(
                 *(send_and_wait(client, target(server, host="gone.test"), job()) for _ in range(100))

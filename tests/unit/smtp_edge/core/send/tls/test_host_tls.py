@@ -11,6 +11,7 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, codes, job, target
@@ -18,7 +19,7 @@ from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, codes,
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=5)
+    made = build_client(connect_timeout_s=5, attempt_timeout_s=5)
     yield made
     await made.close()
 

@@ -14,9 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from smtp_edge.config.settings import MtaStsSettings
 from smtp_edge.core.send.tls import mta_sts_cache
 from smtp_edge.core.send.tls.mta_sts import (
     CachedPolicy,
+    FetchFailed,
     Mode,
     MtaStsPolicy,
     PolicyError,
@@ -26,7 +28,7 @@ from smtp_edge.core.send.tls.mta_sts import (
     permits_host,
     unpack,
 )
-from smtp_edge.core.send.tls.mta_sts_cache import FetchFailed, MtaStsCache
+from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache
 from tests.unit.smtp_edge.core.send.names import SERVFAIL, Table, names
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
@@ -162,14 +164,8 @@ async def keeper(
     async with names(table) as resolver:
         # what the resolver remembers would hide what the zone says now
         resolver._settings = replace(resolver._settings, cache_max=0)
-        made = MtaStsCache(
-            resolver,
-            hosts,
-            path=folder / "mta-sts.json",
-            clock=lambda: hosts.at,
-            policies_max=policies_max,
-            wait_s=wait_s,
-        )
+        settings = MtaStsSettings(policies_max=policies_max, timeout_s=wait_s)
+        made = MtaStsCache(settings, resolver, hosts, path=folder / "mta-sts.json", clock=lambda: hosts.at)
         await made.start()
         yield made
         await made.close()

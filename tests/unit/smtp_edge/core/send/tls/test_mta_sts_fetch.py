@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.core.send.tls.mta_sts_cache import FetchFailed
+from smtp_edge.config.settings import MtaStsSettings
+from smtp_edge.core.send.credential_files import CredentialFiles
+from smtp_edge.core.send.tls.mta_sts import FetchFailed
 from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
 from tests.unit.smtp_edge.core.send.certificates import DAY, NOW, issue, server_context
 from tests.unit.smtp_edge.core.send.names import SERVFAIL, Table, names
@@ -48,7 +50,12 @@ async def web(tmp_path: Path, reply: bytes, **certificate: object) -> AsyncItera
 @pytest.mark.rfc("8461 3.3a")
 async def test_a_policy_is_fetched_from_its_host(tmp_path: Path) -> None:
     async with web(tmp_path, answer()) as (port, ca, requests), names(Table(RECORDS)) as resolver:
-        assert await HttpsFetcher(resolver, timeout_s=5, ca=ca, port=port).fetch("example.test") == BODY
+        assert (
+            await HttpsFetcher(MtaStsSettings(timeout_s=5, ca=ca, port=port), resolver, CredentialFiles()).fetch(
+                "example.test"
+            )
+            == BODY
+        )
         assert requests[0].startswith(b"GET /.well-known/mta-sts.txt HTTP/1.1\r\n")
         assert f"Host: mta-sts.example.test:{port}\r\n".encode() in requests[0]
 
@@ -71,24 +78,33 @@ async def test_a_policy_is_fetched_from_its_host(tmp_path: Path) -> None:
 async def test_what_is_no_policy_host(tmp_path: Path, reply: bytes, certificate: dict[str, object], why: str) -> None:
     async with web(tmp_path, reply, **certificate) as (port, ca, _), names(Table(RECORDS)) as resolver:
         with pytest.raises(FetchFailed, match=why):
-            await HttpsFetcher(resolver, timeout_s=0.5, ca=ca, port=port).fetch("example.test")
+            await HttpsFetcher(MtaStsSettings(timeout_s=0.5, ca=ca, port=port), resolver, CredentialFiles()).fetch(
+                "example.test"
+            )
 
 
 @pytest.mark.rfc("8461 3.3a")
 async def test_an_authority_that_nobody_knows(tmp_path: Path) -> None:
     async with web(tmp_path, answer()) as (port, _, _), names(Table(RECORDS)) as resolver:
         with pytest.raises(FetchFailed):
-            await HttpsFetcher(resolver, timeout_s=5, port=port).fetch("example.test")
+            await HttpsFetcher(MtaStsSettings(timeout_s=5, port=port), resolver, CredentialFiles()).fetch(
+                "example.test"
+            )
 
 
 @pytest.mark.parametrize("records", [{}, {"mta-sts.example.test": SERVFAIL}, {"mta-sts.example.test TXT": ['"x"']}])
 async def test_a_host_without_an_address(records: dict[str, list[str]]) -> None:
     async with names(Table(records)) as resolver:
         with pytest.raises(FetchFailed):
-            await HttpsFetcher(resolver, timeout_s=5).fetch("example.test")
+            await HttpsFetcher(MtaStsSettings(timeout_s=5), resolver, CredentialFiles()).fetch("example.test")
 
 
 async def test_nothing_is_unpacked(tmp_path: Path) -> None:
     reply = answer("200 OK", "Content-Encoding: gzip", body=b"\x1f\x8b")
     async with web(tmp_path, reply) as (port, ca, _), names(Table(RECORDS)) as resolver:
-        assert await HttpsFetcher(resolver, timeout_s=5, ca=ca, port=port).fetch("example.test") == b"\x1f\x8b"
+        assert (
+            await HttpsFetcher(MtaStsSettings(timeout_s=5, ca=ca, port=port), resolver, CredentialFiles()).fetch(
+                "example.test"
+            )
+            == b"\x1f\x8b"
+        )

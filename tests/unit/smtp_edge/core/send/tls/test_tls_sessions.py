@@ -9,12 +9,13 @@ import uvloop
 
 from router.decision import Hop
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.core.send.connection.connector import ConnectFailed, Connector, ServerAddress
+from smtp_edge.core.send.connection.connector import ConnectFailed, ServerAddress
 from smtp_edge.core.send.tls import sessions as tls_sessions
 from smtp_edge.core.send.tls.policy import CLEAR, Level, TlsDemand
 from smtp_edge.core.send.tls.sessions import LIFETIME_S, TlsEndpoint, TlsSessions
 from tests.unit.smtp_edge.core.receive.listening import open_listener
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context, tlsa
+from tests.unit.smtp_edge.core.send.clients import build_connector
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 
 AUTHORITY = issue("authority", ca=True)
@@ -42,7 +43,7 @@ async def server(tmp_path):
 @pytest.fixture
 def shake_hands():
     """Opens and closes a connection; its TLS object."""
-    connector = Connector(hostname="relay.test", identity=None, connect_timeout_s=30)
+    connector = build_connector(connect_timeout_s=30)
 
     async def run(port, *demands, tls="starttls"):
         target = DeliveryTarget(Hop.parse("host:mx"), "mx.test", port, tls=tls)

@@ -14,7 +14,7 @@ from router.decision import OutcomeKind
 from router.reading import Stage
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.core.send.connection.reply_stream import ReplyStream
-from smtp_edge.core.send.delivery_client import DeliveryClient
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.test_delivery_client import HOST, job, server_context  # noqa: F401
 
@@ -66,7 +66,7 @@ def test_a_whole_refusal_counts_although_the_next_write_fails(
         write(stream, data)
 
     async def send() -> AttemptResult:
-        client = DeliveryClient(hostname="client.test", identity=None, connect_timeout_s=10, attempt_timeout_s=10)
+        client = build_client(hostname="client.test", connect_timeout_s=10, attempt_timeout_s=10)
         target = DeliveryTarget(HOST, "127.0.0.1", port, tls="encrypted" if tls else "none")
         try:
             return await send_and_wait(client, target, job(body=BODY))

@@ -9,9 +9,9 @@ import pytest
 from router.decision import HopKind, OutcomeKind
 from smtp_edge.core.send.connection import connector
 from smtp_edge.core.send.connection.connector import ConnectTimeouts
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction.result import find_fault
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import job, target
@@ -75,7 +75,7 @@ def test_the_memory_for_hosts_is_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     ids=["MAIL", "DATA", "final dot"],
 )
 async def test_when_a_hop_is_down_what_hangs_there_ends_unless_it_is_in_doubt(script: Script, ended: bool) -> None:
-    client = DeliveryClient(hostname="client.test", identity=None, connect_timeout_s=5, attempt_timeout_s=1.5)
+    client = build_client(hostname="client.test", connect_timeout_s=5, attempt_timeout_s=1.5)
     async with smtp_server(script) as server:
         hop = target(server).hop
         attempt = asyncio.create_task(send_and_wait(client, target(server), job()))

@@ -11,6 +11,7 @@ import pytest
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, MailData
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import job, target
@@ -24,7 +25,7 @@ SEVEN_BIT = Script(keywords=("PIPELINING",))
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=1, attempt_timeout_s=5)
+    made = build_client(connect_timeout_s=1, attempt_timeout_s=5)
     yield made
     await made.close()
 

@@ -34,8 +34,8 @@ def build_job(content: bytes, *, smtputf8: bool = False, recipient: str = "ann@e
     return DeliveryJob("Q1", envelope, MailData(len(data), inline=data, header=header), last_resort=True)
 
 
-def build_client() -> DeliveryClient:
-    return DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=30)
+def build_patient_client() -> DeliveryClient:
+    return build_client(connect_timeout_s=5, attempt_timeout_s=30)
 
 
 def target(server: SmtpServer) -> DeliveryTarget:
@@ -47,7 +47,7 @@ def target(server: SmtpServer) -> DeliveryTarget:
 @pytest.mark.parametrize("patient", [True, False])
 async def test_odd_messages_arrive_or_are_refused_with_a_reason(keywords: tuple[str, ...], patient: bool) -> None:
     script = Script(keywords=tuple(filter(None, ("PIPELINING", *keywords))), judge=None if patient else judge)
-    client, outcomes = build_client(), Counter[str]()
+    client, outcomes = build_patient_client(), Counter[str]()
     async with smtp_server(script) as server:
         for path in (path for name in FOLDERS for path in files_of(name)):
             content = re.sub(rb"\r\n|\r|\n", b"\r\n", path.read_bytes()).rstrip(b"\r\n") + b"\r\n"
@@ -68,7 +68,7 @@ async def test_odd_messages_arrive_or_are_refused_with_a_reason(keywords: tuple[
 
 
 async def test_another_hop_is_asked_before_a_message_is_converted() -> None:
-    client = build_client()
+    client = build_patient_client()
     async with smtp_server(Script(keywords=())) as server:
         result = await send_and_wait(
             client, target(server), replace(build_job("Grüße\r\n".encode()), last_resort=False)
@@ -78,7 +78,7 @@ async def test_another_hop_is_asked_before_a_message_is_converted() -> None:
 
 
 async def test_domains_of_the_envelope_become_a_labels() -> None:
-    client = build_client()
+    client = build_patient_client()
     async with smtp_server(Script(keywords=())) as server:
         job = build_job(b"Subject: x\r\n\r\nx\r\n", smtputf8=True, recipient="ann@straße.example")
         assert (await send_and_wait(client, target(server), job)).kind is OutcomeKind.ACCEPTED

@@ -19,6 +19,7 @@ from smtp_edge.core.receive.data.parser import DataReader, LineEnds, TextChunks
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import MailData
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, BODY, PREFIX, codes, job, target
@@ -32,7 +33,7 @@ LARGE = b"Subject: large\r\n\r\n" + (b"0" * 60_000 + b"\r\n") * 100
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=1, attempt_timeout_s=5)
+    made = build_client(connect_timeout_s=1, attempt_timeout_s=5)
     yield made
     await made.close()
 

@@ -10,8 +10,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from router.decision import OutcomeKind
-from smtp_edge.core.send.connection.connector import Connector, ServerAddress
+from smtp_edge.core.send.connection.connector import ServerAddress
 from smtp_edge.core.send.delivery_client import DeliveryClient
+from tests.unit.smtp_edge.core.send.clients import build_client, build_connector
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, job, target
@@ -21,9 +22,7 @@ SILENCE_S = 1.0
 
 @asynccontextmanager
 async def client_of(**seconds: float) -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(
-        hostname="relay.test", identity=None, **{"connect_timeout_s": 5, "attempt_timeout_s": SILENCE_S, **seconds}
-    )
+    made = build_client(**{"connect_timeout_s": 5, "attempt_timeout_s": SILENCE_S, **seconds})
     yield made
     await made.close()
 
@@ -134,7 +133,7 @@ async def test_a_host_that_greets_late_gets_its_mail_after_some_attempts() -> No
 
 
 async def test_the_kernel_asks_a_silent_host_but_does_not_hang_up_within_the_ten_minutes() -> None:
-    connector = Connector(hostname="relay.test", identity=None, connect_timeout_s=30)
+    connector = build_connector(connect_timeout_s=30)
     async with smtp_server() as server:
         connection = await connector.open(target(server), ServerAddress("sink.test", "127.0.0.1"))
         read = connection.stream.info("socket").getsockopt

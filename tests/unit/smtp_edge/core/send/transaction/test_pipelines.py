@@ -14,6 +14,7 @@ from smtp_edge.core.send.connection.reply_stream import ReplyStream
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import driver, pipelines
 from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import BODY, HOST, PREFIX, job, target
@@ -64,7 +65,7 @@ async def talk() -> AsyncIterator[Talk]:
     """A connection on which one message was accepted, and on which message A then has sent its final dot."""
     sessions: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
     server = await asyncio.start_server(lambda *ends: sessions.append(ends), "127.0.0.1", 0)
-    client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=30)
+    client = build_client(connect_timeout_s=5, attempt_timeout_s=30)
     made = Talk(client, DeliveryTarget(HOST, "127.0.0.1", server.sockets[0].getsockname()[1], tls="none"), sessions)
     made.send("first", job())
     await until(lambda: bool(sessions))
@@ -207,7 +208,7 @@ async def test_a_host_whose_packets_vanish_is_left_before_the_dot_but_not_after_
 
 
 async def test_a_host_without_pipelining_is_not_offered_to_the_router() -> None:
-    client = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=5, attempt_timeout_s=30)
+    client = build_client(connect_timeout_s=5, attempt_timeout_s=30)
     async with smtp_server(Script(keywords=())) as server:
         await send_and_wait(client, target(server), job())
         server.script.final = HANG

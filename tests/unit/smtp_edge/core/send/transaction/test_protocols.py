@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.base.smtp.dot_stuffing import Unstuff
-from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.connection.limits_extension import PeerLimits, choose_recipients, parse_limits
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction.mail_data import CHUNK_BYTES
 from smtp_edge.envelope import BodyType, MailData, Recipient
 from tests.unit.smtp_edge.core.send.certificates import issue, server_context
+from tests.unit.smtp_edge.core.send.clients import build_client, build_target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, KEYWORDS, Script, smtp_server
 from tests.unit.smtp_edge.core.send.test_delivery_client import ANN, BOB, BODY, HOST, PREFIX, codes, job, target
@@ -29,7 +30,7 @@ LMTP_WORDS = ("PIPELINING", "8BITMIME")
 
 @pytest.fixture
 async def client() -> AsyncIterator[DeliveryClient]:
-    made = DeliveryClient(hostname="relay.test", identity=None, connect_timeout_s=1, attempt_timeout_s=0.5)
+    made = build_client(connect_timeout_s=1, attempt_timeout_s=0.5)
     yield made
     await made.close()
 
@@ -78,11 +79,11 @@ async def test_all_refused_after_the_dot(client: DeliveryClient) -> None:
 async def test_lmtp_over_a_unix_socket(client: DeliveryClient, tmp_path: Path) -> None:
     path = tmp_path / "lmtp"
     async with smtp_server(Script(keywords=LMTP_WORDS, finals=answer()), path=path) as server:
-        result = await send_and_wait(client, DeliveryTarget(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
+        result = await send_and_wait(client, build_target(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
         assert (result.kind, result.remote) == (OutcomeKind.ACCEPTED, str(path))
         assert server.seen.bodies == [PREFIX + BODY]
     client.forget(HOST)
-    result = await send_and_wait(client, DeliveryTarget(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
+    result = await send_and_wait(client, build_target(HOST, "", 25, protocol="lmtp", socket=path), job(ANN))
     assert result.kind is OutcomeKind.CONNECT_FAILED
 
 

@@ -17,12 +17,12 @@ from smtp_edge.base.smtp.peer_stream import build_frame
 from smtp_edge.core.receive.session import protocol, stream_receiver
 from smtp_edge.core.send import delivery_client
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
-from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import stream_sender
 from smtp_edge.envelope import Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.receive.listening import OpenListener, RawClient, build_identity, open_peer_listener
+from tests.unit.smtp_edge.core.send.clients import build_client
 from tests.unit.smtp_edge.core.send.test_delivery_client import BODY, PREFIX, job
 
 QUEUED = Reply(250, "Ok: queued as Q1; backlog default=3", "2.0.0")
@@ -33,7 +33,7 @@ class Link:
 
     def __init__(self, us: Identity, them: Identity, door: OpenListener) -> None:
         self.us, self.door, self.acceptor = us, door, door.acceptor
-        self.client = DeliveryClient(hostname="relay.test", identity=us, connect_timeout_s=5, attempt_timeout_s=5)
+        self.client = build_client(identity=us, connect_timeout_s=5, attempt_timeout_s=5)
         self.target = DeliveryTarget(Hop.parse(f"peer:{them.node_id}"), door.host, door.port, tls="mesh")
         self.transfer = Transfer(f"{us.node_id}/Q1/0", (us.node_id,), 3)
         self.held = []
