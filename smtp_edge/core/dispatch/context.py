@@ -33,7 +33,7 @@ class Attempter(Protocol):
     """The interface of the outbound SMTP client, through which the dispatcher starts delivery attempts."""
 
     def send(self, target: DeliveryTarget, job: DeliveryJob, on_result: OnResult) -> AttemptHandle:
-        """Start one attempt. `on_result` is called once, and never from inside this call."""
+        """Start one attempt. `on_result` is called once, with the readings, and never from inside this call."""
         ...
 
 

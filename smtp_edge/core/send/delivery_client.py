@@ -6,7 +6,7 @@ Attempts and probes at other exits, such as a provider's HTTP API, are passed on
 
 A connection returns to the pool only if no reply is outstanding. A pooled connection is silently replaced by a new one
 if it fails before the server has answered anything, or gets 421 before the final dot. Every other failure is an
-`AttemptResult`.
+`AttemptResult`. Its negative replies are read once, when the transaction or the attempt to connect ends.
 
     if                                                       then the same attempt continues with
     no session can be opened with an address                 the next address or MX host (addresses.py)
@@ -102,6 +102,8 @@ class _Attempt(msgspec.Struct, eq=False):
         self.running = None
         if self.on_result is None:
             return
+        if isinstance(first, AttemptResult) and (first.kind is not ACCEPTED or len(first.replies) > 1):
+            first = _read_replies(first, self.target, self.job)
         if isinstance(first, AttemptResult) and first.kind is ACCEPTED and not first.left_out:
             self.on_result(first)
         else:
@@ -302,12 +304,12 @@ class DeliveryClient:
         If a pooled connection has been tried already, `pooled` is the outcome.
         """
         if pooled is None and (connection := self._pool.take(target, job)) is not None:
-            pooled = await self._transact(connection, job)
+            pooled = await self._transact(connection, target, job)
         if isinstance(pooled, AttemptResult):
-            if self._is_turned_away(target, job, pooled):
+            if self._is_turned_away(target, pooled):
                 return pooled
             unable = pooled.unable and target.hop.kind is HopKind.MX
-            if not (self._leave_address(target, job, pooled) or _ends_session(pooled) or unable):
+            if not (self._leave_address(target, pooled) or _ends_session(pooled) or unable):
                 return pooled
         elif pooled is not None and not isinstance(pooled, StaleConnection):
             raise pooled
@@ -317,7 +319,7 @@ class DeliveryClient:
         """Try the target's addresses on new connections until one takes the message, or return the worst failure."""
         for other in self._exits:
             if other.serves(target):
-                return await other.attempt(target, job)
+                return add_readings(await other.attempt(target, job), target, job)
         wish = wish_of(job.envelope, job.data.header)
         faults: list[Fault] = []
         tried: Tried = set()
@@ -328,26 +330,24 @@ class DeliveryClient:
                     if server.host == host:  # this host has failed already, so skip its other addresses
                         continue
                     if (borrowed := await self._send_on_borrowed(target, server, job, wish)) is not None:
-                        if self._is_turned_away(target, job, borrowed) or not _may_go_elsewhere(target, borrowed):
+                        if self._is_turned_away(target, borrowed) or not _may_go_elsewhere(target, borrowed):
                             return borrowed
                         faults.append((server, borrowed))
                         host = server.host
                         continue
                     connector = self._connector
-                    reached, found = await self._reach(target, server, tried)
-                    if _is_crowded(target, job, found) and self._pool.learn_limit(target):
-                        reached, found = await self._reach(target, reached, tried)  # in the place of an idle connection
+                    reached, found = await self._reach_for(job, target, server, tried)
                     if isinstance(found, SmtpConnection):
                         found.pooled &= wish is not RequestedTls.RELAX and connector is self._connector
-                        outcome = await self._transact(found, job)
+                        outcome = await self._transact(found, target, job)
                         if isinstance(outcome, Exception):
                             raise outcome
-                        if self._leave_address(target, job, outcome):
+                        if self._leave_address(target, outcome):
                             self._address_finder.failed_addresses.note_failure(found.server.address, time.monotonic())
                         else:
                             host = server.host
                         found = outcome
-                    if self._is_turned_away(target, job, found) or found.kind is OutcomeKind.LOGIN_REFUSED:
+                    if self._is_turned_away(target, found) or found.kind is OutcomeKind.LOGIN_REFUSED:
                         return found
                     if server.host == host and not _may_go_elsewhere(target, found):
                         return found
@@ -359,12 +359,12 @@ class DeliveryClient:
             return replace(_refused(NO_TLS if fault.remote else NO_REQUIRETLS, job, fault.reason), unable=True)
         return fault
 
-    def _is_turned_away(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+    def _is_turned_away(self, target: DeliveryTarget, result: AttemptResult) -> bool:
         """Return True if an MX host throttles this relay or refuses its address, as the domain's other hosts would.
 
         For a refused address, also remember which one it was, for `find_source`.
         """
-        reading = _read_mx_refusal(target, job, result)
+        reading = _find_mx_refusal(target, result)
         if blames_address(reading):
             if len(self._refused_at) >= REFUSALS_MAX:
                 self._refused_at.clear()
@@ -382,14 +382,14 @@ class DeliveryClient:
         if isinstance(server, Unresolved) or (connection := self._pool.borrow(target, server, job)) is None:
             return None
         connection.pooled = wish is not RequestedTls.RELAX  # it was not checked against the domain's own policy
-        outcome = await self._transact(connection, job)
+        outcome = await self._transact(connection, target, job)
         if isinstance(outcome, AttemptResult):
-            return None if _ends_session(outcome) and not self._is_turned_away(target, job, outcome) else outcome
+            return None if _ends_session(outcome) and not self._is_turned_away(target, outcome) else outcome
         if isinstance(outcome, StaleConnection):
             return None
         raise outcome
 
-    def _leave_address(self, target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+    def _leave_address(self, target: DeliveryTarget, result: AttemptResult) -> bool:
         """Return True if a smart host has other addresses, and the result shows trouble at the one that was used.
 
         Its idle connections are then closed, because they may lead to the same address. A throttle is no such trouble:
@@ -397,7 +397,7 @@ class DeliveryClient:
         """
         if target.hop.id not in self._address_finder.with_several or result.kind is ACCEPTED:
             return False
-        reading = add_readings(result, target, job.envelope, job.reader).reading
+        reading = result.reading
         if reading is None:
             troubled = result.kind in NEXT_EXCHANGER
         else:
@@ -405,6 +405,19 @@ class DeliveryClient:
         if troubled:
             self._pool.drop(target.hop)
         return troubled
+
+    async def _reach_for(
+        self, job: DeliveryJob, target: DeliveryTarget, server: ServerAddress | Unresolved, tried: Tried
+    ) -> tuple[ServerAddress | Unresolved, SmtpConnection | AttemptResult]:
+        """Open a session as `_reach` does. If an MX host has too many, try again in the place of an idle connection."""
+        for may_repeat in (True, False):
+            server, found = await self._reach(target, server, tried)
+            if isinstance(found, SmtpConnection):
+                break
+            found = add_readings(found, target, job)
+            if not (may_repeat and _is_crowded(target, found) and self._pool.learn_limit(target)):
+                break
+        return server, found
 
     async def _reach(
         self, target: DeliveryTarget, server: ServerAddress | Unresolved, tried: Tried
@@ -434,13 +447,16 @@ class DeliveryClient:
         tried.update((used.host, address) for address in used.addresses)
         return used, found
 
-    async def _transact(self, connection: SmtpConnection, job: DeliveryJob) -> AttemptResult | Exception:
+    async def _transact(
+        self, connection: SmtpConnection, target: DeliveryTarget, job: DeliveryJob
+    ) -> AttemptResult | Exception:
         """Run one transaction and wait for its outcome."""
         ended: asyncio.Queue[AttemptResult | Exception] = asyncio.Queue()
         transaction = self._register(connection, job, ended.put_nowait)
         try:
             transaction.start()
-            return await ended.get()
+            outcome = await ended.get()
+            return add_readings(outcome, target, job) if isinstance(outcome, AttemptResult) else outcome
         finally:
             transaction.cancel()
 
@@ -533,16 +549,22 @@ def _ends_session(result: AttemptResult) -> bool:
     return result.reply is not None and result.reply.code == 421 and not result.after_dot
 
 
-def _read_mx_refusal(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> Reading | None:
+def _read_replies(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult | Exception:
+    """Add the readings to a result, or return the exception of a bug in doing so, which a callback must not raise."""
+    try:
+        return add_readings(result, target, job)
+    except Exception as error:
+        return error
+
+
+def _find_mx_refusal(target: DeliveryTarget, result: AttemptResult) -> Reading | None:
     """Return what an MX host's refusal of a whole message is about, or None for any other result."""
-    if target.hop.kind is not HopKind.MX or result.kind is ACCEPTED:
-        return None
-    return add_readings(result, target, job.envelope, job.reader).reading
+    return result.reading if target.hop.kind is HopKind.MX and result.kind is not ACCEPTED else None
 
 
-def _is_crowded(target: DeliveryTarget, job: DeliveryJob, found: SmtpConnection | AttemptResult) -> bool:
+def _is_crowded(target: DeliveryTarget, failure: AttemptResult) -> bool:
     """Return True if an MX host has refused a new session because this relay has too many."""
-    reading = _read_mx_refusal(target, job, found) if isinstance(found, AttemptResult) else None
+    reading = _find_mx_refusal(target, failure)
     return reading is not None and reading.about is About.CONNECTIONS
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 
 from router.decision import MX, PEER
 from router.reading import ABOUT_THE_MESSAGE, Reading, Stage
-from smtp_edge.base.replies.reader import ReplyReader
-from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.reply_stream import build_reply
-from smtp_edge.envelope import Envelope
 from smtp_edge.reply import Reply
 
 _LINE = re.compile(r"([45][0-9][0-9])(?:[ -]|$)(.*)")
@@ -27,9 +26,7 @@ def parse_refusal(text: str) -> Reply:
     return build_reply([(int(code), line.replace("\n", " ")) for line in joined])
 
 
-def add_readings(
-    result: AttemptResult, target: DeliveryTarget, envelope: Envelope, reader: ReplyReader
-) -> AttemptResult:
+def add_readings(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
     """Return `result` with `reading` and `readings` set, if a smart host or MX host gave a negative reply in it.
 
     The replies of other relays, of sinks and of this node itself are not read. A result that has its readings already
@@ -41,11 +38,11 @@ def add_readings(
     negative = [reply for reply in dict.fromkeys((last, *result.replies)) if reply is not None and reply.code >= 400]
     if not negative:
         return result
-    addresses = (envelope.sender, *(recipient.address for recipient in envelope.recipients))
+    addresses = (job.envelope.sender, *(recipient.address for recipient in job.envelope.recipients))
     echoed = {part for address in addresses for part in address.lower().rsplit("@", 1)}
     direct = target.hop.kind is MX
     found: dict[Reply | None, Reading] = {
-        reply: reader.read(
+        reply: job.reader.read(
             reply,
             stage if reply == last else Stage.RCPT,
             from_destination=direct or target.protocol == "lmtp",
@@ -54,5 +51,9 @@ def add_readings(
         )
         for reply in negative
     }
-    widest = min(found.values(), key=lambda reading: reading.about in ABOUT_THE_MESSAGE)
-    return replace(result, reading=widest, readings=tuple(map(found.get, result.replies)))
+    return replace(result, reading=find_widest(found.values()), readings=tuple(map(found.get, result.replies)))
+
+
+def find_widest(readings: Iterable[Reading | None]) -> Reading | None:
+    """Return the first reading that concerns more than the message, or else the first of all, or None."""
+    return min(filter(None, readings), key=lambda reading: reading.about in ABOUT_THE_MESSAGE, default=None)

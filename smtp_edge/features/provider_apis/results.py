@@ -14,10 +14,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from router.decision import ACCEPTED, OutcomeKind
-from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
+from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
 from smtp_edge.base.replies.reader import DAY_S, ReplyReader
 from smtp_edge.base.runtime.http_client import RETRY_AFTER_MAX_S, parse_retry_after
 from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.core.send.readings import find_widest
 from smtp_edge.features.provider_apis.provider import Answer, Credentials, Meaning, Response
 from smtp_edge.reply import TEXT_MAX, Reply, clean_text
 
@@ -153,7 +154,7 @@ def combine(results: Sequence[AttemptResult], count: int, remark: str) -> Attemp
         replies += [_build_acceptance([result], remark) if result.kind is ACCEPTED else result.reply] * size
         readings += [result.reading] * size
     rest = count - len(replies)
-    widest = min(filter(None, readings), key=lambda reading: reading.about in ABOUT_THE_MESSAGE, default=None)
+    widest = find_widest(readings)
     taken = bool(accepted) and last.kind is not OutcomeKind.IN_DOUBT
     return replace(
         accepted[0] if taken else last,

@@ -17,6 +17,7 @@ from router.reading import Stage
 from smtp_edge.base.smtp.peer_extension import parse_backlogs
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.core.send.connection.reply_stream import WITHHELD
+from smtp_edge.core.send.readings import add_readings
 from smtp_edge.core.send.transaction.result import STAGES, find_fault
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.mx import ModelledMx
@@ -86,10 +87,10 @@ class ModelledClient:
         if server is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="no such host")
         if not isinstance(server, ModelledMx):
-            return await self._attempt_at(server, link, target, job)
+            return add_readings(await self._attempt_at(server, link, target, job), target, job)
         server.sessions[self._node_id] += 1
         try:
-            return await self._attempt_at(server, link, target, job)
+            return add_readings(await self._attempt_at(server, link, target, job), target, job)
         finally:
             server.sessions[self._node_id] -= 1
 

@@ -33,7 +33,6 @@ from smtp_edge.core.dispatch.schedule.retry_lanes import RetryLanes
 from smtp_edge.core.dispatch.schedule.sink_delivery import deliver
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget, OnResult
-from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Transfer
 
 log = structlog.get_logger()
@@ -134,18 +133,15 @@ class Attempts:
             attempt.error = outcome
         else:
             attempt.result = outcome
-            if outcome.kind is not ACCEPTED or len(outcome.replies) > 1:
+            if outcome.reading is not None:
                 self._read_replies(attempt, target)
         self.ended.add(attempt)
 
     def _read_replies(self, attempt: Attempt, target: DeliveryTarget) -> None:
-        """Add to an attempt what its negative replies are about, and the refusal that the router is to count."""
+        """Add to an attempt with negative replies the refusal that the router is to count."""
         context, claim, hop = self._context, attempt.waiting.claim, attempt.hop
         try:
-            attempt.result = result = add_readings(
-                attempt.result, target, claim.entry.envelope, context.configuration.reader
-            )
-            reading = result.reading
+            result, reading = attempt.result, attempt.result.reading
             refused = result.kind is OutcomeKind.MESSAGE_REFUSED and hop.kind is not MX and not target.sink
             if refused and reading is not None and reading.about not in ABOUT_A_LIMIT and not is_final_word(reading):
                 reply = str(next(compress(result.replies, (it is reading for it in result.readings)), result.reply))

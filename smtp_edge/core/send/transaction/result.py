@@ -22,6 +22,7 @@ from smtp_edge.base.smtp.peer_extension import NOTHING, parse_backlogs
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.reply_stream import Withheld
+from smtp_edge.core.send.readings import find_widest
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 
@@ -164,10 +165,11 @@ def build_broken(
 
 def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -> AttemptResult:
     """Combine the results of two transactions. `indexes` are the recipients that the second one was for."""
-    replies = list(first.replies)
-    second_replies = second.replies or (None,) * len(indexes)
-    for index, reply in zip(indexes, second_replies, strict=True):
-        replies[index] = reply
+    replies, readings = list(first.replies), list(first.readings or (None,) * len(first.replies))
+    nothing = (None,) * len(indexes)
+    for index, reply, reading in zip(indexes, second.replies or nothing, second.readings or nothing, strict=True):
+        replies[index], readings[index] = reply, reading
+    widest = find_widest((second.reading, *readings))
     accepted = OutcomeKind.ACCEPTED in (first.kind, second.kind) and second.kind is not OutcomeKind.IN_DOUBT
     return replace(
         second,
@@ -182,6 +184,8 @@ def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -
         takes_reports=first.takes_reports and second.takes_reports,
         unable=False,
         stage=second.stage or first.stage,
+        reading=widest,
+        readings=tuple(readings) if widest else (),
     )
 
 

@@ -13,10 +13,10 @@ from router.reading import ABOUT_THE_MESSAGE, About, Reading, Stage
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyReader, suggest_entry
 from smtp_edge.config.sections.replies import ReplySettings, find_problems
 from smtp_edge.config.values.section import SectionError, parse_section
-from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.reply_stream import build_reply
 from smtp_edge.core.send.readings import add_readings
-from smtp_edge.envelope import Envelope, Recipient
+from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.reply import Reply
 
 
@@ -131,8 +131,7 @@ def test_each_recipient_gets_the_reading_of_its_own_reply_and_a_client_cannot_ch
     result = add_readings(
         AttemptResult(OutcomeKind.ACCEPTED, (ok, echo, gone), ok, stage=Stage.DOT),
         DeliveryTarget(Hop.parse("host:a"), "a", 25),
-        Envelope("", tuple(map(Recipient, addresses))),
-        SHIPPED_READER,
+        DeliveryJob("Q", Envelope("", tuple(map(Recipient, addresses))), MailData(0, inline=b"")),
     )
     assert [reading and (reading.about, reading.stage) for reading in result.readings] == [
         None,

@@ -25,6 +25,7 @@ from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
@@ -51,7 +52,7 @@ class ScriptedClient:
         self.attempts.append((target.hop.id, job))
         if self.gate is not None:
             await self.gate.wait()
-        return self.answer(target.hop.id, job)
+        return add_readings(self.answer(target.hop.id, job), target, job)
 
 
 def accepted(_hop: str, job: DeliveryJob) -> AttemptResult:

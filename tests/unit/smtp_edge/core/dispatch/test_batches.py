@@ -12,6 +12,7 @@ from router.decision import Hop, OutcomeKind
 from smtp_edge.core.dispatch.settle import outcome
 from smtp_edge.core.queue import cut_through
 from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, Unreachable
@@ -45,7 +46,7 @@ class QuickClient(ScriptedClient):
 
     def send(self, target, job, on_result):
         self.attempts.append((target.hop.id, job))
-        self.open[job.queue_id] = lambda: on_result(self.answer(target.hop.id, job))
+        self.open[job.queue_id] = lambda: on_result(add_readings(self.answer(target.hop.id, job), target, job))
         return asyncio.get_running_loop().create_future()
 
 

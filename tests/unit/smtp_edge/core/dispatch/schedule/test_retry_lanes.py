@@ -18,6 +18,7 @@ from smtp_edge.core.dispatch.tasks import Tasks
 from smtp_edge.core.queue.entry import DeliveryState, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.readings import add_readings
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, ScriptedClient, accepted, message, until
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
@@ -83,7 +84,7 @@ class SlowToDefer(ScriptedClient):
         self.retries += 1
         if self.retries > 1:
             await asyncio.Event().wait()
-        return DEFERRED
+        return add_readings(DEFERRED, target, job)
 
 
 async def test_other_mail_finds_a_connection_and_a_place_in_memory(tmp_path: Path) -> None:

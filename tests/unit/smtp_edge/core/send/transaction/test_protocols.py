@@ -328,3 +328,12 @@ async def test_authentication_takes_what_is_offered(
                 OutcomeKind.HOP_TEMPFAIL,
                 "AUTH: 504 5.5.4 the host offers no mechanism that we may use (PLAIN LOGIN CRAM-MD5); it offers GSSAPI",
             )
+
+
+async def test_refusals_in_several_transactions_keep_their_readings(client: DeliveryClient) -> None:
+    replies = iter(("550 5.1.1 no such user", "250 ok", "452 4.5.3 too many", "550 5.1.1 never heard of"))
+    recipients = [Recipient(f"{name}@example.org") for name in ("gone", "here", "lost")]
+    async with smtp_server(Script(rcpt=lambda line: next(replies))) as server:
+        result = await send_and_wait(client, target(server), job(*recipients))
+    assert [reading and reading.about for reading in result.readings] == ["recipient", None, "recipient"]
+    assert result.reading is result.readings[2]
