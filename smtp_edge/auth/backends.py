@@ -1,22 +1,29 @@
-"""Creates the password backends (authenticators) that the [[auth]] sections and listeners name.
+"""Creates, starts and stops the password backends (authenticators) that the [[auth]] sections and listeners name.
 
 `file` and `dovecot` are built in; others are named by an entry point or as `module:Class`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+
+import structlog
 
 from smtp_edge.auth.api import ENTRY_POINTS, Authenticator, AuthError
 from smtp_edge.auth.dovecot import Dovecot
 from smtp_edge.auth.users import UsersFile
+from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.async_methods import check_async
 from smtp_edge.base.runtime.late_import import import_named
 from smtp_edge.config.sections.listeners import AuthSettings, ListenerSettings
 
+log = structlog.get_logger()
+
+STOP_S = 5.0
+"""The longest wait for an authenticator to stop."""
 BUILT_IN: Mapping[str, type[Authenticator]] = {"file": UsersFile, "dovecot": Dovecot}
 
 
@@ -29,16 +36,46 @@ def load_authenticator(section: AuthSettings) -> Authenticator:
     return _build(factory, arguments)
 
 
-def load_users(path: Path) -> Authenticator:
-    """Build the authenticator for a listener's `auth_users` file. Raises AuthError."""
-    return UsersFile(path)
+async def start_authenticators(sections: Sequence[AuthSettings]) -> dict[str, Authenticator]:
+    """Build and start all authenticators. Raises AuthError with the name of the section, and then none is running."""
+    started: dict[str, Authenticator] = {}
+    try:
+        for section in sections:
+            started[section.name] = await _start(section)
+    except BaseException:
+        await stop_authenticators(started)
+        raise
+    return started
+
+
+async def stop_authenticators(authenticators: Mapping[str, Authenticator]) -> None:
+    """Stop all authenticators. Errors are logged."""
+    for name, authenticator in authenticators.items():
+        try:
+            async with asyncio.timeout(STOP_S):
+                await authenticator.stop()
+        except Exception:
+            log.exception("auth.stop_failed", auth=name)
 
 
 def load_for(listener: ListenerSettings, named: Mapping[str, Authenticator]) -> Authenticator | None:
     """Return the authenticator of a listener, or None if it offers no AUTH. Raises AuthError."""
     if listener.auth:
         return named[listener.auth]
-    return load_users(listener.auth_users) if listener.auth_users is not None else None
+    return UsersFile(listener.auth_users) if listener.auth_users is not None else None
+
+
+async def _start(section: AuthSettings) -> Authenticator:
+    try:
+        authenticator = await asyncio.to_thread(load_authenticator, section)
+        async with asyncio.timeout(section.timeout_s):
+            await authenticator.start()
+    except AuthError as error:
+        raise AuthError(f"auth {section.name}: {error}") from error
+    except Exception as error:  # a user's class may raise anything
+        reason = describe_error(error)
+        raise AuthError(f"auth {section.name}: {section.use} does not start: {reason}") from error
+    return authenticator
 
 
 def _build(factory: Callable[..., Authenticator], arguments: dict[str, Any]) -> Authenticator:

@@ -172,17 +172,11 @@ class Relay:
         settings = ListenerSettings(listen="127.0.0.1:0", allow_networks=(ip_network("127.0.0.0/8"),))
         surroundings = SharedListenerOptions(hostname="relay.test", queue=queue)
         self._listener = Listener(settings, self._acceptor, surroundings)
+        self._listener.apply(self._listener.prepare(settings, surroundings))
         self._mesh: MeshListener | None = None
         if identity is not None and mesh is not None:
-            self._mesh = MeshListener(
-                f"127.0.0.1:{mesh.port}",
-                identity,
-                self._acceptor.for_peers(),
-                hostname="relay.test",
-                queue=queue,
-                size_bytes_max=2**20,
-                memory=ReceiveMemory(2**24),
-            )
+            shared = SharedListenerOptions("relay.test", queue, memory=ReceiveMemory(2**24))
+            self._mesh = MeshListener(f"127.0.0.1:{mesh.port}", identity, self._acceptor.for_peers(), shared, 2**20)
 
     async def start(self) -> tuple[str, str]:
         """Start in the order of a node; returns the ports for clients and for peers."""

@@ -1,26 +1,46 @@
 """Manages everything with which a node receives mail: its listeners, password backends and memory limit.
 
-New settings are applied in three steps, which `listeners/listener_set.py` describes. Sending mail is managed by
-`smtp_edge.core.send.outbound`.
+A change has three steps, so that it takes effect completely or not at all:
+
+    prepare    read files, bind new addresses; if something fails, nothing has changed
+    switch     all listeners use their new settings, at once
+    finish     new listeners begin to accept, removed ones stop; sessions continue until they end
+
+A listener is kept if its address stays the same (with port 0, its name). If a removed listener blocks the address of a
+new one (0.0.0.0 and 127.0.0.1 with the same port), it releases it during `prepare`, and takes it back if the change is
+discarded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from types import MappingProxyType
+
+import structlog
 
 from gossip.pki.identity import Identity
 from router.policy import RouteTable
 from smtp_edge.auth.api import Authenticator
-from smtp_edge.auth.lifecycle import start_authenticators, stop_authenticators
+from smtp_edge.auth.backends import start_authenticators, stop_authenticators
 from smtp_edge.config.routes import limit_sizes
+from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, Protocols, SharedListenerOptions
-from smtp_edge.core.receive.listeners.listener_set import ListenerPlan, ListenerSet
+from smtp_edge.core.receive.listeners.listen_address import ListenerError, parse_listen_address
+from smtp_edge.core.receive.listeners.listener import (
+    Listener,
+    MeshListener,
+    PreparedListener,
+    Protocols,
+    SharedListenerOptions,
+)
 from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, ignore_refusal
 from smtp_edge.sinks.engine.chain import SinkChain
+
+log = structlog.get_logger()
 
 MESH_SIZE_BYTES = 50 * 1024 * 1024
 """Largest message accepted from peers if the node has no client listeners."""
@@ -31,10 +51,12 @@ class ListenerChange:
     """New listener settings whose files are read and addresses bound, but which are not in effect yet."""
 
     settings: Settings
-    hostname: str
-    plan: ListenerPlan
-    authenticators: Mapping[str, Authenticator]
-    sinks: SinkChain | None
+    shared: SharedListenerOptions
+    kept: list[tuple[Listener, PreparedListener]] = field(default_factory=list)
+    fresh: list[tuple[Listener, PreparedListener]] = field(default_factory=list)
+    leaving: list[Listener] = field(default_factory=list)
+    released: list[Listener] = field(default_factory=list)
+    """The listeners to be removed that have already given up their address, because a new listener needs it."""
 
 
 class Inbound:
@@ -59,20 +81,17 @@ class Inbound:
         """Create the listener for peers. Listeners whose protocol is not in `protocols` are left to another worker."""
         self._on_refusal, self._protocols = on_refusal, protocols
         self._memory = ReceiveMemory(settings.limits.buffer_bytes_max)
-        self._listener_set = ListenerSet(clients)
+        self._acceptor = clients
+        self.listeners: list[Listener] = []
+        """The open listeners for clients."""
+        self._closing: list[Listener] = []
+        """Removed listeners that still have sessions."""
+        self._drained = False
         self._authenticators: Mapping[str, Authenticator] = {}
         self._retired: list[Mapping[str, Authenticator]] = []
         """Authenticators from earlier settings, which older sessions may still use."""
-        self._mesh_listener = MeshListener(
-            settings.mesh.listen,
-            identity,
-            peers,
-            hostname=hostname,
-            queue=settings.queue,
-            size_bytes_max=find_largest(settings),
-            memory=self._memory,
-            sinks=sinks,
-        )
+        shared = SharedListenerOptions(hostname, settings.queue, memory=self._memory, sinks=sinks)
+        self._mesh_listener = MeshListener(settings.mesh.listen, identity, peers, shared, find_largest(settings))
 
     async def start_mesh(self) -> str:
         """Start the listener for peers and return its host:port. Raises ListenerError."""
@@ -108,49 +127,92 @@ class Inbound:
             protocols=self._protocols,
         )
         sections = [section for section in settings.listener if section.protocol in ("smtp", *self._protocols)]
+        sections = limit_sizes(sections, table)
+        partners = _match(self.listeners, sections)
+        change = ListenerChange(settings, shared, leaving=[it for it in self.listeners if it not in partners.values()])
         try:
-            plan = await self._listener_set.prepare(limit_sizes(sections, table), shared)
+            for number, section in enumerate(sections):
+                listener = partners.get(number) or Listener(section, self._acceptor, shared)
+                with _naming(section):
+                    prepared = await asyncio.to_thread(listener.prepare, section, shared)
+                (change.kept if number in partners else change.fresh).append((listener, prepared))
+            for listener, prepared in change.fresh:
+                with _naming(listener.settings):
+                    listener.apply(prepared)
+                    await self._bind(change, listener)
         except BaseException:
-            await stop_authenticators(authenticators)
+            await self.discard(change)
             raise
-        return ListenerChange(settings, hostname, plan, authenticators, sinks)
+        return change
+
+    async def _bind(self, change: ListenerChange, listener: Listener) -> None:
+        """Bind the address of a new listener. If removed listeners may block it, release their addresses first."""
+        try:
+            listener.bind()
+            return
+        except ListenerError:
+            rivals = [it for it in change.leaving if it not in change.released and _same_port(it, listener)]
+            if not rivals:
+                raise
+        for rival in rivals:
+            await rival.release()
+            change.released.append(rival)
+        listener.bind()
 
     async def discard(self, change: ListenerChange) -> None:
-        """Undo `prepare` instead of calling `switch`."""
-        await self._listener_set.discard(change.plan)
-        await stop_authenticators(change.authenticators)
+        """Undo `prepare`: close the new listeners, and let the old ones bind their addresses again."""
+        for listener, _ in change.fresh:
+            await listener.release()
+        for listener in change.released:
+            try:
+                await listener.start()
+            except ListenerError as error:  # another process has taken it meanwhile
+                log.error("listener.lost", listener=listener.settings.name, reason=str(error))
+        await stop_authenticators(change.shared.authenticators)
 
     def switch(self, change: ListenerChange) -> None:
         """Make new sessions use the prepared settings. This cannot fail."""
-        settings = change.settings
-        self._memory.bytes_max = settings.limits.buffer_bytes_max
-        size_bytes_max = find_largest(settings)
-        self._mesh_listener.configure(change.hostname, settings.queue, size_bytes_max, change.sinks)
-        self._listener_set.switch(change.plan)
+        self._memory.bytes_max = change.settings.limits.buffer_bytes_max
+        self._mesh_listener.apply(change.shared, find_largest(change.settings))
+        for listener, prepared in change.kept:
+            listener.apply(prepared)
+        for listener, _ in change.fresh:
+            listener.drain(self._drained)
+        self.listeners = [listener for listener, _ in (*change.kept, *change.fresh)]
+        self._closing += change.leaving
         if self._authenticators:
             self._retired.append(self._authenticators)
-        self._authenticators = change.authenticators
+        self._authenticators = change.shared.authenticators
 
     async def finish(self, change: ListenerChange) -> None:
         """Complete a change after `switch`: start the new listeners and close the removed ones."""
-        await self._listener_set.finish(change.plan)
+        for listener, _ in change.fresh:
+            await listener.serve()
+        for listener in change.leaving:
+            await listener.close()
         await self.tidy()
 
     async def tidy(self) -> None:
         """Release the listeners and authenticators that no session uses any more. Called periodically."""
-        await self._listener_set.tidy()
-        if self._retired and not self._listener_set.stale_count:
+        over = [listener for listener in self._closing if not listener.present_count]
+        self._closing = [listener for listener in self._closing if listener not in over]
+        for listener in over:
+            await listener.stop(0)
+        if self._retired and not self.stale_count:
             retired, self._retired = self._retired, []
             for authenticators in retired:
                 await stop_authenticators(authenticators)
 
     def drain(self, draining: bool) -> None:
         """Refuse new clients with 421, and end each session after its transaction. With False, serve normally again."""
-        self._listener_set.drain(draining)
+        self._drained = draining
+        for listener in (*self.listeners, *self._closing):
+            listener.drain(draining)
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting clients, give transactions `grace_s` to finish, then close all connections."""
-        await self._listener_set.stop(grace_s)
+        await asyncio.gather(*(listener.stop(grace_s) for listener in (*self.listeners, *self._closing)))
+        self.listeners, self._closing = [], []
         for authenticators in (*self._retired, self._authenticators):
             await stop_authenticators(authenticators)
 
@@ -159,26 +221,51 @@ class Inbound:
         await self._mesh_listener.stop(grace_s)
 
     @property
-    def listeners(self) -> Sequence[Listener]:
-        """The open listeners for clients."""
-        return self._listener_set.listeners
-
-    @property
     def bound(self) -> Mapping[str, str]:
         """The host:port of each listener, by name."""
-        return self._listener_set.bound
+        return {listener.settings.name: listener.bound for listener in self.listeners}
 
     @property
     def session_count(self) -> int:
         """Number of open client sessions."""
-        return self._listener_set.session_count
+        return sum(listener.session_count for listener in (*self.listeners, *self._closing))
 
     @property
     def stale_count(self) -> int:
         """The number of sessions that still use the settings from before the last reload."""
-        return self._listener_set.stale_count
+        return sum(item.stale_count for item in self.listeners) + sum(item.present_count for item in self._closing)
 
 
 def find_largest(settings: Settings) -> int:
     """Return the size of the largest message that any listener accepts, which is also the limit for peers."""
     return max((section.size_bytes_max for section in settings.listener), default=MESH_SIZE_BYTES)
+
+
+@contextmanager
+def _naming(section: ListenerSettings) -> Iterator[None]:
+    """Add the listener's name to errors."""
+    try:
+        yield
+    except ListenerError as error:
+        raise ListenerError(f"listener {section.name}: {error}") from error
+
+
+def _match(listeners: Sequence[Listener], sections: Sequence[ListenerSettings]) -> dict[int, Listener]:
+    """Find the open listeners that can be kept for new settings, because their address is unchanged.
+
+    The result maps the index of each such section to its listener.
+    """
+    found: dict[int, Listener] = {}
+    for same_name in (True, False):
+        for number, section in enumerate(sections):
+            for listener in listeners:
+                before = listener.settings
+                fits = section.listen == before.listen
+                fits &= section.name == before.name if same_name else not section.listen.endswith(":0")
+                if fits and number not in found and listener not in found.values():
+                    found[number] = listener
+    return found
+
+
+def _same_port(one: Listener, other: Listener) -> bool:
+    return parse_listen_address(one.settings.listen).port == parse_listen_address(other.settings.listen).port

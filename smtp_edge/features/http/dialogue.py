@@ -78,20 +78,24 @@ class Dialogue:
         if not reply.positive:
             self.refuse(b"AUTH", reply)
 
-    def screen(self, size_bytes: int, *, open_to_strangers: bool) -> None:
+    def screen(self, size_bytes: int) -> None:
         """Refuse a request before its body is read, if MAIL or RCPT would certainly be refused."""
         state = self.state
-        if state.options.auth_required and not state.client.user:
+        if state.options.settings.auth_required and not state.client.user:
             self.refuse(b"MAIL", AUTH_NEEDED)
-        if not open_to_strangers and state.is_stranger:
+        if not state.options.settings.relay_domains and state.is_stranger:
             self.refuse(b"MAIL", NO_RELAY)
         if (full := self._acceptor.admit(size_bytes)) is not None:
             self.refuse(b"MAIL", full)
 
     async def address(self, sender: str, recipients: Sequence[str], size_bytes: int, *, is_ascii: bool) -> None:
         """Send MAIL and each RCPT. If recipients are refused, the Problem lists them."""
-        if len(recipients) > self.state.options.recipients_max:  # SMTP's 452 would invite a retry that cannot succeed
-            self.refuse(b"DATA", Reply(552, f"more than {self.state.options.recipients_max} recipients", "5.3.4"))
+        if (
+            len(recipients) > self.state.options.settings.recipients_max
+        ):  # SMTP's 452 would invite a retry that cannot succeed
+            self.refuse(
+                b"DATA", Reply(552, f"more than {self.state.options.settings.recipients_max} recipients", "5.3.4")
+            )
         parameters = f" SIZE={size_bytes}" + " BODY=8BITMIME" * (not is_ascii)
         parameters += " SMTPUTF8" * (not "".join([sender, *recipients]).isascii())
         await self._demand(f"MAIL FROM:<{sender}>{parameters}")

@@ -74,13 +74,12 @@ class HttpSession(web.RequestHandler):
         proxied: ProxiedClient | None,
         connection: Any,
         shared: HttpOptions,
-        open_to_strangers: bool,
     ) -> None:
         super().__init__(
             web.Server(self._respond, loop=loop),
             loop=loop,
             access_log=None,  # type: ignore[arg-type]  # aiohttp documents None as "no log"
-            keepalive_timeout=options.timeouts.idle_s,
+            keepalive_timeout=options.settings.idle_timeout_s,
             lingering_time=LINGER_S,
             max_line_size=URL_BYTES_MAX,
             max_field_size=FIELD_BYTES_MAX,
@@ -90,12 +89,12 @@ class HttpSession(web.RequestHandler):
         )
         self.options, self.connection = options, connection
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
-        self._shared, self._open_to_strangers = shared, open_to_strangers
+        self._shared = shared
         login = options.login and RememberedLogin(options.login)
         self._own_options = replace(
             options, login=login, mail_data=replace(options.mail_data, bare_newlines="normalise")
         )
-        self._watch = SlowClientWatch(options.timeouts, time.monotonic())
+        self._watch = SlowClientWatch(options.settings, options.limits, time.monotonic())
         self._serving: web.BaseRequest | None = None
         self._refusal: Reply | None = None
         self._used = self._draining = self._lost = False
@@ -214,7 +213,7 @@ class HttpSession(web.RequestHandler):
         dialogue = Dialogue(self._own_options, self._acceptor, self._registry.memory, self._client)
         try:
             submission = Submission(request, lambda: self._read_body(request), dialogue, self._shared)
-            answer = await submission.run(open_to_strangers=self._open_to_strangers, refusal=self._refusal)
+            answer = await submission.run(refusal=self._refusal)
             return web.json_response(answer, status=202)
         finally:
             await dialogue.close()
@@ -238,6 +237,6 @@ class HttpSession(web.RequestHandler):
         return web.Response(status=problem.status, body=problem.encode(), headers=problem.headers)
 
 
-def build_sessions(shared: HttpOptions, settings: ListenerSettings) -> Callable[..., HttpSession]:
+def build_sessions(shared: HttpOptions, _settings: ListenerSettings) -> Callable[..., HttpSession]:
     """Return the function that builds the sessions of an HTTP listener."""
-    return partial(HttpSession, shared=shared, open_to_strangers=bool(settings.relay_domains))
+    return partial(HttpSession, shared=shared)

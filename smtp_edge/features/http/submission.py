@@ -59,7 +59,7 @@ class Submission:
         self._request, self._read_body, self._dialogue, self._shared = request, read_body, dialogue, shared
         self._options = dialogue.state.options
 
-    async def run(self, *, open_to_strangers: bool, refusal: Reply | None) -> dict[str, str]:
+    async def run(self, *, refusal: Reply | None) -> dict[str, str]:
         """Queue the message unless it is a repeat, and return the body of the 202 response. Raises Problem.
 
         With a `refusal`, only the repeat of an accepted request is answered, and a new message gets 503.
@@ -89,7 +89,7 @@ class Submission:
                     dialogue.refuse(b"DATA", TOO_LARGE)
                 # A small body is read in any case, so that the log of a refusal has the sender and the recipients.
                 if earlier is None and (size_bytes is None or size_bytes > SMALL_BYTES):
-                    dialogue.screen(size_bytes or 0, open_to_strangers=open_to_strangers)
+                    dialogue.screen(size_bytes or 0)
                 token = build_token(key, await self._receive(file))
                 if earlier is not None and earlier.token != token:
                     raise Problem(422, "the request is different")

@@ -30,8 +30,7 @@ from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.receive.data.parser import TextChunks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.data.writer import MailDataWriter, find_header_end
-from smtp_edge.core.receive.listeners.listener import SharedListenerOptions, build_mail_data_options
+from smtp_edge.core.receive.data.writer import MailDataOptions, MailDataWriter, find_header_end
 from smtp_edge.core.receive.session.command_parser import take_mail_parameters, take_rcpt_parameters
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.protocol import NO_SUCH_DOMAIN
@@ -180,8 +179,8 @@ class Pickup:
     async def _read(self, dropped: Dropped, listener: ListenerSettings) -> tuple[MailData | Reply, bytes, bool]:
         """Return the message or its refusal, the header for a bounce, and whether the message is ASCII."""
         settings, hostname = self._settings(), self._context.configuration.hostname
-        shared = SharedListenerOptions(hostname, settings.queue)
-        options = build_mail_data_options(listener, settings.limits.overridden_by(listener.limits), shared)
+        limits = settings.limits.overridden_by(listener.limits)
+        options = MailDataOptions.from_settings(listener, limits, settings.queue)
         options = replace(options, bare_newlines="normalise", line_bytes_max=0, kept_bytes_max=0)
         writer = MailDataWriter(options, self._acceptor.spool, self._memory, TextChunks(repair=True))
         origin = f"by {hostname} (smtpmesh sendmail, from userid {dropped.user_id})"

@@ -13,12 +13,16 @@ import re
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal
 
 import structlog
 
 from smtp_edge.base.smtp.dot_stuffing import DotCount
 from smtp_edge.base.storage.errors import StoreError, StoreFull
+from smtp_edge.base.storage.spool import SpoolWriter
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.cut_through import PASS_BYTES_MAX
 from smtp_edge.core.receive.data.parser import BdatConversion, LineEnds
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
@@ -35,24 +39,6 @@ LOOPING = Reply(554, "too many hops, this message is looping", "5.4.6")
 PARTS_MAX = 64
 """When a message in memory consists of more pieces than this, they are joined, since tiny pieces waste memory."""
 _FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
-
-
-class SpoolWriter(Protocol):
-    """Writes a large body to a file (`smtp_edge.base.storage.spool.SpoolWriter`)."""
-
-    size_bytes: int
-
-    def write(self, chunk: bytes) -> None:
-        """Append bytes to the file. Raises StoreError."""
-        ...
-
-    async def commit(self, header: bytes) -> MailData:
-        """Put the file on stable storage and return it as mail data. Raises StoreError."""
-        ...
-
-    async def abort(self) -> None:
-        """Remove the file."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +59,20 @@ class MailDataOptions:
 
     With 0, every message above `inline_bytes_max` is written to a spool file as it arrives.
     """
+
+    @classmethod
+    def from_settings(cls, settings: ListenerSettings, limits: LimitsSettings, queue: QueueSettings) -> MailDataOptions:
+        """Collect a listener's limits for messages."""
+        return cls(
+            settings.size_bytes_max,
+            queue.inline_bytes_max,
+            settings.bare_newlines,
+            line_bytes_max=limits.mail_line_bytes_max,
+            header_bytes_max=limits.header_bytes_max,
+            header_fields_max=limits.header_fields_max,
+            hops_max=limits.hops_max,
+            kept_bytes_max=PASS_BYTES_MAX if queue.cut_through else 0,
+        )
 
 
 def find_header_end(data: bytes | bytearray, start: int = 0) -> int:

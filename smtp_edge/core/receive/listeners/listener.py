@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
+from msgspec import structs
+
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
 from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.auth.api import Authenticator, AuthError
@@ -21,27 +23,24 @@ from smtp_edge.auth.senders import SenderMap
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.config.values.networks import ClientKeys, Networks
-from smtp_edge.core.queue.cut_through import PASS_BYTES_MAX
+from smtp_edge.config.values.networks import Networks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
-from smtp_edge.core.receive.listeners.listener_socket import MESH, ListenerSocket, Session, SocketOptions
+from smtp_edge.core.receive.listeners.listener_socket import MESH, ListenerSocket, Session
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, SessionOptions, ignore_refusal
-from smtp_edge.core.receive.session.timeouts import TimeoutLimits
-from smtp_edge.envelope import Client, Recipient
-from smtp_edge.reply import Reply
 from smtp_edge.sinks.engine.chain import SinkChain
 
 AUTH_TIMEOUT_S = 10.0
 LEGACY_CIPHERS = "DEFAULT:@SECLEVEL=0"
 """OpenSSL allows TLS 1.0 only at this security level."""
-MESH_CONNECTIONS_MAX = 2000
-MESH_RECIPIENTS_MAX = 50_000
+MESH_SETTINGS = ListenerSettings(
+    name=MESH, recipients_max=50_000, connections_max=2000, connections_per_client_max=2000
+)
 MESH_LIMITS = LimitsSettings(
     command_line_bytes_max=16384,
     header_bytes_max=16 * 1024 * 1024,
@@ -92,40 +91,25 @@ class ListenerTls:
 
 @dataclass(frozen=True, slots=True)
 class PreparedListener:
-    """A listener's new settings with all their files loaded, ready to be applied by `Listener.configure`."""
+    """A listener's new settings with all their files loaded, ready to be applied by `Listener.apply`."""
 
-    settings: ListenerSettings
-    options: SocketOptions
+    options: SessionOptions
     """The options without what comes from `tls` and `senders`."""
-    guard: Guard | None
+    guard: Guard
     tls: Watched[ListenerTls]
     senders: Watched[SenderMap | None]
     authenticator: Authenticator | None
 
-    def complete_options(self) -> SocketOptions:
-        """Return the options with the current content of the listener's files."""
-        tls, implicit = self.tls.value, self.settings.tls == "implicit"
-        starttls = None if implicit else tls.context
-        session = replace(self.options.session, starttls=starttls, legacy_tls=tls.legacy, senders=self.senders.value)
-        return replace(self.options, session=session, tls=tls.context if implicit else None)
 
-
-class Listener:
-    """Accepts mail from clients and other servers. Sessions keep the options that they began with."""
+class Listener(ListenerSocket):
+    """Accepts mail from clients and other servers. Call `prepare` and `apply` before it listens."""
 
     def __init__(self, settings: ListenerSettings, acceptor: Acceptor, shared: SharedListenerOptions) -> None:
-        self.settings = settings
-        self.bound = ""
-        """The address on which the listener is bound, as host:port; empty before `bind` is called."""
+        super().__init__(settings, acceptor, shared.memory, reuse_port=shared.reuse_port)
         self.watched_files: Sequence[Watched[Any]] = ()
         """The certificate, the users and the senders, which the node keeps up to date."""
         self.certificate_end: CertificateEnd | None = None
-        self._prepared: PreparedListener | None = None
         self._guard: Guard | None = None
-        self._shared_options = shared
-        self._socket = ListenerSocket(
-            settings.name, settings.listen, acceptor, shared.memory, reuse_port=shared.reuse_port
-        )
 
     def prepare(self, settings: ListenerSettings, shared: SharedListenerOptions) -> PreparedListener:
         """Build new options and read the files that they name. Blocks. Raises ListenerError."""
@@ -141,40 +125,24 @@ class Listener:
             policy, access = RelayPolicy(settings, shared.hostname), AccessRules(shared.access, settings.name)
         except (ValueError, OSError) as error:
             raise ListenerError(f"listener {settings.name}: {error}") from error
-        session = SessionOptions(
-            listener=settings.name,
-            hostname=shared.hostname,
-            policy=policy,
-            policy_with_tables=policy if settings.uses_tables else None,
-            mail_data=build_mail_data_options(settings, limits, shared),
-            limits=limits,
-            recipients_max=settings.recipients_max,
-            timeouts=build_timeouts(settings.idle_timeout_s, limits),
+        timeout_s = shared.auth_timeouts.get(settings.auth, AUTH_TIMEOUT_S)
+        options = SessionOptions(
+            settings,
+            limits,
+            shared.hostname,
+            policy,
+            MailDataOptions.from_settings(settings, limits, shared.queue),
             access=access,
-            tls_required=settings.tls_required,
-            on_refusal=shared.on_refusal,
-            login=self._build_login(authenticator, guard, settings, limits, shared),
-            auth_required=settings.auth_required,
-            pipelining=settings.pipelining,
-            lenient=settings.syntax == "lenient",
-            trusted=policy.networks,
-            add_missing_headers=settings.add_missing_headers,
+            proxies=Networks(settings.proxy_networks),
+            login=None if authenticator is None else PasswordCheck(authenticator, guard, limits, timeout_s=timeout_s),
             completion=Completion.from_settings(settings, shared.hostname),
-            hide_clients=settings.hide_clients,
-            omit_received=settings.omit_received,
-            smtputf8=settings.smtputf8,
             legacy_networks=Networks(settings.legacy_networks),
             sinks=shared.sinks,
-            check_rate=self._socket.check_rate,
-        )
-        options = SocketOptions(
-            session,
-            settings.connections_max,
-            settings.connections_per_client_max,
-            proxies=Networks(settings.proxy_networks),
+            check_rate=self.check_rate,
+            on_refusal=shared.on_refusal,
             other_session=None if settings.protocol == "smtp" else shared.protocols[settings.protocol](settings),
         )
-        return PreparedListener(settings, options, guard, tls, senders, authenticator)
+        return PreparedListener(options, guard, tls, senders, authenticator)
 
     def _choose_guard(self, limits: LimitsSettings) -> Guard:
         """Return the current counter of failed logins, or a new one if the limits on failed logins have changed."""
@@ -183,83 +151,55 @@ class Listener:
             return self._guard
         return Guard(per_client=bounds[0], per_user=bounds[1])
 
-    @staticmethod
-    def _build_login(
-        authenticator: Authenticator | None,
-        guard: Guard,
-        settings: ListenerSettings,
-        limits: LimitsSettings,
-        shared: SharedListenerOptions,
-    ) -> PasswordCheck | None:
-        if authenticator is None:
-            return None
-        keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
-        timeout_s = shared.auth_timeouts.get(settings.auth, AUTH_TIMEOUT_S)
-        return PasswordCheck(authenticator, guard, keys, timeout_s=timeout_s)
-
-    async def start(self) -> str:
-        """Listen, and return the bound host:port. Raises ListenerError for a port in use or an unusable file."""
-        self.configure(self.prepare(self.settings, self._shared_options))
-        bound = self.bind()
-        await self.serve()
-        return bound
-
-    def configure(self, prepared: PreparedListener) -> None:
+    def apply(self, prepared: PreparedListener) -> None:
         """Apply the settings that `prepare` returned to all connections accepted from now on."""
-        self.settings, self._guard = prepared.settings, prepared.guard
-        self._socket.name = prepared.settings.name
+        self._prepared, self._guard, options = prepared, prepared.guard, prepared.options
         users = prepared.authenticator.watched_files if prepared.authenticator is not None else ()
-        policy, access = prepared.options.session.policy_with_tables, prepared.options.session.access
-        tables = (*(policy.watched_files if policy else ()), *access.watched_files)
+        tables = (*options.policy.watched_files, *options.access.watched_files)
         self.watched_files = (prepared.tls, prepared.senders, *users, *tables)
-        self._prepared = prepared
         prepared.tls.on_change = prepared.senders.on_change = self._apply_files
         self._apply_files()
 
     def _apply_files(self) -> None:
-        assert self._prepared is not None
-        self.certificate_end = self._prepared.tls.value.end
-        self._socket.configure(self._prepared.complete_options())
+        """Complete the prepared options with the current content of the listener's files."""
+        options, tls, senders = self._prepared.options, self._prepared.tls.value, self._prepared.senders.value
+        implicit, starttls = (tls.context, None) if options.settings.tls == "implicit" else (None, tls.context)
+        self.certificate_end = tls.end
+        self.configure(
+            replace(options, implicit_tls=implicit, starttls=starttls, legacy_tls=tls.legacy, senders=senders)
+        )
 
-    def bind(self) -> str:
-        """Bind the address without accepting connections yet, and return host:port. Raises ListenerError."""
-        self.bound = self._socket.bind()
-        return self.bound
 
-    async def serve(self) -> None:
-        """Accept connections."""
-        await self._socket.serve()
+class MeshListener(ListenerSocket):
+    """Accepts mail from other nodes of the cluster."""
 
-    async def release(self) -> None:
-        """Release the address until `bind` and `serve` are called. Sessions continue."""
-        await self._socket.release()
+    def __init__(
+        self, listen: str, identity: Identity, acceptor: Acceptor, shared: SharedListenerOptions, size_bytes_max: int
+    ) -> None:
+        super().__init__(structs.replace(MESH_SETTINGS, listen=listen), acceptor, shared.memory)
+        self._identity, self._context = identity, identity.server_context()
+        self.apply(shared, size_bytes_max)
 
-    def drain(self, drained: bool) -> None:
-        """Refuse new connections with 421, and end sessions after their transactions. With False, serve again."""
-        self._socket.drain(drained)
+    def apply(self, shared: SharedListenerOptions, size_bytes_max: int) -> None:
+        """Set the options of new connections. The node's limits and access rules do not apply to peers."""
+        options = SessionOptions(
+            self.settings,
+            MESH_LIMITS,
+            shared.hostname,
+            RelayPolicy(self.settings),  # it lets peers send anywhere, since the first relay has checked their mail
+            MailDataOptions(size_bytes_max, shared.queue.inline_bytes_max, hops_max=MESH_LIMITS.hops_max),
+            implicit_tls=self._context,
+            mesh=True,
+            peer_of=self._peer_of,
+            sinks=shared.sinks,
+        )
+        self.configure(options)
 
-    async def close(self) -> None:
-        """Stop accepting for good. Sessions continue until they end."""
-        await self._socket.close()
-
-    async def stop(self, grace_s: float) -> None:
-        """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
-        await self._socket.stop(grace_s)
-
-    @property
-    def session_count(self) -> int:
-        """Number of open sessions."""
-        return self._socket.session_count
-
-    @property
-    def present_count(self) -> int:
-        """The number of open sessions, plus the connections that are still in their TLS or PROXY handshake."""
-        return self._socket.present_count
-
-    @property
-    def stale_count(self) -> int:
-        """The number of sessions and connections that still use the options from before the last reload."""
-        return self._socket.stale_count
+    def _peer_of(self, certificate_der: bytes) -> str:
+        try:
+            return self._identity.member(certificate_der, at=datetime.now(UTC)).node_id
+        except IdentityError as error:
+            raise ValueError(str(error)) from error
 
 
 def _load_tls(settings: ListenerSettings) -> ListenerTls:
@@ -294,95 +234,3 @@ def load_context(settings: ListenerSettings, *, legacy: bool = False) -> ssl.SSL
     except (OSError, ssl.SSLError) as error:
         raise ListenerError(f"certificate {certificate} with key {key or certificate}: {error}") from error
     return context
-
-
-def build_mail_data_options(
-    settings: ListenerSettings, limits: LimitsSettings, shared: SharedListenerOptions
-) -> MailDataOptions:
-    """Collect a listener's limits for messages from its settings."""
-    return MailDataOptions(
-        settings.size_bytes_max,
-        shared.queue.inline_bytes_max,
-        settings.bare_newlines,
-        line_bytes_max=limits.mail_line_bytes_max,
-        header_bytes_max=limits.header_bytes_max,
-        header_fields_max=limits.header_fields_max,
-        hops_max=limits.hops_max,
-        kept_bytes_max=PASS_BYTES_MAX if shared.queue.cut_through else 0,
-    )
-
-
-def build_timeouts(idle_s: float, limits: LimitsSettings) -> TimeoutLimits:
-    """Collect a listener's timeouts and its minimum data rate from its settings."""
-    return TimeoutLimits(idle_s, limits.session_s_max, limits.data_bytes_per_s_min, limits.data_window_s)
-
-
-class _AllowAll:
-    """A relay policy that permits everything. It is used for mail from other relays, which have checked it already."""
-
-    def permits(self, client: Client, recipient: Recipient) -> Reply | None:
-        """Permit every recipient."""
-        return None
-
-
-class MeshListener:
-    """Accepts mail from other nodes of the cluster."""
-
-    def __init__(
-        self,
-        listen: str,
-        identity: Identity,
-        acceptor: Acceptor,
-        *,
-        hostname: str,
-        queue: QueueSettings,
-        size_bytes_max: int,
-        memory: ReceiveMemory,
-        sinks: SinkChain | None = None,
-    ) -> None:
-        self._identity, self._context = identity, identity.server_context()
-        self._socket = ListenerSocket(MESH, listen, acceptor, memory)
-        self.configure(hostname, queue, size_bytes_max, sinks)
-
-    def configure(
-        self, hostname: str, queue: QueueSettings, size_bytes_max: int, sinks: SinkChain | None = None
-    ) -> None:
-        """Set the options of new connections."""
-        session = SessionOptions(
-            listener=MESH,
-            hostname=hostname,
-            policy=_AllowAll(),
-            mail_data=MailDataOptions(size_bytes_max, queue.inline_bytes_max, hops_max=MESH_LIMITS.hops_max),
-            limits=MESH_LIMITS,
-            recipients_max=MESH_RECIPIENTS_MAX,
-            timeouts=build_timeouts(300, MESH_LIMITS),
-            mesh=True,
-            peer_of=self._peer_of,
-            sinks=sinks,
-        )
-        self._socket.configure(SocketOptions(session, MESH_CONNECTIONS_MAX, MESH_CONNECTIONS_MAX, tls=self._context))
-
-    async def start(self) -> str:
-        """Listen, and return the bound host:port. Raises ListenerError if the port is in use."""
-        bound = self._socket.bind()
-        await self._socket.serve()
-        return bound
-
-    def drain(self, drained: bool) -> None:
-        """Refuse new connections, and end sessions after their transactions. With False, serve normally again."""
-        self._socket.drain(drained)
-
-    @property
-    def session_count(self) -> int:
-        """Number of open sessions."""
-        return self._socket.session_count
-
-    async def stop(self, grace_s: float) -> None:
-        """Stop accepting, give transactions `grace_s` to finish, then close all connections."""
-        await self._socket.stop(grace_s)
-
-    def _peer_of(self, certificate_der: bytes) -> str:
-        try:
-            return self._identity.member(certificate_der, at=datetime.now(UTC)).node_id
-        except IdentityError as error:
-            raise ValueError(str(error)) from error

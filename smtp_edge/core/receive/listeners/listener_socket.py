@@ -15,7 +15,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sized
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
@@ -23,14 +23,14 @@ import structlog
 
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.descriptors import find_client_limit
-from smtp_edge.config.sections.listeners import LimitsSettings
-from smtp_edge.config.values.networks import Networks
+from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listen_address import listen_on
 from smtp_edge.core.receive.policy.client_limits import LISTENER_FULL, ClientEvent, ClientLimits
 from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
 from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient, ProxyFault, read_proxy
 from smtp_edge.core.receive.session.session import SmtpSession
+from smtp_edge.core.receive.session.timeouts import find_check_interval_s
 from smtp_edge.reply import DRAINED, Reply
 
 log = structlog.get_logger()
@@ -73,25 +73,6 @@ class Session(Protocol):
     def abort(self) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class SocketOptions:
-    """The connection limits and handshake settings of a listening socket, with the options for its sessions."""
-
-    session: SessionOptions
-    connections_max: int
-    connections_per_client_max: int
-    tls: ssl.SSLContext | None = None
-    """The TLS context if connections begin with a TLS handshake (implicit TLS), otherwise None."""
-    proxies: Networks = field(default_factory=lambda: Networks(()))
-    other_session: Callable[..., Session] | None = None
-    """Builds a session of another protocol, such as HTTP, from the arguments of `SmtpSession`. None for SMTP."""
-
-    @property
-    def has_handshake(self) -> bool:
-        """True if TLS or a PROXY header may come before the greeting."""
-        return self.tls is not None or bool(self.proxies)
-
-
 @dataclass(slots=True)
 class CountedConnection:
     """A connection that counts against its client's limit on open connections until it is closed."""
@@ -108,16 +89,17 @@ class ListenerSocket:
     """
 
     def __init__(
-        self, name: str, listen: str, acceptor: Acceptor, memory: ReceiveMemory, *, reuse_port: bool = False
+        self, settings: ListenerSettings, acceptor: Acceptor, memory: ReceiveMemory, *, reuse_port: bool = False
     ) -> None:
-        self.name, self.listen, self.memory, self._reuse_port = name, listen, memory, reuse_port
-        self._acceptor = acceptor
-        self._client_limits = ClientLimits(LimitsSettings(), connections_max=0, connections_per_client_max=0)
+        self.settings, self.memory, self._acceptor, self._reuse_port = settings, memory, acceptor, reuse_port
+        self.bound = ""
+        """The address on which the socket is bound, as host:port; empty before `bind` is called."""
+        self._client_limits = ClientLimits()
         self._sessions: dict[Session, CountedConnection] = {}
         self._socket: socket.socket | None = None
         self._background = BackgroundTasks()
         self._rests: list[asyncio.Task[None]] = []
-        self._pending: dict[asyncio.Task[None], tuple[float, SocketOptions]] = {}
+        self._pending: dict[asyncio.Task[None], tuple[float, SessionOptions]] = {}
         """Connections without a session yet, oldest first, with the time of their arrival and their options."""
         self._drained = False
         self._refused_count = 0
@@ -128,25 +110,27 @@ class ListenerSocket:
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
-    def configure(self, options: SocketOptions) -> None:
+    def configure(self, options: SessionOptions) -> None:
         """Set the options of new connections."""
-        self._client_limits.configure(
-            options.session.limits,
-            connections_max=options.connections_max,
-            connections_per_client_max=options.connections_per_client_max,
-        )
-        self._options = options
+        self._client_limits.configure(options.settings, options.limits)
+        self.settings, self.session_options = options.settings, options
 
     def check_rate(self, event: ClientEvent, address: str) -> Reply | None:
         """Count an event of a client. Return the refusal if there were too many within a minute, else None."""
         return self._client_limits.count(event, address, time.monotonic())
 
-    def bind(self) -> str:
-        """Bind the address and return it as host:port. Raises ListenerError."""
-        self._socket = listen_on(self.listen, backlog=BACKLOG, reuse_port=self._reuse_port)
+    async def start(self) -> str:
+        """Listen, and return the bound host:port. Raises ListenerError."""
+        self.bind()
+        await self.serve()
+        return self.bound
+
+    def bind(self) -> None:
+        """Bind the address without accepting connections yet. Raises ListenerError."""
+        self._socket = listen_on(self.settings.listen, backlog=BACKLOG, reuse_port=self._reuse_port)
         self._socket.setblocking(False)
         bound = self._socket.getsockname()
-        return f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
+        self.bound = f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
 
     async def serve(self) -> None:
         """Accept connections, including those that arrived since `bind`."""
@@ -225,16 +209,11 @@ class ListenerSocket:
     @property
     def stale_count(self) -> int:
         """The number of sessions and connections that still use the options from before the last reload."""
-        current = self._options.session
+        current = self.session_options
         stale = sum(session.options is not current for session in self._sessions)
-        return stale + sum(options is not self._options for _, options in self._pending.values())
+        return stale + sum(options is not current for _, options in self._pending.values())
 
     # -- implementation of SessionRegistry -----------------------------------------------------------------------------
-
-    @property
-    def session_options(self) -> SessionOptions:
-        """The options that a new session would get."""
-        return self._options.session
 
     def enter(self, session: Session) -> Reply | None:
         """Register a new session. Return the refusal if the listener is full or drained, else None."""
@@ -269,7 +248,7 @@ class ListenerSocket:
         self._refused_count += 1
         if now - self._refused_logged >= REFUSALS_LOGGED_S:
             connections = self._client_limits.open_count
-            log.warning("listener.full", listener=self.name, client=address, connections=connections,
+            log.warning("listener.full", listener=self.settings.name, client=address, connections=connections,
                         refused=self._refused_count, reply=str(refusal))  # fmt: skip
             self._refused_count, self._refused_logged = 0, now
 
@@ -281,9 +260,9 @@ class ListenerSocket:
 
     def _accept(self, listening: socket.socket) -> None:
         """Accept the connections that are waiting, up to `ACCEPTS_PER_TURN_MAX`."""
-        options = self._options
+        options = self.session_options
         for _ in range(ACCEPTS_PER_TURN_MAX):
-            if options.has_handshake and len(self._pending) >= options.session.limits.handshakes_max:
+            if options.has_handshake and len(self._pending) >= options.limits.handshakes_max:
                 self._rest(listening, self._await_handshake_slot)
                 break
             try:
@@ -291,7 +270,7 @@ class ListenerSocket:
             except (BlockingIOError, ConnectionAbortedError):
                 break
             except OSError as error:  # for example too many open files, until sessions end
-                log.error("listener.accept_failed", listener=self.name, reason=str(error))
+                log.error("listener.accept_failed", listener=self.settings.name, reason=str(error))
                 self._rest(listening, partial(asyncio.sleep, ACCEPT_PAUSE_S))
                 break
             self._admit(accepted, address[0])
@@ -307,19 +286,19 @@ class ListenerSocket:
         self._rests = [*(task for task in self._rests if not task.done()), asyncio.create_task(rest())]
 
     def _admit(self, accepted: socket.socket, address: str) -> None:
-        task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self._options))
-        self._pending[task] = time.monotonic(), self._options
+        task = asyncio.get_running_loop().create_task(self._receive(accepted, address, self.session_options))
+        self._pending[task] = time.monotonic(), self.session_options
         task.add_done_callback(self._pending.pop)
 
     async def _await_handshake_slot(self) -> None:
         """Wait until another handshake may begin, and abort slow ones meanwhile, so that they cannot block the rest."""
-        while len(self._pending) >= self._options.session.limits.handshakes_max:
+        while len(self._pending) >= self.session_options.limits.handshakes_max:
             oldest, (accepted_at, _) = next(iter(self._pending.items()))
             if time.monotonic() - accepted_at >= BUSY_HANDSHAKE_S:
                 oldest.cancel()
             await asyncio.sleep(HANDSHAKES_CHECK_S)
 
-    async def _receive(self, accepted: socket.socket, address: str, options: SocketOptions) -> None:
+    async def _receive(self, accepted: socket.socket, address: str, options: SessionOptions) -> None:
         """Read the PROXY header, count the connection, do the TLS handshake and begin the session."""
         connection: CountedConnection | None = None
         try:
@@ -329,9 +308,9 @@ class ListenerSocket:
             refusal = connection.refusal
             if refusal is DRAINED and options.other_session is not None:  # it refuses in its own protocol
                 refusal = None
-            if options.tls is not None:
+            if options.implicit_tls is not None:
                 refusal = refusal or self._client_limits.count(ClientEvent.HANDSHAKE, client, time.monotonic())
-            if options.tls is not None and refusal is not None:
+            if options.implicit_tls is not None and refusal is not None:
                 raise TooManyConnections(refusal.text)
             await self._begin(accepted, client, options, proxied, connection)
         except (OSError, ssl.SSLError, ProxyFault, TimeoutError, asyncio.CancelledError) as error:
@@ -345,7 +324,7 @@ class ListenerSocket:
         self,
         accepted: socket.socket,
         client: str,
-        options: SocketOptions,
+        options: SessionOptions,
         proxied: ProxiedClient | None,
         connection: CountedConnection,
     ) -> None:
@@ -354,22 +333,22 @@ class ListenerSocket:
         def build() -> asyncio.Protocol:
             kind: Callable[..., Any] = options.other_session or SmtpSession
             session: asyncio.Protocol = kind(
-                options.session, self._acceptor, self, loop=loop, proxied=proxied, connection=connection
+                options, self._acceptor, self, loop=loop, proxied=proxied, connection=connection
             )
             return session
 
-        tls = options.session.choose_tls(options.tls, client)
+        tls = options.choose_tls(options.implicit_tls, client)
         if tls is None:
             await loop.connect_accepted_socket(build, accepted)
         else:
-            timeout_s = options.session.limits.handshake_timeout_s
+            timeout_s = options.limits.handshake_timeout_s
             await loop.connect_accepted_socket(build, accepted, ssl=tls, ssl_handshake_timeout=timeout_s)
 
-    async def _read_proxy(self, accepted: socket.socket, options: SocketOptions) -> ProxiedClient | None:
+    async def _read_proxy(self, accepted: socket.socket, options: SessionOptions) -> ProxiedClient | None:
         """Return the client that a load balancer names, or None if it names none. Raises ProxyFault or OSError."""
         accepted.setblocking(False)
         try:
-            async with asyncio.timeout(options.session.limits.proxy_timeout_s):
+            async with asyncio.timeout(options.limits.proxy_timeout_s):
                 return await read_proxy(partial(asyncio.get_running_loop().sock_recv, accepted))
         except TimeoutError:
             raise ProxyFault("no PROXY header in time") from None
@@ -378,19 +357,24 @@ class ListenerSocket:
         if isinstance(error, TooManyConnections):
             return
         if isinstance(error, ProxyFault):
-            log.warning("proxy.refused", client=address, listener=self.name, reason=str(error))
+            log.warning("proxy.refused", client=address, listener=self.settings.name, reason=str(error))
             return
         reason = getattr(error, "reason", None) or str(error)
-        event = "mesh.peer_refused" if self.name == MESH else "tls.failed"
+        event = "mesh.peer_refused" if self.settings.name == MESH else "tls.failed"
         write = log.warning if reason else log.debug  # port scanners and load balancers hang up all the time
-        write(event, client=address, listener=self.name, reason=REASONS.get(reason, reason) or "hung up, or too slow")
+        write(
+            event,
+            client=address,
+            listener=self.settings.name,
+            reason=REASONS.get(reason, reason) or "hung up, or too slow",
+        )
 
     # -- periodic checks -----------------------------------------------------------------------------------------------
 
     async def _check_sessions(self) -> None:
         """Check the timeouts of all sessions, and measure how much received data is unread."""
         while True:
-            await asyncio.sleep(self._options.session.timeouts.check_interval_s)
+            await asyncio.sleep(find_check_interval_s(self.settings, self.session_options.limits))
             unread = 0
             for number, session in enumerate(list(self._sessions)):
                 session.check_timeout(time.monotonic())

@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 
-from smtp_edge.config.sections.listeners import LimitsSettings
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.values.networks import ClientKeys, Networks
 from smtp_edge.reply import Reply
 
@@ -62,19 +62,19 @@ class ClientRates:
 class ClientLimits:
     """Enforces one listener's limits on open connections and on each client's events per minute."""
 
-    def __init__(self, limits: LimitsSettings, *, connections_max: int, connections_per_client_max: int) -> None:
+    def __init__(self) -> None:
+        """Create the counters. Call `configure` before the first connection."""
         self._counts: Counter[str] = Counter()
         self._open = 0
         self._rates: dict[ClientEvent, ClientRates] = {}
         self._prefixes = (0, 0)
-        self.configure(limits, connections_max=connections_max, connections_per_client_max=connections_per_client_max)
 
-    def configure(self, limits: LimitsSettings, *, connections_max: int, connections_per_client_max: int) -> None:
+    def configure(self, settings: ListenerSettings, limits: LimitsSettings) -> None:
         """Change the limits.
 
         Open connections stay counted, and a per-minute count is reset if its limit has changed.
         """
-        self._connections_max, self._per_client_max = connections_max, connections_per_client_max
+        self._settings = settings
         self._exempt = Networks(limits.exempt_networks)
         self._keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
         sizes = {
@@ -101,9 +101,9 @@ class ClientLimits:
         key = self._keys.key(address)
         self._open += 1
         self._counts[key] += 1
-        if self._open > self._connections_max:
+        if self._open > self._settings.connections_max:
             return key, LISTENER_FULL
-        if self._counts[key] > self._per_client_max and not self._exempt.hold(address):
+        if self._counts[key] > self._settings.connections_per_client_max and not self._exempt.hold(address):
             return key, CLIENT_FULL
         return key, self.count(ClientEvent.CONNECTION, address, now)
 

@@ -45,7 +45,8 @@ class RelayPolicy(FileOwner):
         self.networks: Networks | SessionList
         """The clients that may relay without logging in."""
         self._domains: PatternSet | SessionList
-        if settings.uses_tables:
+        self.has_tables = settings.uses_tables
+        if self.has_tables:
             subdomains = settings.relay_domains_match_subdomains
             self._lists = (
                 MatchList(map(str, settings.allow_networks), "networks"),

@@ -18,6 +18,7 @@ from aiosmtpd.smtp import AuthResult, LoginPassword
 from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
 from smtp_edge.auth.users import USER_CHARACTERS_MAX
+from smtp_edge.config.sections.listeners import LimitsSettings
 from smtp_edge.config.values.networks import ClientKeys
 from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, ProtocolState
 from smtp_edge.envelope import Client
@@ -45,8 +46,9 @@ class Credentials:
 class PasswordCheck:
     """Checks passwords for one listener, and throttles clients that guess them. Implements `options.Login`."""
 
-    def __init__(self, authenticator: Authenticator, guard: Guard, keys: ClientKeys, *, timeout_s: float) -> None:
-        self._authenticator, self._guard, self._keys, self._timeout_s = authenticator, guard, keys, timeout_s
+    def __init__(self, authenticator: Authenticator, guard: Guard, limits: LimitsSettings, *, timeout_s: float) -> None:
+        self._authenticator, self._guard, self._timeout_s = authenticator, guard, timeout_s
+        self._keys = ClientKeys(limits.client_prefix_v4, limits.client_prefix_v6)
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from smtp_edge.base.smtp.address_list import find_addresses
+from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.core.receive.data.writer import SpoolWriter
 from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field
 from smtp_edge.sinks.message.message import Content, parse_header, remove, rewrite

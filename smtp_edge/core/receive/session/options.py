@@ -8,19 +8,18 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from typing import Any, Protocol
 
 from router.policy import NO_SENDER, Submission
 from smtp_edge.auth.senders import SenderMap
-from smtp_edge.config.sections.listeners import LimitsSettings
+from smtp_edge.base.storage.spool import SpoolWriter
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.values.networks import Networks
-from smtp_edge.core.receive.data.writer import MailDataOptions, SpoolWriter
+from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.client_limits import ClientEvent
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
-from smtp_edge.core.receive.policy.session_lists import SessionList
 from smtp_edge.core.receive.session.completion import Completion
-from smtp_edge.core.receive.session.timeouts import TimeoutLimits
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, RefusedMail
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.engine.chain import SinkChain
@@ -54,16 +53,8 @@ class Acceptor(Protocol):
         ...
 
 
-class RelayPermission(Protocol):
-    """Decides who may send to whom (`smtp_edge.core.receive.policy.relay_policy.RelayPolicy`)."""
-
-    def permits(self, client: Client, recipient: Recipient) -> Reply | None:
-        """Return None if the client may send to the recipient, else the refusal."""
-        ...
-
-
 class Login(Protocol):
-    """Checks passwords and limits guessing (`smtp_edge.core.receive.session.auth.PasswordCheck`)."""
+    """Checks passwords and limits guessing: `auth.PasswordCheck`, or the HTTP listener's cache in front of it."""
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
@@ -84,37 +75,23 @@ def ignore_refusal(_refused: RefusedMail) -> None:
 
 @dataclass(frozen=True, slots=True)
 class SessionOptions:
-    """The settings, limits and policies that a listener gives to each of its SMTP sessions."""
+    """A listener's settings, with what is built from them once for all of its connections."""
 
-    listener: str
-    hostname: str
-    policy: RelayPermission
-    mail_data: MailDataOptions
+    settings: ListenerSettings
     limits: LimitsSettings
-    recipients_max: int
-    timeouts: TimeoutLimits
+    """The node's limits, with the listener's own in their place."""
+    hostname: str
+    policy: RelayPolicy
+    mail_data: MailDataOptions
     access: AccessRules = field(default_factory=AccessRules)
     starttls: ssl.SSLContext | None = None
-    tls_required: bool = False
+    implicit_tls: ssl.SSLContext | None = None
+    """The TLS context if connections begin with a TLS handshake."""
+    proxies: Networks = field(default_factory=lambda: Networks(()))
     login: Login | None = None
-    auth_required: bool = False
     senders: SenderMap | None = None
-    pipelining: Literal["strict", "lenient"] = "strict"
-    lenient: bool = False
-    """Whether to accept the malformed addresses and EHLO names that old devices send."""
-    add_missing_headers: bool = False
-    """Add Date and Message-ID to mail from clients that may relay."""
     completion: Completion | None = None
     """Completes addresses and removes Bcc in mail from clients that may relay. None if neither is wanted."""
-    hide_clients: bool = False
-    """Whether the Received field omits the name and address of clients that are allowed to relay."""
-    omit_received: tuple[str, ...] = ()
-    """The protocols, such as ESMTPSA, whose mail gets no Received field."""
-    smtputf8: bool = True
-    trusted: Networks | SessionList = field(default_factory=lambda: Networks(()))
-    """The networks whose clients may relay without logging in. Their EHLO names are not checked."""
-    policy_with_tables: RelayPolicy | None = None
-    """The relay policy if it uses tables. Each session then replaces `policy` and `trusted` with its own copies."""
     legacy_networks: Networks = field(default_factory=lambda: Networks(()))
     """The networks of old devices, which may log in without TLS or with TLS 1.0."""
     legacy_tls: ssl.SSLContext | None = None
@@ -132,6 +109,13 @@ class SessionOptions:
     """Counts an event of a client, and returns the refusal if there were too many within a minute."""
     on_refusal: OnRefusal = ignore_refusal
     """Called with each refusal of a client or its mail, so that it can be found and counted."""
+    other_session: Callable[..., Any] | None = None
+    """Builds a session of another protocol, such as HTTP, from the arguments of `SmtpSession`. None for SMTP."""
+
+    @property
+    def has_handshake(self) -> bool:
+        """True if TLS or a PROXY header may come before the greeting."""
+        return self.implicit_tls is not None or bool(self.proxies)
 
     def choose_tls(self, context: ssl.SSLContext | None, address: str) -> ssl.SSLContext | None:
         """Return the TLS context for a client: `context`, or the one for old devices."""

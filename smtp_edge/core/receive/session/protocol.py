@@ -103,13 +103,12 @@ class ProtocolState:
     """The state of one inbound SMTP session, with a method for each command. `transaction` is None between messages."""
 
     def __init__(self, options: SessionOptions, acceptor: Acceptor, client: Client) -> None:
-        if options.policy_with_tables is not None:
-            policy = options.policy_with_tables.begin_session()
-            options = replace(options, policy=policy, trusted=policy.networks)
+        if options.policy.has_tables:
+            options = replace(options, policy=options.policy.begin_session())
         if options.access.lists:
             options = replace(options, access=options.access.begin_session())
         self.options, self.client = options, client
-        self._acceptor = acceptor
+        self._acceptor, self._lenient = acceptor, options.settings.syntax == "lenient"
         self.origin = client.address
         """The client's address before any XCLIENT command.
 
@@ -131,13 +130,13 @@ class ProtocolState:
     @property
     def takes_odd_names(self) -> bool:
         """True if the client may send HELO without a name, or with one that is not ASCII, as old devices do."""
-        return self.options.lenient or self.options.trusted.hold(self.client.address)
+        return self._lenient or self.options.policy.networks.hold(self.client.address)
 
     @property
     def is_stranger(self) -> bool:
         """True if the client may not relay: it has not logged in, and is neither in a trusted network nor a peer."""
         client = self.client
-        return not (client.user or client.peer_id or self.options.trusted.hold(client.address))
+        return not (client.user or client.peer_id or self.options.policy.networks.hold(client.address))
 
     @property
     def may_log_in(self) -> bool:
@@ -199,7 +198,7 @@ class ProtocolState:
         options = self.options
         words = [options.hostname, "PIPELINING", f"SIZE {options.mail_data.size_bytes_max}", "8BITMIME", "SMTPUTF8"]
         words += ["CHUNKING", "BINARYMIME", "DSN", "ENHANCEDSTATUSCODES", self._limits_keyword()]
-        if not options.smtputf8:
+        if not options.settings.smtputf8:
             words.remove("SMTPUTF8")
         if self.client.tls:
             words.append("REQUIRETLS")
@@ -215,7 +214,7 @@ class ProtocolState:
 
     def _limits_keyword(self) -> str:
         """Return the LIMITS line of the reply to EHLO (RFC 9422)."""
-        words = ["LIMITS", f"RCPTMAX={self.options.recipients_max}"]
+        words = ["LIMITS", f"RCPTMAX={self.options.settings.recipients_max}"]
         mail_max = self.options.limits.messages_per_session_max
         return " ".join([*words, f"MAILMAX={mail_max}"] if mail_max else words)
 
@@ -266,9 +265,7 @@ class ProtocolState:
             return HELLO_NEEDED
         if self.transaction is not None:
             return BAD_SEQUENCE
-        path = parse_path_argument(
-            argument, "FROM", null_allowed=True, lenient=self.options.lenient, complete=self._complete
-        )
+        path = parse_path_argument(argument, "FROM", null_allowed=True, lenient=self._lenient, complete=self._complete)
         transaction = self._parse_mail(path)
         if not (path.address.isascii() or transaction.mail.smtputf8):
             return SENDER_NEEDS_UTF8
@@ -294,7 +291,7 @@ class ProtocolState:
         parameters = self._parameters(path)
         mail = take_mail_parameters(parameters, tls=bool(self.client.tls))
         transfer = self._parse_transfer(parameters)
-        if parameters or (mail.smtputf8 and not self.options.smtputf8):
+        if parameters or (mail.smtputf8 and not self.options.settings.smtputf8):
             raise UnknownParameter
         return InboundTransaction(path.address, mail, transfer)
 
@@ -308,9 +305,9 @@ class ProtocolState:
 
     def _refuse_mail(self, transaction: InboundTransaction) -> Reply | None:
         options, client = self.options, self.client
-        if options.tls_required and not client.tls:
+        if options.settings.tls_required and not client.tls:
             return TLS_NEEDED
-        if options.auth_required and not client.user:
+        if options.settings.auth_required and not client.user:
             return AUTH_NEEDED
         if options.limits.messages_per_session_max and self.messages_count >= options.limits.messages_per_session_max:
             raise Goodbye(MAIL_MAX_REACHED)
@@ -331,13 +328,11 @@ class ProtocolState:
             return MAIL_NEEDED
         if transaction.chunked:
             return BAD_SEQUENCE
-        path = parse_path_argument(
-            argument, "TO", null_allowed=False, lenient=self.options.lenient, complete=self._complete
-        )
+        path = parse_path_argument(argument, "TO", null_allowed=False, lenient=self._lenient, complete=self._complete)
         recipient = self._parse_recipient(path)
         if not (path.address.isascii() or transaction.mail.smtputf8):
             return RECIPIENT_NEEDS_UTF8
-        if len(transaction.recipients) >= self.options.recipients_max:
+        if len(transaction.recipients) >= self.options.settings.recipients_max:
             return TOO_MANY_RECIPIENTS
         refusal = self._refuse_recipient(transaction, recipient)
         if refusal is not None:
@@ -529,8 +524,8 @@ class ProtocolState:
         )
         if client.protocol != word:
             client = self.client = _amend(client, client.helo, word)
-        submitted = bool(client.user) or self.options.trusted.hold(client.address)
-        completed = submitted and self.options.add_missing_headers
+        submitted = bool(client.user) or self.options.policy.networks.hold(client.address)
+        completed = submitted and self.options.settings.add_missing_headers
         if completed and data.inline is not None and has_empty_id(data.header):
             inline, header = remove_empty_id(data.inline, data.header)
             data = MailData(len(inline), inline=inline, header=header)
@@ -544,8 +539,8 @@ class ProtocolState:
             transfer,
             stranger=not (submitted or client.peer_id),
             completed=completed,
-            anonymous=submitted and self.options.hide_clients,
-            traced=word not in self.options.omit_received,
+            anonymous=submitted and self.options.settings.hide_clients,
+            traced=word not in self.options.settings.omit_received,
         )
 
 

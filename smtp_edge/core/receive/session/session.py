@@ -87,11 +87,8 @@ class SessionRegistry(Protocol):
     """The interface through which an SMTP or HTTP session tells its listener that it has begun or ended."""
 
     memory: ReceiveMemory
-
-    @property
-    def session_options(self) -> SessionOptions:
-        """The options that a new session would get."""
-        ...
+    session_options: SessionOptions
+    """The options that a new session would get."""
 
     def enter(self, session: Any) -> Reply | None:
         """Register a new session. Return the refusal if the listener is full or drained, else None."""
@@ -152,7 +149,7 @@ class SmtpSession(SMTP):
         self.options, self.connection = options, connection
         self._acceptor, self._registry, self._proxied = acceptor, registry, proxied
         self._end_of_turn = end_of_turn(loop)
-        self.watch = SlowClientWatch(options.timeouts, time.monotonic())
+        self.watch = SlowClientWatch(options.settings, options.limits, time.monotonic())
         self.read_buffer = bytearray()
         """Received bytes that have not been processed yet."""
         self._line: bytes | None = None
@@ -444,7 +441,7 @@ class SmtpSession(SMTP):
 
         This is enforced only if the setting `pipelining` is `strict`.
         """
-        if self.read_buffer and self.options.pipelining == "strict":
+        if self.read_buffer and self.options.settings.pipelining == "strict":
             log.info("session.out_of_turn", client=self.address, verb=verb)
             raise Goodbye(OUT_OF_TURN)
 
@@ -656,7 +653,7 @@ class SmtpSession(SMTP):
                 transport = await self.loop.start_tls(self._wire, self, context, server_side=True)
         except OSError as error:
             reason = getattr(error, "reason", None) or describe_error(error)
-            log.info("tls.failed", client=self.address, listener=self.options.listener, reason=reason)
+            log.info("tls.failed", client=self.address, listener=self.options.settings.name, reason=reason)
             raise ConnectionError("no TLS") from error
         if transport is None:
             raise ConnectionResetError("the client has left")
@@ -722,7 +719,9 @@ def describe_client(transport: asyncio.BaseTransport, options: SessionOptions, p
     local = transport.get_extra_info("sockname")
     local_address, local_port = (local[0], local[1]) if isinstance(local, tuple) else ("", 0)
     tls = _describe_tls(transport)
-    return Client(address, port, listener=options.listener, tls=tls, local_address=local_address, local_port=local_port)
+    return Client(
+        address, port, listener=options.settings.name, tls=tls, local_address=local_address, local_port=local_port
+    )
 
 
 def _describe_tls(transport: asyncio.BaseTransport) -> str:

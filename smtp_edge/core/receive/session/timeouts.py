@@ -8,8 +8,7 @@ server itself needs (to store a message, to check a password) does not count.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.reply import Reply
 
 IDLE = Reply(421, "idle for too long", "4.4.2")
@@ -18,20 +17,11 @@ DATA_SLOW = Reply(421, "mail data comes too slowly", "4.4.2")
 SESSION_OVER = Reply(421, "the session has lasted for long, connect again", "4.4.2")
 
 
-@dataclass(frozen=True, slots=True)
-class TimeoutLimits:
-    """Timeouts in seconds, and the minimum rate of mail data. 0 means no limit, except for `idle_s`."""
-
-    idle_s: float
-    session_s: float = 0
-    bytes_per_s: int = 0
-    window_s: float = 60
-
-    @property
-    def check_interval_s(self) -> float:
-        """How often to check sessions for timeouts, so that each is noticed at most a tenth of its duration late."""
-        shortest = min(self.idle_s, self.window_s if self.bytes_per_s else self.idle_s)
-        return min(1.0, max(0.01, shortest / 10))
+def find_check_interval_s(settings: ListenerSettings, limits: LimitsSettings) -> float:
+    """Return how often to check sessions for timeouts, so that each is noticed at most a tenth of its duration late."""
+    idle_s = settings.idle_timeout_s
+    shortest = min(idle_s, limits.data_window_s if limits.data_bytes_per_s_min else idle_s)
+    return min(1.0, max(0.01, shortest / 10))
 
 
 class SlowClientWatch:
@@ -43,6 +33,7 @@ class SlowClientWatch:
     __slots__ = (
         "_began",
         "_data",
+        "_idle_s",
         "_limits",
         "_seen",
         "_silent_since",
@@ -52,8 +43,8 @@ class SlowClientWatch:
         "received_count",
     )
 
-    def __init__(self, limits: TimeoutLimits, now: float) -> None:
-        self._limits, self._began = limits, now
+    def __init__(self, settings: ListenerSettings, limits: LimitsSettings, now: float) -> None:
+        self._idle_s, self._limits, self._began = settings.idle_timeout_s, limits, now
         self.received_count = 0
         """Bytes received in this session."""
         self.between_transactions = True
@@ -79,19 +70,19 @@ class SlowClientWatch:
             return None
         if self._data and self.received_count != self._seen:  # a command must be complete in time, mail data must go on
             self._silent_since, self._seen = now, self.received_count
-        if now - self._silent_since >= self._limits.idle_s:
+        if now - self._silent_since >= self._idle_s:
             return DATA_TIMEOUT if self._data else IDLE
         return self._check_rate(now) if self._data else self._check_session(now)
 
     def _check_session(self, now: float) -> Reply | None:
         """Return a 421 reply if the session has lasted too long. With an open transaction it may last twice as long."""
-        allowed_s = self._limits.session_s * (1 if self.between_transactions else 2)
+        allowed_s = self._limits.session_s_max * (1 if self.between_transactions else 2)
         return SESSION_OVER if allowed_s and now - self._began >= allowed_s else None
 
     def _check_rate(self, now: float) -> Reply | None:
         elapsed_s = now - self._window_since
-        if not self._limits.bytes_per_s or elapsed_s < self._limits.window_s:
+        if not self._limits.data_bytes_per_s_min or elapsed_s < self._limits.data_window_s:
             return None
         received = self.received_count - self._window_count
         self._window_since, self._window_count = now, self.received_count
-        return DATA_SLOW if received < self._limits.bytes_per_s * elapsed_s else None
+        return DATA_SLOW if received < self._limits.data_bytes_per_s_min * elapsed_s else None

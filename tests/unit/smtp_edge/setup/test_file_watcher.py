@@ -84,17 +84,17 @@ async def test_a_listener_keeps_its_certificate_until_the_new_key_is_there_too(t
     settings = ListenerSettings(tls="starttls", certificate=certificate, key=key)
     shared = SharedListenerOptions("a.test", QueueSettings())
     listener = Listener(settings, cast(Any, None), shared)
-    listener.configure(listener.prepare(settings, shared))
-    before = listener._socket._options.session.starttls
+    listener.apply(listener.prepare(settings, shared))
+    before = listener.session_options.starttls
 
     certificate.write_bytes(new.pem)
     (warning,) = await settle(listener)
     assert warning.endswith(f"{certificate} and {key}: the key does not belong to the certificate")
-    assert listener._socket._options.session.starttls is before
+    assert listener.session_options.starttls is before
 
     write_key(new, key)
     assert await settle(listener) == []
-    assert listener._socket._options.session.starttls is not before
+    assert listener.session_options.starttls is not before
     assert listener.certificate_end is not None
     assert listener.certificate_end.not_after == new.certificate.not_valid_after_utc
 

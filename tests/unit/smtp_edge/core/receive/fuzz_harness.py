@@ -25,12 +25,10 @@ from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
 from smtp_edge.base.storage.errors import StoreFull
 from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings
-from smtp_edge.config.values.networks import ClientKeys
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.data.parser import END
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import MailDataOptions
-from smtp_edge.core.receive.listeners.listener import build_timeouts
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
@@ -211,11 +209,12 @@ def build_options(flags: int) -> SessionOptions:
         limits = replace(limits, **small | {"messages_per_session_max": 2, "header_bytes_max": 1024})
     rules = [{"helo": ["refused.test"], "action": "reject"}, {"sender": ["refused.test"], "action": "defer"}]
     repair = "normalise" if flags & REPAIR else "refuse"
-    keys = ClientKeys(32, 64)
+    keys = {"name": "ordeal", "relay_domains": [OURS, NOWHERE], "recipients_max": 3 if flags & SMALL else 100}
+    settings = parse_section(ListenerSettings, keys | {"pipelining": "lenient" if flags & LENIENT else "strict"})
     return SessionOptions(
-        listener="ordeal",
+        settings=settings,
         hostname=HOSTNAME,
-        policy=RelayPolicy(parse_section(ListenerSettings, {"relay_domains": [OURS, NOWHERE]})),
+        policy=RelayPolicy(settings),
         mail_data=MailDataOptions(
             SIZE_BYTES_MAX,
             INLINE_BYTES_MAX,
@@ -226,12 +225,9 @@ def build_options(flags: int) -> SessionOptions:
             hops_max=limits.hops_max,
         ),
         limits=limits,
-        recipients_max=3 if flags & SMALL else 100,
-        timeouts=build_timeouts(300, limits),
         access=AccessRules([parse_section(AccessSettings, rule) for rule in rules], "ordeal"),
-        login=PasswordCheck(_Users(), Guard(per_client=0, per_user=0), keys, timeout_s=10) if flags & TLS else None,
+        login=PasswordCheck(_Users(), Guard(per_client=0, per_user=0), limits, timeout_s=10) if flags & TLS else None,
         sinks=trusting_chain() if flags & TRUSTED else None,
-        pipelining="lenient" if flags & LENIENT else "strict",
         mesh=bool(flags & PEER),
     )
 

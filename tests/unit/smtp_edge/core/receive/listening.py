@@ -175,8 +175,11 @@ async def open_listener(
     """A client listener; `settings` are those of [[listener]]."""
     acceptor = Remembering(directory)
     section = parse_section(ListenerSettings, {"listen": "127.0.0.1:0", "allow_networks": ["127.0.0.0/8"], **settings})
-    listener = Listener(section, acceptor, shared or SharedListenerOptions(HOSTNAME, QUEUE))
+    shared = shared or SharedListenerOptions(HOSTNAME, QUEUE)
+    listener = Listener(section, acceptor, shared)
+    listener.apply(listener.prepare(section, shared))
     door = OpenListener(acceptor, await listener.start(), listener)
+    door.shared = shared
     try:
         yield door
     finally:
@@ -195,16 +198,8 @@ async def open_peer_listener(
 ) -> AsyncIterator[OpenListener]:
     """The peers' listener."""
     acceptor = Remembering(directory)
-    listener = MeshListener(
-        "127.0.0.1:0",
-        identity,
-        acceptor,
-        hostname=HOSTNAME,
-        queue=QUEUE,
-        size_bytes_max=1_000_000,
-        memory=ReceiveMemory(64 * 1024 * 1024),
-        sinks=sinks,
-    )
+    shared = SharedListenerOptions(HOSTNAME, QUEUE, memory=ReceiveMemory(64 * 1024 * 1024), sinks=sinks)
+    listener = MeshListener("127.0.0.1:0", identity, acceptor, shared, 1_000_000)
     door = OpenListener(acceptor, await listener.start(), listener)
     try:
         yield door

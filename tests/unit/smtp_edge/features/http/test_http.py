@@ -279,9 +279,9 @@ async def test_the_refusal_of_a_repeat_does_not_deny_the_first_request(tmp_path:
     key, body = RAW | {"Idempotency-Key": "k"}, b"From: a@example.org\nTo: b@example.net\n" + b"X-A: b\n" * 300 + b"\n"
     async with open_http(tmp_path) as door:
         assert (await post(door, body, key))[0] == 202
-        shared = dataclasses.replace(door.listener._shared_options, **changed.get("shared", {}))
+        shared = dataclasses.replace(door.shared, **changed.get("shared", {}))
         settings = replace(door.listener.settings, **changed.get("listener", {}))
-        door.listener.configure(door.listener.prepare(settings, shared))
+        door.listener.apply(door.listener.prepare(settings, shared))
         found, problem = await post(door, body, key | changed.get("headers", {}))
     assert (found, words in problem["detail"]) == (status, True)
 
@@ -339,7 +339,7 @@ async def test_a_reload_closes_idle_connections_and_applies_to_new_ones(tmp_path
         shared = SharedListenerOptions(
             HOSTNAME, QUEUE, protocols={"http": partial(build_sessions, HttpOptions("relay", tmp_path, find_nothing))}
         )
-        door.listener.configure(door.listener.prepare(replace(door.listener.settings, allow_networks=()), shared))
+        door.listener.apply(door.listener.prepare(replace(door.listener.settings, allow_networks=()), shared))
         await wait_until_idle(door)
         assert (await post(door))[0] == 403
 

@@ -70,7 +70,7 @@ async def test_after_the_drain_an_open_session_goes_on(tmp_path: Path) -> None:
 
 async def test_a_client_that_was_accepted_but_not_yet_greeted_is_sent_elsewhere(tmp_path: Path) -> None:
     async with open_listener(tmp_path) as door:
-        listening = door.listener._socket
+        listening = door.listener
         begin = listening._begin
         listening._begin = lambda *arguments: door.listener.drain(True) or begin(*arguments)
         assert await (await door.dial()).reply() == DRAINED

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtp_edge.config.sections.listeners import LimitsSettings
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.values.networks import ClientKeys, Networks
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.values.types import parse_network
@@ -13,8 +13,10 @@ from smtp_edge.core.receive.policy.client_limits import BUCKETS_MAX, ClientEvent
 
 
 def build_crowd(connections_max: int = 100, per_client: int = 2, **limits: object) -> ClientLimits:
-    settings = parse_section(LimitsSettings, limits)
-    return ClientLimits(settings, connections_max=connections_max, connections_per_client_max=per_client)
+    settings = ListenerSettings(connections_max=connections_max, connections_per_client_max=per_client)
+    crowd = ClientLimits()
+    crowd.configure(settings, parse_section(LimitsSettings, limits))
+    return crowd
 
 
 @pytest.mark.parametrize(
@@ -94,7 +96,9 @@ def test_strangers_do_not_grow_the_memory() -> None:
 def test_other_limits_keep_who_is_there_counted() -> None:
     crowd = build_crowd()
     key, _ = crowd.connect("192.0.2.1", 0)
-    crowd.configure(LimitsSettings(client_prefix_v4=24), connections_max=1, connections_per_client_max=1)
+    crowd.configure(
+        ListenerSettings(connections_max=1, connections_per_client_max=1), LimitsSettings(client_prefix_v4=24)
+    )
     assert crowd.connect("192.0.2.2", 0)[1] is not None
     crowd.disconnect(key)
     assert crowd.open_count == 1

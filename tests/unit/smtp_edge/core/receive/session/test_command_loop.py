@@ -17,7 +17,7 @@ from tests.unit.smtp_edge.core.receive.listening import open_listener
 async def test_a_plain_session_never_has_a_task(tmp_path):
     async with open_listener(tmp_path) as door:
         client = await door.client()
-        (session,) = door.listener._socket._sessions
+        (session,) = door.listener._sessions
         await client.say("MAIL FROM:<sue@example.net>")
         await client.say("RCPT TO:<ann@example.org>")
         assert await client.send(b"Subject: x\r\n\r\nhello\r\n") == "250 2.0.0 Ok: queued as Q1"
@@ -33,7 +33,7 @@ async def test_a_plain_session_never_has_a_task(tmp_path):
 async def test_a_session_that_is_closed_answers_no_further_command(tmp_path, unread, answered):
     async with open_listener(tmp_path) as door:
         client = await door.client()
-        (session,) = door.listener._socket._sessions
+        (session,) = door.listener._sessions
         session.data_received(unread)
         session.close_soon()
         assert await client.replies(len(answered) + 2) == [*answered, "421 4.3.2 relay.test is closing", ""]

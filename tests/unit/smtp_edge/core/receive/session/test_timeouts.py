@@ -7,28 +7,31 @@ import time
 
 import pytest
 
+from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.core.receive.session.timeouts import (
     DATA_SLOW,
     DATA_TIMEOUT,
     IDLE,
     SESSION_OVER,
     SlowClientWatch,
-    TimeoutLimits,
+    find_check_interval_s,
 )
 from tests.unit.smtp_edge.core.receive.fuzz_harness import TLS, SessionOrdeal
 
-LIMITS = TimeoutLimits(idle_s=300, session_s=7200, bytes_per_s=100, window_s=60)
+SETTINGS = ListenerSettings(idle_timeout_s=300)
+LIMITS = LimitsSettings(session_s_max=7200, data_bytes_per_s_min=100, data_window_s=60)
+NO_LIMITS = LimitsSettings(session_s_max=0, data_bytes_per_s_min=0)
 
 
 def test_silence_before_a_command_ends_the_session() -> None:
-    watch = SlowClientWatch(LIMITS, 0)
+    watch = SlowClientWatch(SETTINGS, LIMITS, 0)
     watch.await_client(10)
     assert watch.find_timeout(309) is None
     assert watch.find_timeout(310) == IDLE
 
 
 def test_a_command_has_to_be_whole_in_time() -> None:
-    watch = SlowClientWatch(LIMITS, 0)
+    watch = SlowClientWatch(SETTINGS, LIMITS, 0)
     watch.await_client(0)
     for second in range(0, 300, 10):
         watch.received_count += 1
@@ -37,14 +40,14 @@ def test_a_command_has_to_be_whole_in_time() -> None:
 
 
 def test_no_time_runs_while_we_work() -> None:
-    watch = SlowClientWatch(LIMITS, 0)
+    watch = SlowClientWatch(SETTINGS, LIMITS, 0)
     watch.await_client(0)
     watch.stop()
     assert watch.find_timeout(100_000) is None
 
 
 def test_mail_data_may_pause_but_not_for_long() -> None:
-    watch = SlowClientWatch(TimeoutLimits(idle_s=300), 0)
+    watch = SlowClientWatch(SETTINGS, NO_LIMITS, 0)
     watch.await_client(0, data=True)
     watch.received_count += 1
     assert watch.find_timeout(299) is None
@@ -53,7 +56,7 @@ def test_mail_data_may_pause_but_not_for_long() -> None:
 
 
 def test_mail_data_that_drips_ends_the_session() -> None:
-    watch = SlowClientWatch(LIMITS, 0)
+    watch = SlowClientWatch(SETTINGS, LIMITS, 0)
     watch.await_client(0, data=True)
     watch.received_count += 6000
     assert watch.find_timeout(60) is None
@@ -63,7 +66,7 @@ def test_mail_data_that_drips_ends_the_session() -> None:
 
 
 def test_the_rate_is_an_average_over_the_window_of_mail_data_alone() -> None:
-    watch = SlowClientWatch(LIMITS, 0)
+    watch = SlowClientWatch(SETTINGS, LIMITS, 0)
     watch.await_client(0)
     assert watch.find_timeout(200) is None
     watch.await_client(200, data=True)
@@ -73,7 +76,7 @@ def test_the_rate_is_an_average_over_the_window_of_mail_data_alone() -> None:
 
 
 def test_a_session_ends_between_transactions_and_much_later_within_one() -> None:
-    watch = SlowClientWatch(LIMITS, 0)
+    watch = SlowClientWatch(SETTINGS, LIMITS, 0)
     watch.await_client(7199)
     assert watch.find_timeout(7199.5) is None
     assert watch.find_timeout(7200) == SESSION_OVER
@@ -84,15 +87,15 @@ def test_a_session_ends_between_transactions_and_much_later_within_one() -> None
 
 
 def test_no_limit_means_no_limit() -> None:
-    watch = SlowClientWatch(TimeoutLimits(idle_s=300), 0)
+    watch = SlowClientWatch(SETTINGS, NO_LIMITS, 0)
     watch.await_client(1_000_000)
     assert watch.find_timeout(1_000_001) is None
 
 
 def test_looks_are_frequent_enough() -> None:
-    assert TimeoutLimits(idle_s=300).check_interval_s == 1.0
-    assert TimeoutLimits(idle_s=300, bytes_per_s=1, window_s=2).check_interval_s == 0.2
-    assert TimeoutLimits(idle_s=0.05).check_interval_s == 0.01
+    assert find_check_interval_s(SETTINGS, NO_LIMITS) == 1.0
+    assert find_check_interval_s(SETTINGS, LimitsSettings(data_bytes_per_s_min=1, data_window_s=2)) == 0.2
+    assert find_check_interval_s(ListenerSettings(idle_timeout_s=0.05), NO_LIMITS) == 0.01
 
 
 @pytest.mark.parametrize("said", [[b"EHLO x\r\n"], [b"EHLO x\r\n", b"AUTH LOGIN\r\n"]], ids=["a command", "a response"])
@@ -104,6 +107,6 @@ def test_a_line_that_comes_in_drops_gets_no_more_time(said: list[bytes]) -> None
     waits_since = time.monotonic()
     for drop in (b"c", b"3", b"V"):
         ordeal.say(drop)
-    assert ordeal.session.watch.find_timeout(waits_since + LIMITS.idle_s) == IDLE
+    assert ordeal.session.watch.find_timeout(waits_since + SETTINGS.idle_timeout_s) == IDLE
     ordeal.end()
     loop.close()

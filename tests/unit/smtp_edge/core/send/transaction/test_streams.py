@@ -108,7 +108,7 @@ async def test_a_slow_message_holds_up_none_behind_it(link: Link) -> None:
         link.held[number](Reply(250, f"Ok: queued as Q{number}", "2.0.0"))
         assert (await attempts[number]).reply.text.endswith(f"Q{number}")
         assert not any(attempt.done() for attempt in attempts[:number])
-    assert link.door.listener._socket.memory.kept_bytes == 0
+    assert link.door.listener.memory.kept_bytes == 0
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ async def test_frames_without_a_reply_are_in_doubt(link: Link, end: str) -> None
     await link.open_stream()
     attempts = await link.hold(3)
     assert link.client.awaits_verdicts
-    (sender,), (session,) = link.client._streams.senders, link.door.listener._socket._sessions
+    (sender,), (session,) = link.client._streams.senders, link.door.listener._sessions
     if end == "lost":
         session.abort()
     elif end == "down":
@@ -201,7 +201,7 @@ async def test_frames_without_a_reply_are_in_doubt(link: Link, end: str) -> None
 async def test_a_relay_that_stops_answers_what_it_took_and_leaves_nothing_in_doubt(link: Link) -> None:
     await link.open_stream()
     (taken,) = await link.hold(1)
-    (session,) = link.door.listener._socket._sessions
+    (session,) = link.door.listener._sessions
     session.close_soon()
     await asyncio.sleep(0)
     late = link.send()

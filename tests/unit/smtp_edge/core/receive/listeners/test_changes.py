@@ -7,15 +7,19 @@ import functools
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from gossip.pki.identity import Authority
+from smtp_edge.config.routes import build_table
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
+from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.config.values.section import parse_section
+from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
-from smtp_edge.core.receive.listeners.listener import Listener, SharedListenerOptions
-from smtp_edge.core.receive.listeners.listener_set import ListenerSet
+from smtp_edge.core.receive.listeners.listener import Listener
 from smtp_edge.tools.demo.cluster import find_port
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.receive.listening import (
@@ -23,11 +27,12 @@ from tests.unit.smtp_edge.core.receive.listening import (
     QUEUE,
     RawClient,
     Remembering,
+    build_identity,
     open_listener,
     write_certificate,
 )
 
-AROUND = SharedListenerOptions(HOSTNAME, QUEUE)
+DEFAULT_LIMITS = LimitsSettings()
 
 
 def section(name: str = "smtp", listen: str = "127.0.0.1:0", **settings: object) -> ListenerSettings:
@@ -36,18 +41,24 @@ def section(name: str = "smtp", listen: str = "127.0.0.1:0", **settings: object)
     )
 
 
+def settings_of(*sections: ListenerSettings, limits: LimitsSettings = DEFAULT_LIMITS) -> Settings:
+    return Settings(node=NodeSettings(name="a"), listener=sections, limits=limits, queue=QUEUE)
+
+
 @asynccontextmanager
-async def opened(folder: Path, *sections: ListenerSettings) -> AsyncIterator[ListenerSet]:
-    listeners = ListenerSet(Remembering(folder))
-    await listeners.start(sections, AROUND)
+async def opened(folder: Path, *sections: ListenerSettings) -> AsyncIterator[Inbound]:
+    identity, acceptor = build_identity(Authority.create("test", at=datetime.now(UTC)), "a"), Remembering(folder)
+    listeners = Inbound(settings_of(), acceptor, acceptor, hostname=HOSTNAME, identity=identity)
+    await change(listeners, *sections)
     try:
         yield listeners
     finally:
         await listeners.stop(0)
 
 
-async def change(listeners: ListenerSet, *sections: ListenerSettings, shared: SharedListenerOptions = AROUND) -> None:
-    plan = await listeners.prepare(sections, shared)
+async def change(listeners: Inbound, *sections: ListenerSettings, limits: LimitsSettings = DEFAULT_LIMITS) -> None:
+    settings = settings_of(*sections, limits=limits)
+    plan = await listeners.prepare(settings, build_table(settings), hostname=HOSTNAME)
     listeners.switch(plan)
     await listeners.finish(plan)
 
@@ -149,7 +160,7 @@ async def test_nobody_is_lost_while_a_listener_changes_the_way_it_accepts(tmp_pa
 
 async def test_a_listener_that_is_removed_greets_those_who_wait_already(tmp_path: Path) -> None:
     async with open_listener(tmp_path) as door:
-        await door.listener._socket.pause()  # as if the loop had not come to it yet
+        await door.listener.pause()  # as if the loop had not come to it yet
         clients = [await door.dial() for _ in range(3)]
         assert isinstance(door.listener, Listener)
         await door.listener.close()
@@ -221,11 +232,11 @@ async def test_a_listener_that_comes_while_the_node_drains_greets_nobody(tmp_pat
 
 
 async def test_rates_are_remembered_over_a_change_of_other_limits(tmp_path: Path) -> None:
-    def shared(**limits: int) -> SharedListenerOptions:
-        return SharedListenerOptions(HOSTNAME, QUEUE, limits=LimitsSettings(connections_per_minute=1, **limits))
+    def limits(**keys: int) -> LimitsSettings:
+        return LimitsSettings(connections_per_minute=1, **keys)
 
     async with opened(tmp_path) as listeners:
-        await change(listeners, section(), shared=shared())
+        await change(listeners, section(), limits=limits())
         assert (await greeting(listeners.bound["smtp"])).startswith("220 ")
-        await change(listeners, section(), shared=shared(bad_commands_max=1))
+        await change(listeners, section(), limits=limits(bad_commands_max=1))
         assert (await greeting(listeners.bound["smtp"])).startswith("421 4.7.0 ")

@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from smtp_edge.auth.api import Authenticator, AuthError
-from smtp_edge.auth.lifecycle import start_authenticators, stop_authenticators
+from smtp_edge.auth.backends import start_authenticators, stop_authenticators
 from smtp_edge.config.sections.listeners import AuthSettings
 from smtp_edge.config.values.section import parse_section
 
