@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import random
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -18,23 +18,24 @@ from typing import Any
 import grpc
 import structlog
 
-from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, SessionStatus, Snapshot, WaitingMail
+from gossip.linkstate import Kind, NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.pki.expiry import (
     CertificateEnd,
     CertificateKind,
     find_ending,
     find_ends,
 )
-from gossip.pki.identity import Identity, Member
+from gossip.pki.identity import Identity, IdentityError, Member
 from gossip.protocol.effects import Effects
 from gossip.protocol.lost_members import LostMembers
 from gossip.protocol.machine import Machine
-from gossip.protocol.member_view import MemberView, find_forgettable
+from gossip.protocol.member_view import MemberView
 from gossip.settings import GossipSettings
-from gossip.status import EventKind, GossipEvent, GossipStats, MemberStatus, Standing
-from gossip.transport.client import OPTIONS
+from gossip.status import EventKind, GossipEvent, GossipStats
+from gossip.transport.client import OPTIONS, fetch_certificate, open_channel
 from gossip.transport.duplicate_identity import INSTANCE_BITS
 from gossip.transport.grpc_log import Repeats
+from gossip.transport.local_member import Gossip
 from gossip.transport.memos import KeptMemos, write_memo
 from gossip.transport.peer_streams import PeerStreams
 from gossip.transport.recall import Recalled, recall
@@ -43,7 +44,6 @@ from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.state_file import SavedState, encode_state, load_state, save_state
 from gossip.wire.codec import decode_record
 from gossip.wire.payloads import WireError
-from gossip.wire.sharding import fit_waiting, shard_links
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
 SHARE_MAX = 0.1
@@ -92,13 +92,6 @@ class ChangeReports:
 log = structlog.get_logger()
 
 SAVE_S = 10.0
-WAITING_PER_CLASS_S = 0.006
-"""The advertised count of undelivered mail is cached for this time multiplied by the number of classes.
-
-That makes a minute for ten thousand classes, which are expensive to count.
-"""
-WAITING_S = 5.0
-"""The shortest time for which a count of the waiting mail is reused. With direct delivery, counting is expensive."""
 WARN_AGAIN = timedelta(days=1)
 ASKED_MAX = 100
 """Most members that a node asks for the memos that it has stored with its peers in case its disk is lost."""
@@ -123,10 +116,10 @@ class GossipError(Exception):
     """Gossip cannot start. The message says why."""
 
 
-class GossipService:
+class GossipService(Gossip):
     """Runs gossip for one node: advertises the node's state, and reports that of the other members.
 
-    Callbacks run on the event loop.
+    Callbacks run on the event loop. `Gossip` describes the methods.
     """
 
     def __init__(
@@ -143,11 +136,10 @@ class GossipService:
     ) -> None:
         """Load the saved state and create the machine.
 
-        `find_waiting` returns all undelivered mail of this node, which is advertised with its load. `add_calls` adds
-        other gRPC services for members to the listener; they can identify their callers with `member_of`.
+        `add_calls` adds other gRPC services for members to the listener. They learn their callers from `identify`.
         """
+        super().__init__(time.monotonic, lambda: int(time.time()), find_waiting)
         self._add_calls = add_calls
-        self._find_waiting, self._waiting, self._waiting_until = find_waiting, tuple[WaitingMail, ...](), 0.0
         self._identity, self._settings, self._state_path = identity, settings, state_path
         self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
         self._reports = ChangeReports(lambda: self._on_change(self.snapshot()))
@@ -191,10 +183,6 @@ class GossipService:
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def start(self, *, run_timer: bool = True) -> str:
-        """Start listening and dialling, and return the bound host:port. Raises GossipError if it cannot be bound.
-
-        A caller that supervises its tasks passes `run_timer=False`, and runs `run_timer` itself until `stop`.
-        """
         credentials = ServerCertificates(self._identity).credentials()
         self._server = grpc.aio.server(options=OPTIONS)
         pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
@@ -214,7 +202,6 @@ class GossipService:
         return self._bound
 
     async def stop(self) -> None:
-        """Notify the peers that this node leaves, and close all sessions."""
         self._streams.stopping = True
         if self._timer is not None:
             self._timer.cancel()
@@ -225,102 +212,48 @@ class GossipService:
             await self._server.stop(0)
         self._save(self._encode_state())
 
-    def forget(self, name: str) -> MemberStatus:
-        """Remove a member that is away and will not return from the lists of all nodes, and return its last status.
-
-        `name` is the member's name or node id. Raises ForgetError if it is unknown, ambiguous or not away.
-        """
-        member = find_forgettable(self.members(), name)
-        epoch = self._view.epoch_of(member.node_id)
-        self._act(self._machine.forget(member.node_id, epoch, time.monotonic(), int(time.time())))
-        self._update_lost()
-        return member
-
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
-        """Return when the certificates of this node, its authorities and the reachable members expire."""
         database = self._machine.database
         members = (database.member(node) for node in database.nodes() if not self._machine.is_away(node))
         return find_ends(self._identity, [member for member in members if isinstance(member, Member)])
 
-    def revoke(self, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Apply revocations that were read by `revocation_files.load_revocations`, and spread them to all members."""
-        self._act(self._machine.revoke(items, time.monotonic(), int(time.time())))
-
     def renewed(self) -> None:
-        """Advertise the new certificate after the identity was renewed. Open sessions stay."""
         now, wall = time.monotonic(), int(time.time())
         self._act(self._machine.rotate(self._identity.certificate_der, self._identity.sign, now, wall))
 
-    # -- this node's records -------------------------------------------------------------------------------------------
-
-    def publish_info(self, info: NodeInfo) -> None:
-        """Advertise this node's name, addresses and capabilities."""
-        self._act(self._machine.publish(Kind.NODE, [info], time.monotonic(), int(time.time())))
-
-    def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise this node's links to next hops.
-
-        Failures are sent at once, other changes when the rate limit allows.
-        """
-        payloads, complaints = shard_links(links)
-        self._act(Effects(complaints=complaints))
-        self._act(self._machine.publish(Kind.LINKS, payloads, time.monotonic(), int(time.time())))
-
-    def publish_load(self, load: Load) -> None:
-        """Advertise how much mail waits here, a few times a second at most."""
-        if time.monotonic() >= self._waiting_until:
-            waiting = tuple(self._find_waiting())
-            self._waiting = fit_waiting(waiting)
-            self._waiting_until = time.monotonic() + max(WAITING_S, WAITING_PER_CLASS_S * len(waiting))
-        load = dataclasses.replace(load, waiting=self._waiting)
-        self._act(self._machine.publish(Kind.LOAD, [load], time.monotonic(), int(time.time())))
+    # -- the other members ---------------------------------------------------------------------------------------------
 
     def leave_memo(self, body: bytes) -> None:
-        """Ask all peers to store `body` in case this node's disk is lost. It replaces what they stored before."""
         self._streams.show_memo(write_memo(self._identity, body))
 
     async def recall(self) -> list[Recalled]:
-        """Fetch what this node has stored with its peers by `leave_memo`.
-
-        The known members and the `join` addresses are asked. This also works before `start`.
-        """
         return await recall(self._identity, self.list_addresses())
 
     def list_addresses(self) -> list[str]:
-        """Return up to `ASKED_MAX` addresses of known members and of `join`. This also works before `start`."""
         infos = map(self._machine.database.info, self._view.known_peers())
         addresses = {info.gossip_address for info in infos if info is not None} | set(self._seeds.addresses)
         return sorted(addresses - {"", self._settings.advertise})[:ASKED_MAX]
 
-    def snapshot(self) -> Snapshot:
-        """Return an immutable copy of the database."""
-        return self._machine.snapshot(time.monotonic())
-
     @property
     def joining(self) -> bool:
-        """True until the database has been equal to a peer's once. Until then it is too incomplete for routing."""
         return not self._machine.synced and bool(self._seeds.addresses or self._view.known_peers())
 
-    def sessions(self) -> tuple[SessionStatus, ...]:
-        """Return the session status of every known peer, including those without a session."""
-        return self._view.sessions(time.monotonic())
+    async def find_member(self, address: str) -> NodeId:
+        return self._member_of(await fetch_certificate(self._identity, address)).node_id
 
-    def members(self) -> tuple[MemberStatus, ...]:
-        """Return the status of every member, as this node sees it."""
-        return self._view.members(time.monotonic(), int(time.time()))
+    def open_channel(self, node: NodeId, address: str) -> grpc.aio.Channel:
+        return open_channel(self._identity, node, address)
 
-    def standing(self) -> Standing:
-        """Return which members are known to hear this node and which are away, for decisions that need a majority."""
-        return self._view.standing(time.monotonic())
-
-    def name_of(self, node: NodeId) -> str:
-        """Return the name of a node, or an empty string if it is not known here."""
-        return self._view.name_of(node)
+    async def identify(self, context: grpc.aio.ServicerContext[Any, Any]) -> NodeId:
+        try:
+            return self._streams.member_of(context).node_id
+        except IdentityError:
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
+            raise
 
     def stats(self) -> GossipStats:
-        """Return the counters and gauges of gossip."""
         return dataclasses.replace(
-            self._machine.stats(time.monotonic()),
+            super().stats(),
             frames_sent=dict(self._streams.frames_sent),
             frames_received=dict(self._streams.frames_received),
             bytes_sent=self._streams.bytes_sent,
@@ -330,7 +263,6 @@ class GossipService:
     # -- the loop ------------------------------------------------------------------------------------------------------
 
     async def run_timer(self) -> None:
-        """Send heartbeats, dial and save the state, until cancelled. Without this the node falls silent."""
         while True:
             await self._run_once()
 
@@ -350,6 +282,9 @@ class GossipService:
             async with asyncio.timeout(max(0.01, due - time.monotonic())):
                 await self._streams.changed.wait()
         self._streams.changed.clear()
+
+    def _apply(self, change: Callable[[float, int], Effects]) -> None:
+        self._act(change(time.monotonic(), int(time.time())))
 
     def _act(self, effects: Effects) -> None:
         now = time.monotonic()
@@ -384,10 +319,6 @@ class GossipService:
     def _save(self, content: bytes) -> None:
         save_state(self._state_path, content)
 
-    def _update_lost(self) -> None:
-        machine = self._machine
-        self._lost.update(machine.database, machine.is_away, machine.notices, time.monotonic(), int(time.time()))
-
     def _warn_of_ends(self) -> None:
         """Log a warning once a day if the certificate of one of the cluster's authorities expires soon."""
         at = datetime.now(UTC)
@@ -406,10 +337,6 @@ class GossipService:
         else:
             log.warning("gossip.node_revoked", node=revocation.node_id, reason=revocation.reason)
         return revocation.node_id
-
-    def member_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> Member:
-        """Return the member that makes a gRPC call. Raises IdentityError if the caller is not a member."""
-        return self._streams.member_of(context)
 
     def _member_of(self, certificate_der: bytes) -> Member:
         return self._identity.member(certificate_der, at=datetime.now(UTC))

@@ -136,6 +136,9 @@ class Worker:
         return f"unix:{number_file(whole, self.number)}"
 
 
+ONLY_WORKER = Worker()
+
+
 def list_workers(count: int) -> list[Worker]:
     """Return all workers of a node that has `count` of them."""
     return [Worker(number, count) for number in range(1, count + 1)]

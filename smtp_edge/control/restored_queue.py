@@ -95,7 +95,7 @@ async def begin_run(
         memos = [item for item in _read(await recall()) if item.memo.continues(known)] if known else []
     restored = RestoredMail()
     if ordered:
-        await store.hold_stopped_relays(HistoryNote(utc_now(), "held", detail=ORDERED))
+        await store.hold_stopped_relays(HistoryNote(clock(), "held", detail=ORDERED))
     if memos or ordered:
         restored = await _sort(store, memos, clock(), hold=ordered)
         counts = {"ended": restored.ended, "waiting": restored.waiting, "held": restored.held}

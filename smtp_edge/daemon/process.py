@@ -23,14 +23,13 @@ from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
 from smtp_edge.base.runtime.service_manager import notify, report_alive
 from smtp_edge.base.storage.errors import StoreAway
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.workers import Worker
-from smtp_edge.daemon.world import RealWorld
+from smtp_edge.config.workers import ONLY_WORKER, Worker
+from smtp_edge.daemon.machine_node import MachineNode
 from smtp_edge.node.errors import NodeError
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 
 log = structlog.get_logger()
 
-ONLY_WORKER = Worker()
 GC_THRESHOLDS = (20_000, 20, 50)
 """Arguments for `gc.set_threshold`.
 
@@ -77,14 +76,14 @@ def _run_loop(main: Coroutine[None, None, int]) -> int:
 
 
 async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
-    node = Node(settings, RealWorld(), config_path, worker)
-    stop = asyncio.Event()
+    running = MachineNode(settings, config_path, worker)
+    node, stop = running.node, asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, node.reloader.hang_up)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `supervisor.end_with` has blocked it in a worker
     try:
-        if not await node.start(stop):
+        if not await running.start(stop):
             return EXIT_DONE
     except NodeError:
         # The loop now cancels the tasks that have started. Reporting each as failed would bury the real error.
@@ -101,7 +100,7 @@ async def _serve(settings: Settings, config_path: Path, worker: Worker) -> int:
         await stop.wait()
     notify("STOPPING=1")
     faulthandler.dump_traceback_later(STOP_MAX_S, exit=True)
-    await node.stop()
+    await running.stop()
     await background.stop()
     return EXIT_DONE
 

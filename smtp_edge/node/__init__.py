@@ -1,17 +1,16 @@
-"""Assembles the components of one relay (a node), and runs them in one process.
+"""Assembles the parts of one relay (a node), for real processes, the simulator and the tests alike.
 
 listeners ─> acceptor ─> store <─> dispatcher ─> client
                 │                     │  ▲
                 └──── backlogs ───> routing shell <─> engine
                                       │  ▲
                                       ▼  │
-                                     gossip        the admin service and metrics read all components
+                                     gossip        the admin service and metrics read all parts
 
-process       runs the event loop for `smtpmesh run`, handles signals and chooses the exit code
-running       starts and stops the components in a safe order, and passes events between them
-parts         creates and connects the components
-reconfigure   applies new settings without interrupting mail
-waiting       delays the start until the database and the listen addresses exist
-view          gives the admin service and the metrics access to the components
+node          builds and connects the parts, and starts, reloads and stops them in a safe order
+world         supplies the clock, dice, disk and network
+takeovers     updates the parts when mail changes its owner
 services      implements the calls that sinks (plugins) can make to their node
+events        passes events to `smtpmesh monitor`; `route_events` builds those about drains and next hops
+errors        names the configuration key that keeps a node from starting
 """

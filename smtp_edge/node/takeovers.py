@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
 from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
+from gossip.transport.local_member import Gossip
+from router.policy import RouteTable
 from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
+from smtp_edge.control.overrides import Overrides
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.ownership import OwnershipObserver
-from smtp_edge.node.parts import NodeParts
+from smtp_edge.node.events import EventFeed
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
 """The gossip events that suggest that another relay may have died."""
@@ -17,12 +23,23 @@ FAILURE_SHOWN_S = 25.0
 """How long `health` shows a failed takeover. It is over twice the retry interval, so a lasting failure stays."""
 
 
+class Parts(Protocol):
+    """The parts of a node that a takeover concerns. They are built after the store, which needs its observer first."""
+
+    context: Context
+    dispatcher: Dispatcher
+    doubts: DoubtfulTransfers
+    events: EventFeed
+    gossip: Gossip
+    overrides: Overrides
+    table: RouteTable
+
+
 class Takeovers(OwnershipObserver):
     """Informs the dispatcher, the metrics and the operator when one relay takes over the queued mail of another."""
 
-    def __init__(self, parts: NodeParts) -> None:
+    def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self.doubts = DoubtfulTransfers(parts.store, parts.dispatcher)
 
     def wants_mail(self) -> bool:
         """Return whether this relay may take over a dead relay's mail. A draining relay would only pass it on."""
@@ -32,14 +49,14 @@ class Takeovers(OwnershipObserver):
         """Count the mail that this relay has taken over from a dead relay, and begin to deliver it."""
         parts = self._parts
         if done:
-            parts.counters.takeovers += 1
+            parts.context.counters.takeovers += 1
             self._publish(f"took over {count} messages of {relay}")
             return
-        parts.counters.messages_taken_over += count
+        parts.context.counters.messages_taken_over += count
         routes = {node.info.name: node.info.routes_digest for node in parts.gossip.snapshot().nodes}
         if routes.get(relay) != parts.table.digest():
-            parts.reclassifier.begin()  # first, so that the mail is not routed by its old classes
-        for note in parts.hooks.adopted:
+            parts.context.reclassify()  # first, so that the mail is not routed by its old classes
+        for note in parts.context.hooks.adopted:
             note()
         parts.dispatcher.note_unclaimed()
 
@@ -50,20 +67,20 @@ class Takeovers(OwnershipObserver):
         """
         for node in self._parts.gossip.snapshot().nodes:
             if node.info.name == relay:
-                self.doubts.look(node.node_id, self._parts.store.find_received)
+                self._parts.doubts.look(node.node_id, self._parts.context.store.find_received)
 
     def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
         """Stop delivering the messages that other relays took over while they considered this relay dead.
 
         `lost` selects those deliveries, and `left` is the number of messages that this relay still has.
         """
-        self._parts.counters.ownership_lost += 1
+        self._parts.context.counters.ownership_lost += 1
         self._parts.dispatcher.forget(lost)
         self._publish(f"was declared dead and is back; {left} messages are still its own")
 
     def failed(self, key: str, reason: str) -> None:
         """Show a failed takeover in `smtpmesh health`, until it has not been reported again for a while."""
-        self._parts.problems.report(key, reason, lasts_s=FAILURE_SHOWN_S)
+        self._parts.context.problems.report(key, reason, lasts_s=FAILURE_SHOWN_S)
 
     def resume_sending(self) -> None:
         """Wake the dispatcher, because the queue allows delivery attempts again after a pause."""
@@ -74,7 +91,7 @@ class Takeovers(OwnershipObserver):
 
         `find_received` asks the relay that has taken over its mail.
         """
-        self.doubts.look(relay, find_received)
+        self._parts.doubts.look(relay, find_received)
 
     def on_gossip_event(self, event: GossipEvent) -> None:
         """Tell the store when gossip loses contact with a relay, so that its mail can be taken over sooner.
@@ -84,7 +101,7 @@ class Takeovers(OwnershipObserver):
         if event.kind in LOST:
             name = self._parts.gossip.name_of(event.node_id)
             for queue in {name, name.removesuffix("-1")}:
-                self._parts.store.suspect(queue)
+                self._parts.context.store.suspect(queue)
 
     def _publish(self, text: str) -> None:
-        self._parts.events.publish(GossipEvent(EventKind.TAKEOVER, self._parts.identity.node_id, text))
+        self._parts.events.publish(GossipEvent(EventKind.TAKEOVER, NodeId(self._parts.context.node_id), text))

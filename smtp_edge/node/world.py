@@ -1,40 +1,90 @@
-"""Defines `World`: everything that a node takes from its surroundings, so that it can also run in a simulation."""
+"""Defines `World`: the clock, dice, disk and network of a node.
+
+A node reaches its surroundings only through its world. `World()` is this machine. The simulator and the tests replace
+some or all of the fields, and then run the same `Node`.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import random
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Protocol
+from pathlib import Path
 
-import grpc
-
-
-class AdminFront(Protocol):
-    """The servers through which operators, Prometheus and load balancers watch and control a node."""
-
-    def add_calls(self, server: grpc.aio.Server) -> None:
-        """Offer the admin calls to other members on the server of gossip."""
-
-    async def start_probes(self) -> None:
-        """Answer health probes while the node cannot start yet, if their address exists."""
-
-    async def start(self) -> None:
-        """Start all servers, and note their addresses in the node. Raises NodeError."""
-
-    def note_change(self) -> None:
-        """Update the health checks, because a drain or an overload has begun or ended."""
-
-    async def stop(self) -> None:
-        """Stop the servers that have been started."""
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Identity, IdentityError, certificate_der, node_id_of
+from gossip.transport.service import GossipService
+from router.engine import RoutingEngine
+from smtp_edge.base.monitoring.overload_monitor import read_machine
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.entry import utc_now
+from smtp_edge.core.queue.ownership import OwnershipObserver
+from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.receive.inbound import Inbound
+from smtp_edge.core.send.outbound import Outbound
+from smtp_edge.features.copies.store import CopiedStore
+from smtp_edge.features.postgres.waiting_mail import count_remote_mail
+from smtp_edge.sinks.api import Sink
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
 
-class World(Protocol):
-    """The surroundings of a node."""
+def create_store(
+    directory: Path,
+    settings: QueueSettings,
+    *,
+    name: str,
+    copied: bool = False,
+    observer: OwnershipObserver | None = None,
+) -> DatabaseStore:
+    """Create the SQLite or PostgreSQL store that `queue.store` selects, without opening it.
 
-    def now(self) -> float:
-        """Return the monotonic time in seconds."""
+    `name` identifies the queue of this process in a shared database, and `observer` learns of the takeovers there. Set
+    `copied` if another relay keeps copies of the waiting mail, or has kept them.
+    """
+    incarnation = uuid.uuid4().hex
+    if not settings.store:
+        kind = CopiedStore if copied else SQLiteStore
+        return kind(directory, settings, incarnation=incarnation, clock=utc_now, count_remote=count_remote_mail)
+    from smtp_edge.features.postgres.store import PostgresStore  # psycopg is optional
 
-    def clock(self) -> datetime:
-        """Return the time on the wall clock, in UTC."""
+    return PostgresStore(directory, settings, name=name, incarnation=incarnation, clock=utc_now, observer=observer)
 
-    def open_admin(self, node: Any) -> AdminFront:
-        """Build the admin servers of a `Node`, without starting them."""
+
+def read_node_ids(certificates: Iterable[Path]) -> Iterator[NodeId]:
+    """Yield the node id in each certificate file that can be read."""
+    for path in certificates:
+        with contextlib.suppress(OSError, IdentityError):
+            yield node_id_of(certificate_der(path.read_bytes()))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class World:
+    """The surroundings of one node. A replacement of a field takes the same arguments as the default."""
+
+    now: Callable[[], float] = time.monotonic
+    clock: Callable[[], datetime] = utc_now
+    """Returns the time on the wall clock."""
+    rng: Callable[[], random.Random] = random.Random
+    """Returns a new generator of random numbers."""
+
+    config_path: Path = Path("node.toml")
+    """The file that a reload reads."""
+    load_identity: Callable[[Path, Path, Path], Identity] = Identity.load
+    read_node_ids: Callable[[Iterable[Path]], Iterable[NodeId]] = read_node_ids
+    create_store: Callable[..., DatabaseStore] = create_store
+    read_machine: Callable[[Path], tuple[int, int]] = read_machine
+    """Returns the free space on the disk of a folder, and the memory in use."""
+
+    inbound: type[Inbound] = Inbound
+    outbound: type[Outbound] = Outbound
+    gossip: type[GossipService] = GossipService
+    """Builds the gossip, which also carries the calls between nodes."""
+
+    engine: type[RoutingEngine] = RoutingEngine
+    router: Callable[[RoutingEngine, Callable[[], float]], Sink] = MeshRouter
+    """Builds the sink that chooses next hops. Experiments replace it and `engine`, to compare and record decisions."""

@@ -2,7 +2,7 @@
 
 A reload has three steps. It reads node.toml and every file named there, and checks them as at a start; after any
 mistake, nothing is changed. It compares the new settings with those in use, to find out which changes need a restart.
-It then applies the other changes in one step of the event loop (`node.reconfigure`), or not at all.
+It then applies the other changes in one step of the event loop (`Node.reconfigure`), or not at all.
 
 One reload runs at a time. Later ones wait, and read the files as they are then.
 """

@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from gossip.linkstate import LinkState, NodeId
 from gossip.transport.recall import Recalled
@@ -178,6 +178,7 @@ class SimulatedNode:
             classes_of=lambda hop: find_classes(self._configuration.table, hop, self.store.backlog_counts()),
             now=self._now,
             on_limits=lambda: self._limits.note_change(),
+            after_mx_attempts=lambda: self._sites.after_attempts(),
         )
         self.problems = Problems(self._now)
         self._limits = LimitKeeper(
@@ -229,7 +230,6 @@ class SimulatedNode:
         self.dispatcher = Dispatcher(context)
         self._shell.connect(self.dispatcher, self.gossip)
         self._sites = SiteShell(self.engine, self._client, self.dispatcher, self.problems, self._now)
-        self._shell.after_mx_attempts = self._sites.after_attempts
         self.commands = QueueCommands(context, self.dispatcher)
         self._handover = DrainHandover(
             context, self.dispatcher, may_leave=lambda class_id: may_leave(self.engine, class_id, self._now())
@@ -254,7 +254,7 @@ class SimulatedNode:
         self.cluster = SimulatedCluster(self.process, self.gossip, network, machine, environment.machines)
         self._doubts = DoubtfulTransfers(self.store, self.dispatcher)
         self.copies = SecondCopies(
-            self.cluster,
+            cast(Any, self.cluster),
             self.store,
             self,
             name=machine.name,

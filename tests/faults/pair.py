@@ -43,14 +43,16 @@ class SharedFiles:
             certificate, key = authority.issue(role.value, at=at)
             (self.folder / f"{role}.crt").write_bytes(certificate)
             write_new(self.folder / f"{role}.key", key, mode=0o600)
-        relay = await Process.start(fork_server, self.folder / "empty", 0, names="z", errors=self.folder / "errors")
+        relay = await Process.start(
+            fork_server, self.folder / "empty" / "queue", 0, names="z", errors=self.folder / "errors"
+        )
         await relay.ask("stop")
         assert await relay.wait() == 0, (self.folder / "errors").read_text()
 
     def prepare(self, folder: Path) -> None:
         """Copy an empty queue for each relay."""
         for role in Role:
-            shutil.copytree(self.folder / "empty", folder / role / "queue")
+            shutil.copytree(self.folder / "empty" / "queue", folder / role / "queue")
 
     def mesh(self, role: Role, port: int) -> Mapping[str, object]:
         """The settings of a relay that concern its peer."""

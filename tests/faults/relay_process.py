@@ -1,4 +1,4 @@
-"""The process that is killed, or whose disk fails: all parts that handle a message, connected as in `smtp_edge.node`.
+"""The process that is killed, or whose disk fails: a `Node` of which only the parts that handle a message are started.
 
 Listener, acceptor, store, dispatcher and outbound client are the product's; only routing is a sink that knows one next
 hop: a smart host, or a peer. Names of spool files are counted instead of random, so that a tracer can be told of them
@@ -17,8 +17,6 @@ import itertools
 import random
 import socket
 import sys
-import uuid
-from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_network
@@ -30,30 +28,25 @@ from msgspec.structs import replace
 
 from gossip.pki.identity import Identity
 from router.decision import Hop, HopKind
-from router.policy import RouteRule, RouteTable
-from router.refusals import Evidence, ExitRecord, Refusal
-from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.logs import configure_logs
 from smtp_edge.base.storage import spool as spool_module
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.base.storage.spool import Spool
-from smtp_edge.config.settings import ListenerSettings, QueueSettings
-from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
-from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
-from smtp_edge.core.dispatch.context import Configuration, Context
-from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter, Reporting
+from smtp_edge.config.settings import (
+    ListenerSettings,
+    MeshSection,
+    NodeSettings,
+    QueueSettings,
+    RouteSettings,
+    Settings,
+    SmartHostSettings,
+)
 from smtp_edge.core.queue import cut_through as cut_through_module
-from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sqlite import writer as writer_module
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.node.errors import NodeError
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from tests.unit.smtp_edge.core.send.clients import build_client
+from tests.unit.smtp_edge.node.worlds import NodeWithFakes, Observer, build_world
 
 INLINE_BYTES_MAX = 4096
 HOP = Hop(HopKind.SMART_HOST, "out")
@@ -64,7 +57,15 @@ PASS_S = 2.0
 """A traced process is slow."""
 EXIT_CANNOT_START = 78
 QUEUE = QueueSettings(
-    inline_bytes_max=INLINE_BYTES_MAX, history_s=0, free_bytes_min=0, retry_first_s=0.05, retry_max_s=0.1
+    inline_bytes_max=INLINE_BYTES_MAX,
+    history_s=0,
+    free_bytes_min=0,
+    retry_first_s=0.05,
+    retry_max_s=0.1,
+    active_max=100,
+    in_doubt_hold_s=1,
+    connect_timeout_s=5,
+    attempt_timeout_s=10,
 )
 
 
@@ -99,100 +100,41 @@ class OneHop(Sink):
         return Route((NextHop(self._hop.id),))
 
 
-class SilentObserver:
-    """Ignores the results of attempts."""
-
-    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None: ...
-    def arrived(self, class_id: str) -> None: ...
-    def note_backlog(self, class_id: str) -> None: ...
-    def ended(self, attempts: Sequence[Attempt]) -> None: ...
-    def free_slots(self, hop: Hop) -> int:
-        return 1
-
-    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        return False
-
-    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        return False
-
-    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        return False
-
-    def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
-        return Evidence(proven=True, others_pass=True)
-
-    def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None: ...
-
-    def list_refusals(self) -> list[tuple[Hop, str, ExitRecord]]:
-        return []
-
-
-class Relay:
-    """The relay of this process."""
+class Relay(NodeWithFakes):
+    """The relay of this process. `directory` is the folder `queue` of its data directory."""
 
     def __init__(self, directory: Path, host_port: int, mesh: Mesh | None = None, *, cut_through: bool = False) -> None:
-        table = RouteTable([RouteRule("default", ("*",), ("out",))])
-        identity = Identity.load(mesh.ca, mesh.certificate, mesh.key) if mesh is not None else None
-        node_id = identity.node_id if identity is not None else "relay"
-        ids, counters, observer = QueueIds(node_id), Counters(), SilentObserver()
+        assert directory.name == "queue"
+        self._has_peers = mesh is not None
         target = DeliveryTarget(HOP, "127.0.0.1", host_port, tls="none")
         if mesh is not None and mesh.peer:
             target = DeliveryTarget(Hop(HopKind.PEER, mesh.peer), "127.0.0.1", host_port, tls="mesh")
-        queue = replace(QUEUE, cut_through=cut_through)
-        self.store = SQLiteStore(directory, queue, incarnation=uuid.uuid4().hex, clock=lambda: datetime.now(UTC))
-        self._client = build_client(identity=identity, connect_timeout_s=5, attempt_timeout_s=10)
-        reporting = Reporting(
-            policy=RetryPolicy.from_settings(QUEUE),
-            reporter=Reporter(
-                hostname="relay.test",
-                node_id=node_id,
-                new_queue_id=ids.new,
-                class_of=lambda recipient: "default",
-                lifetime=timedelta(days=5),
-            ),
+        settings = Settings(
+            node=NodeSettings(name="relay", hostname="relay.test", data_dir=directory.parent),
+            queue=replace(QUEUE, cut_through=cut_through),
+            listener=(ListenerSettings(listen="127.0.0.1:0", allow_networks=(ip_network("127.0.0.0/8"),)),),
+            mesh=MeshSection(listen=f"127.0.0.1:{mesh.port if mesh else 0}"),
+            smart_host=(SmartHostSettings(name="out", host="127.0.0.1"),),
+            route=(RouteSettings(("out",)),),
         )
-        sinks, limits = (
-            SinkChain([Binding("one", OneHop(target.hop))]),
-            replace(QUEUE, active_max=100, in_doubt_hold_s=1),
-        )
-        context = Context(
-            node_id=node_id,
-            configuration=Configuration(table, sinks, hostname="relay.test", queue=limits, reporting=reporting),
-            store=self.store,
-            spool=Spool(directory),
-            client=self._client,
-            observer=observer,
-            target_of=lambda hop: target,
-            new_queue_id=ids.new,
-            counters=counters,
-            rng=random.Random(1),
-        )
-        self.dispatcher = Dispatcher(context)
-        self._acceptor = QueueAcceptor(context, self.dispatcher, lambda size_bytes: None)
-        settings = ListenerSettings(listen="127.0.0.1:0", allow_networks=(ip_network("127.0.0.0/8"),))
-        surroundings = SharedListenerOptions(hostname="relay.test", queue=queue)
-        self._listener = Listener(settings, self._acceptor, surroundings)
-        self._listener.apply(self._listener.prepare(settings, surroundings))
-        self._mesh: MeshListener | None = None
-        if identity is not None and mesh is not None:
-            shared = SharedListenerOptions("relay.test", queue, memory=ReceiveMemory(2**24))
-            self._mesh = MeshListener(f"127.0.0.1:{mesh.port}", identity, self._acceptor.for_peers(), shared, 2**20)
+        identity = Identity.load(mesh.ca, mesh.certificate, mesh.key) if mesh is not None else None
+        world = build_world(identity, rng=random.Random, router=lambda *_: OneHop(target.hop))
+        super().__init__(settings, world, observer=Observer(sys.maxsize), target_of=lambda hop: target)
 
-    async def start(self) -> tuple[str, str]:
+    async def serve(self) -> tuple[str, str]:
         """Start in the order of a node; returns the ports for clients and for peers."""
         await self.store.open()
         await self.dispatcher.start()
-        peers = await self._mesh.start() if self._mesh is not None else ""
-        clients = await self._listener.start()
-        return clients.rpartition(":")[2], peers.rpartition(":")[2]
+        peers = await self.inbound.start_mesh() if self._has_peers else ""
+        await self.inbound.start(self.settings, self.table, hostname=self.hostname)
+        return self.inbound.bound["smtp"].rpartition(":")[2], peers.rpartition(":")[2]
 
-    async def stop(self) -> None:
+    async def end(self) -> None:
         """Stop in the order of a node."""
-        await self._listener.stop(1)
-        if self._mesh is not None:
-            await self._mesh.stop(1)
+        await self.inbound.stop(1)
+        await self.inbound.stop_mesh(1)
         await self.dispatcher.stop(1)
-        await self._client.close()
+        await self.outbound.close()
         await self.store.close()
 
 
@@ -205,10 +147,10 @@ async def run(
     def say(line: str) -> None:
         answers.write(f"{line}\n".encode())
 
-    relay = Relay(directory, host_port, mesh, cut_through=cut_through)
     try:
-        ports = await relay.start()
-    except StoreError as error:
+        relay = Relay(directory, host_port, mesh, cut_through=cut_through)
+        ports = await relay.serve()
+    except (NodeError, StoreError) as error:
         print(f"cannot start: {error}", file=sys.stderr)
         return EXIT_CANNOT_START
     say(f"port {' '.join(ports)}")
@@ -221,7 +163,7 @@ async def run(
             case "prune":
                 say(f"pruned {await prune(relay.store)}")
             case "stop" | "":
-                await relay.stop()
+                await relay.end()
                 say("stopped")
                 await answers.drain()
                 return 0

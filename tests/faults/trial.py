@@ -138,7 +138,7 @@ async def begin(
 
 async def make_queue(fork_server: ForkServer, folder: Path, host: SmartHost) -> None:
     """Copy an empty queue that a relay has created."""
-    template = folder.parent / "template"
+    template = folder.parent / "template" / "queue"
     if not template.exists():
         relay = await Process.start(fork_server, template, host, names="z", errors=folder / "errors")
         await relay.ask("stop")

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 
 # The names of gRPC's status codes. `smtp_edge.admin.client.cluster.FAILURES` says what commands conclude from them.
 ABORTED = "ABORTED"

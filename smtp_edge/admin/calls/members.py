@@ -7,7 +7,7 @@ import structlog
 from router.decision import Hop
 from smtp_edge.admin.calls.handler import changes, reads
 from smtp_edge.admin.responses import convert
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtp_edge.sinks.engine.bindings import digest_of
 from smtpmesh.admin.v1 import admin_pb2 as pb
 

@@ -9,7 +9,7 @@ from smtp_edge.admin.responses import convert
 from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.admin.responses.what_if import NameLookup
 from smtp_edge.control.overrides import PIN_DEFAULT_S
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 

@@ -35,7 +35,7 @@ from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, DeliveryState, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.query import build_rough_query
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtp_edge.sinks.engine.mesh_router import build_query
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.message import read

@@ -18,7 +18,7 @@ from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
 from smtp_edge.envelope import Recipient
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtpmesh.admin.v1 import admin_pb2 as pb
 

@@ -17,7 +17,7 @@ from smtp_edge.core.queue.query import Field, Query, Status, build_condition, bu
 from smtp_edge.core.queue.sql.finding.finder import find_span
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
 from smtp_edge.core.queue.tally import DELAY_BOUNDS_S, NAMES_STORED, QUARTER_S
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 RECORDS_DEFAULT, RECORDS_MAX = 50, 500

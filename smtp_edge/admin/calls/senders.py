@@ -10,7 +10,7 @@ from smtp_edge.admin.client.connection import CallError
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.features.senders.control import SenderResult
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 USES_DEFAULT, USES_MAX = 20, 1000

@@ -10,7 +10,7 @@ from smtp_edge.admin.calls.selection import read_words
 from smtp_edge.admin.responses import convert
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.node.events import Subscription
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 

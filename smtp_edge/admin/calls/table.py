@@ -30,7 +30,7 @@ from smtp_edge.control.overrides_file import OrdersError
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.features.senders.stops import StopError
 from smtp_edge.node.events import FeedError
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 
 log = structlog.get_logger()
 

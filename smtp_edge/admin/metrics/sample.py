@@ -23,7 +23,7 @@ from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 from smtp_edge.core.queue.entry import QueueSummary
 from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtp_edge.setup.file_watcher import PROBLEM as FILE_PROBLEM
 from smtp_edge.setup.reload import NO_CONFIGURATION, ActiveConfiguration
 

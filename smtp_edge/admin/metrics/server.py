@@ -27,7 +27,7 @@ from prometheus_client.registry import Collector
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import MetricsSample, read_sample
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 
 log = structlog.get_logger()
 

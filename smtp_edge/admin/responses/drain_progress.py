@@ -8,7 +8,7 @@ from router.decision import RouteQuery
 from router.engine import RoutingEngine
 from smtp_edge.admin.responses import convert
 from smtp_edge.core.queue.entry import Claim, ClassBacklog, DeliveryState
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 READ_MAX = 1000

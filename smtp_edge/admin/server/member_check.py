@@ -13,7 +13,7 @@ import grpc
 import structlog
 
 from smtp_edge.admin.server.roles import NotAllowedError, demand_member
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 
 log = structlog.get_logger()
 

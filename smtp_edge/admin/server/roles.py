@@ -19,7 +19,7 @@ from gossip.pki.identity import IdentityError, Member
 from smtp_edge.admin.calls.handler import ABORTED, PERMISSION_DENIED
 from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER, CallError
 from smtp_edge.config.values.endpoints import UNIX, needs_certificates
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]

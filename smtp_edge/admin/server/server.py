@@ -33,7 +33,7 @@ from smtp_edge.admin.server.roles import ListenerRoles, PeerRoles
 from smtp_edge.admin.server.service import AdminService
 from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, Endpoint, needs_certificates
 from smtp_edge.node.errors import blame_async
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
 if TYPE_CHECKING:

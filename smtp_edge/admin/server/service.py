@@ -13,7 +13,7 @@ from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.connection import METHODS, NODE_HEADER, SERVICE, CallError
 from smtp_edge.admin.responses.convert import convert_event
 from smtp_edge.admin.server.roles import NotAllowedError, Roles
-from smtp_edge.node.running import Node
+from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:

@@ -37,15 +37,15 @@ _GROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/
 class OverloadMonitor:
     """Measures the disk, queue and memory of one process, and calls `on_change` when its spare capacity changes.
 
-    `workers` is the number of processes that share the machine's memory. `entries` returns the number of undelivered
-    messages. `trouble` returns a description of the queue's storage failure, or an empty string, and `refusing` whether
-    the queue accepts no mail because of that failure.
+    `read` does what `read_machine` does. `workers` is the number of processes that share the machine's memory.
+    `entries` returns the number of undelivered messages. `trouble` returns a description of the queue's storage
+    failure, or an empty string, and `refusing` whether the queue accepts no mail because of that failure.
     """
 
     def __init__(
         self,
         settings: QueueSettings,
-        data_dir: Path,
+        read: Callable[[], tuple[int, int]],
         *,
         workers: int = 1,
         entries: Callable[[], int],
@@ -57,7 +57,7 @@ class OverloadMonitor:
         self._workers = workers
         self._limits = build_limits(settings, workers)
         self._gauge = OverloadGauge(self._limits)
-        self._data_dir, self._entries, self._trouble, self._refusing = data_dir, entries, trouble, refusing
+        self._read, self._entries, self._trouble, self._refusing = read, entries, trouble, refusing
         self._on_change, self._now = on_change, now
         self.pressure, self.readings = NO_OVERLOAD, NOTHING_READ
 
@@ -99,9 +99,11 @@ class OverloadMonitor:
         if after != (before.overloaded, before.headroom_permille, failed):
             self._on_change(self.pressure)
 
-    def _read(self) -> tuple[int, int]:
-        found = os.statvfs(self._data_dir)
-        return found.f_bavail * found.f_frsize, read_memory()
+
+def read_machine(data_dir: Path) -> tuple[int, int]:
+    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks, and raises OSError."""
+    found = os.statvfs(data_dir)
+    return found.f_bavail * found.f_frsize, read_memory()
 
 
 def build_limits(settings: QueueSettings, workers: int = 1) -> OverloadLimits:

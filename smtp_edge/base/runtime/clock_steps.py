@@ -7,8 +7,8 @@ away.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
+from datetime import datetime
 
 CHECK_S = 5.0
 STEP_MIN_S = 30.0
@@ -28,14 +28,16 @@ class ClockSteps:
         return step_s if abs(step_s) >= STEP_MIN_S else 0.0
 
 
-async def watch_clock(on_set_back: Callable[[float], Awaitable[None]]) -> None:
+async def watch_clock(
+    now: Callable[[], float], clock: Callable[[], datetime], on_set_back: Callable[[float], Awaitable[None]]
+) -> None:
     """Call `on_set_back` with the size of the jump in seconds whenever the system clock is set back.
 
     This runs until it is cancelled.
     """
-    steps = ClockSteps(time.time(), time.monotonic())
+    steps = ClockSteps(clock().timestamp(), now())
     while True:
         await asyncio.sleep(CHECK_S)
-        step_s = steps.read(time.time(), time.monotonic())
+        step_s = steps.read(clock().timestamp(), now())
         if step_s < 0:
             await on_set_back(-step_s)

@@ -1,19 +1,22 @@
-"""The interface through which a relay reaches other relays to replicate its queue, or to keep copies of theirs.
+"""Lets a relay reach other relays, to replicate its queue or to ask about the copies that it keeps of theirs.
 
-All network access of this package goes through `Cluster`. network.py implements it with gossip and gRPC, and the
-simulation with a simulated network. A call that fails raises OSError, which includes TimeoutError.
+All calls of this package go through `Cluster`, which turns the errors of gRPC into OSError. That includes TimeoutError.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Protocol
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from typing import Any
 
-from gossip.linkstate import NodeId
+import grpc
+
+from gossip.linkstate import NodeId, NodeInfo
 from gossip.status import Standing
+from gossip.transport.local_member import Gossip
 from smtpmesh.copies.v1 import copies_pb2 as pb
+from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 
 CALL_TIMEOUT_S = 2.0
 """How long to wait for a connection to another relay, or for its answer to a single call."""
@@ -23,56 +26,102 @@ class RefusedError(ConnectionError):
     """Another relay has refused a call about copies of mail, or could not complete it. `str()` says why."""
 
 
-class Stream(Protocol):
+class Stream:
     """The sending end of a session in which a relay copies its mail to another. `Keeper.keep` is the receiving end."""
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
 
     async def write(self, part: pb.Part) -> None:
         """Send one gRPC message of the session to the relay that keeps the copies. Raises OSError."""
+        with _translate_errors():
+            await self._call.write(part)
 
     async def read(self) -> pb.Receipt:
         """Wait for the next confirmation from the relay that keeps the copies.
 
         Raises OSError, also when that relay has ended the session.
         """
+        with _translate_errors():
+            receipt = await self._call.read()
+        if not isinstance(receipt, pb.Receipt):
+            raise ConnectionError("the relay has ended the session")
+        return receipt
 
     def cancel(self) -> None:
         """End the session."""
+        self._call.cancel()
 
 
-class Connection(Protocol):
+class Connection:
     """A connection to another relay. Its calls have no time limit of their own."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self._stub: Any = pb_grpc.CopiesStub(channel)
 
     def keep(self) -> Stream:
         """Start a session in which the other relay keeps copies of this relay's mail."""
+        return Stream(self._stub.Keep())
 
     async def ask(self, question: pb.Question) -> pb.Answer:
         """Call `Keeper.answer` at the other relay. Raises OSError."""
+        with _translate_errors():
+            answer: pb.Answer = await self._stub.Ask(question)
+        return answer
 
     async def find_transfers(self, transfers: pb.Transfers) -> pb.Received:
         """Call `Keeper.find_transfers` at the other relay. Raises OSError."""
+        with _translate_errors():
+            received: pb.Received = await self._stub.FindTransfers(transfers)
+        return received
 
 
-class Cluster(Protocol):
-    """The view that queue replication has of the other relays: which ones are reachable, and how to connect to them."""
+class Cluster:
+    """Tells which other relays are reachable, and connects to them. `node_id` is the id of this relay.
 
-    @property
-    def node_id(self) -> NodeId:
-        """The id of this relay."""
+    `siblings` names the other worker processes of this machine. They share its disk, so they cannot keep its copies.
+    """
+
+    def __init__(self, node_id: NodeId, gossip: Gossip, siblings: Sequence[str]) -> None:
+        self.node_id, self._gossip, self._siblings = node_id, gossip, frozenset(siblings)
 
     def standing(self) -> Standing:
-        """Return which other relays are reachable and which are away, with times from the clock of the running loop."""
+        """Return which other relays are reachable and which are away, according to gossip."""
+        return self._gossip.standing()
 
     def name_of(self, node: NodeId) -> str:
-        """Return the name of a relay, for log lines and messages to the operator."""
+        """Return the name of a relay, or the beginning of its id if the name is unknown."""
+        return self._gossip.name_of(node) or node[:8]
 
     def zone_of(self, node: NodeId) -> str:
-        """Return the zone of a relay, which may be this one; empty if it is unknown."""
+        """Return the zone of a relay; empty if it is unknown."""
+        info = self._find_info(node)
+        return info.zone if info is not None else ""
 
     def find_candidates(self) -> list[NodeId]:
-        """Return the reachable relays on other machines that are neither draining nor overloaded."""
+        """Return the relays on other machines that could keep copies now."""
+        here = self._gossip.standing().heard_at
+        return [
+            node.node_id
+            for node in self._gossip.snapshot().nodes
+            if node.node_id in here
+            and node.info.name not in self._siblings
+            and not (node.info.draining or node.info.overloaded)
+        ]
 
-    def connect(self, node: NodeId) -> AbstractAsyncContextManager[Connection]:
+    @asynccontextmanager
+    async def connect(self, node: NodeId) -> AsyncIterator[Connection]:
         """Connect to a relay within `CALL_TIMEOUT_S`, or raise OSError. Leaving the context ends all its streams."""
+        info = self._find_info(node)
+        if info is None:
+            raise ConnectionError("the relay is not known any more")
+        async with self._gossip.open_channel(node, info.gossip_address) as channel:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                await channel.channel_ready()
+            yield Connection(channel)
+
+    def _find_info(self, node: NodeId) -> NodeInfo | None:
+        return next((record.info for record in self._gossip.snapshot().nodes if record.node_id == node), None)
 
 
 async def ask(cluster: Cluster, node: NodeId, question: pb.Question) -> pb.Answer | None:
@@ -110,3 +159,17 @@ async def connect_all(cluster: Cluster, nodes: Iterable[NodeId]) -> AsyncIterato
         tried = {node: asyncio.create_task(enter(node)) for node in nodes}
         await asyncio.gather(*tried.values(), return_exceptions=True)
         yield {node: task.result() for node, task in tried.items() if task.exception() is None}
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        raise ConnectionError(error.details() or error.code().name) from error
+    except asyncio.InvalidStateError as error:  # a write to a call that has ended
+        raise ConnectionError("the relay has ended the session") from error
+    except asyncio.CancelledError as error:  # gRPC also raises it when only the call was cancelled, and not the task
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
+        raise ConnectionError("the call was cancelled") from error

@@ -165,6 +165,8 @@ class Keeper:
         """For the name of each dead relay, which relays have taken over how many of its messages."""
         self._dead = set[NodeId]()
         """The ids of the relays in `taken`."""
+        self._called = asyncio.Event()
+        """Set when another relay calls. A relay that nobody has asked to keep copies has nothing to check."""
 
     def owners(self) -> list[str]:
         """Return the names of the relays whose mail this relay has copies of."""
@@ -183,6 +185,7 @@ class Keeper:
 
         The first receipts tell the owner which of its messages were taken over. Raises RefusedError.
         """
+        self._called.set()
         opening = (await anext(parts, pb.Part())).opening
         if not _QUEUE.fullmatch(opening.queue):
             raise RefusedError("the first part has to name a queue")
@@ -279,6 +282,7 @@ class Keeper:
         """
         owner = NodeId(question.owner)
         if question.taken:
+            self._called.set()
             self._note_heir(owner, self._cluster.name_of(asking), question.taken)
             self._heir.note_heir(owner, asking)
         answer = self._heir.describe_queue(asking, question)
@@ -309,6 +313,8 @@ class Keeper:
 
         An error with the copies of one queue does not affect the others.
         """
+        if not (self._unopened or self._damaged):
+            await self._called.wait()
         heard = set[NodeId]()
         while True:
             if heard != (heard := set(self._cluster.standing().heard_at)):

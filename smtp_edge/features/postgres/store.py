@@ -37,6 +37,7 @@ from smtp_edge.config.text_files import TextFileError, read_password
 from smtp_edge.core.queue.entry import Claim, HistoryNote
 from smtp_edge.core.queue.folder.layout import DATABASE, DirectoryLock
 from smtp_edge.core.queue.folder.remote import RemoteQueue, count_local_mail
+from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.query import Field
 from smtp_edge.core.queue.sql import claim as sql_claim
 from smtp_edge.core.queue.sql import read as sql_read
@@ -92,7 +93,7 @@ UNSAFE = {
 class PostgresStore(DatabaseStore, FileOwner):
     """The message store of the node `name` in a PostgreSQL database. It cannot be opened again after `close`.
 
-    `directory` is the local folder in which the files of large messages are cached.
+    `directory` is the local folder in which the files of large messages are cached. `observer` learns of takeovers.
     """
 
     def __init__(
@@ -103,10 +104,11 @@ class PostgresStore(DatabaseStore, FileOwner):
         name: str,
         incarnation: str,
         clock: Callable[[], datetime],
+        observer: OwnershipObserver | None = None,
     ) -> None:
         offers = PeerOffers(directory.absolute() / OFFERS)
         super().__init__(directory, settings, incarnation=incarnation, clock=clock, offers=offers)
-        self._name = name
+        self._name, self.on_ownership = name, observer or OwnershipObserver()
         self._lock = DirectoryLock(self._directory)
         self._connect = Connector(self._open_connection)
         self.configure(settings)

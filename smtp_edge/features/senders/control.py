@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import secrets
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import structlog
 
-from gossip.pki.identity import Identity, Member
-from gossip.transport.service import GossipService
+from gossip.linkstate import NodeId
+from gossip.transport.local_member import Gossip
 from router.limits.limit import PERIOD_MAX_S, Limit
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.sections.senders import SenderLimitSettings
@@ -23,6 +21,7 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.queue_ids import encode_base62
 from smtp_edge.features.senders.exchange import OLD, REFUSES_STOPS, START_WAIT_S, Exchange
 from smtp_edge.features.senders.gate import Gate
 from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED, HeldMail, MailCounts
@@ -70,13 +69,12 @@ class SenderControl:
         self,
         folder: Path,
         *,
-        identity: Identity,
-        gossip: GossipService,
+        gossip: Gossip,
         context: Context,
         dispatcher: Dispatcher,
         commands: QueueCommands,
         publish: Callable[[str], None],
-        rights_of: Callable[[Member], str],
+        rights_of: Callable[[NodeId], str],
     ) -> None:
         store, problems = context.store, context.problems
         self._gossip, self._store, self._hooks, self._dispatcher = gossip, store, context.hooks, dispatcher
@@ -84,22 +82,26 @@ class SenderControl:
         self._in_use, self._changed, self._reviewed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._above: dict[str, float] = {}
         """When each sender last sent a message above a limit. The most recent one comes last."""
-        self._ledger = Ledger(secrets.token_urlsafe(6))
-        self._journal = Journal(folder, self._ledger, problems)
+        self._now = context.now
+        self._wall: Callable[[], float] = lambda: context.clock().timestamp()
+        self._ledger = Ledger(encode_base62(context.rng.getrandbits(48), 8))
+        self._journal = Journal(folder, self._ledger, problems, self._wall)
         self._ledger.on_change = self._journal.append
         self.stops = Stops(folder, problems)
         self.held = HeldMail(store, commands, self.stops)
         self.exchange = Exchange(
-            identity,
+            context.node_id,
             gossip,
             self._ledger,
             self.stops,
+            now=self._now,
+            wall=self._wall,
             rights_of=rights_of,
             on_stops=self._apply,
             on_counts=self._in_use.set,
             count_mail=self._count_here,
         )
-        self.gate = Gate(self._ledger, self.stops, self.exchange, self._note_above)
+        self.gate = Gate(self._ledger, self.stops, self.exchange, self._note_above, context.rng)
 
     # -- the life of the node ------------------------------------------------------------------------------------------
 
@@ -129,9 +131,9 @@ class SenderControl:
         tidy_at = 0.0
         while True:
             self.exchange.send_news()
-            if time.monotonic() >= tidy_at:
+            if self._now() >= tidy_at:
                 await self._journal.tidy()
-                tidy_at = time.monotonic() + TIDY_S
+                tidy_at = self._now() + TIDY_S
             await asyncio.sleep(NEWS_S)
 
     async def run_reviews(self) -> None:
@@ -171,7 +173,7 @@ class SenderControl:
             counts, missing = await self.count(waiting_of=name)
             return SenderResult(name, new, counts.waiting, missing)
         if new:
-            await self._apply([self.stops.build_order(name, time.time(), stopped=True, by=by, reason=reason)])
+            await self._apply([self.stops.build_order(name, self._wall(), stopped=True, by=by, reason=reason)])
         missing = await self.exchange.spread_stops()
         try:
             counts, _ = await self.count()
@@ -192,7 +194,7 @@ class SenderControl:
         except StoreError as error:
             raise StoreError(f"{name} is not resumed; try again when the queue can be read: {error}") from error
         if not dry_run:
-            wall = time.time()
+            wall = self._wall()
             await self._apply([self.stops.build_order(it, wall, stopped=False, by=by, reason=reason) for it in names])
             missing = await self.exchange.spread_stops()
         still_held = sum(counts.stopped[it] for it in names) - counts.freed
@@ -244,7 +246,7 @@ class SenderControl:
         if answer is Answer.TAKEN:
             return 0.0
         table = self._ledger.find_table(name)
-        return table.find_wait_s(key, time.time()) if table is not None and answer is Answer.ABOVE else 1.0
+        return table.find_wait_s(key, self._wall()) if table is not None and answer is Answer.ABOVE else 1.0
 
     # -- private -------------------------------------------------------------------------------------------------------
 
@@ -327,7 +329,7 @@ class SenderControl:
             self._problems.clear(f"sender:{key}")
 
     def _note_above(self, name: str, limit: Limit, action: str) -> None:
-        now = time.monotonic()
+        now = self._now()
         self._counters.above_limit[action] += 1
         while self._above and now - next(iter(self._above.values())) >= ABOVE_SHOWN_S:
             del self._above[next(iter(self._above))]

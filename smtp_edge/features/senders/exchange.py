@@ -10,21 +10,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ssl
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import grpc
 import structlog
 
 from gossip.linkstate import NodeId
-from gossip.pki.identity import Identity, IdentityError, Member
-from gossip.transport.client import fetch_certificate, open_channel
-from gossip.transport.service import GossipService
+from gossip.pki.identity import IdentityError
+from gossip.transport.local_member import Gossip
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.features.senders.held_mail import MailCounts
 from smtp_edge.features.senders.ledger import Key, Ledger, OtherRelay, Row
@@ -79,22 +75,26 @@ class _Peer:
 class Exchange(pb_grpc.SendersServicer):
     """Both ends of the service smtpmesh.senders.v1.Senders.
 
-    `rights_of` returns what `admin.peers` grants to a member. `on_stops` receives the orders of other relays.
+    `rights_of` returns what `admin.peers` grants to a member. `on_stops` receives the orders of other relays. `now` is
+    the monotonic clock, and `wall` returns the Unix time.
     """
 
     def __init__(
         self,
-        identity: Identity,
-        gossip: GossipService,
+        node_id: str,
+        gossip: Gossip,
         ledger: Ledger,
         stops: Stops,
         *,
-        rights_of: Callable[[Member], str],
+        now: Callable[[], float],
+        wall: Callable[[], float],
+        rights_of: Callable[[NodeId], str],
         on_stops: Callable[[list[Stop]], Awaitable[None]],
         on_counts: Callable[[], None],
         count_mail: Callable[[str, Sequence[str]], Awaitable[MailCounts]],
     ) -> None:
-        self._identity, self._gossip, self._ledger, self._stops = identity, gossip, ledger, stops
+        self._node_id, self._gossip, self._ledger, self._stops = node_id, gossip, ledger, stops
+        self.now, self.wall = now, wall
         self._rights_of, self._on_stops, self._on_counts, self._count_mail = rights_of, on_stops, on_counts, count_mail
         self._peers: dict[NodeId, _Peer] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -117,7 +117,7 @@ class Exchange(pb_grpc.SendersServicer):
     def send_news(self) -> None:
         """Learn the members from gossip, and begin a call to each one for which there is news."""
         self.find_peers()
-        now = time.monotonic()
+        now = self.now()
         for peer in self._peers.values():
             news = peer.untold != [] or peer.stops_version != self._stops.version or peer.relay.unconfirmed
             if (news and peer.relay.silent_since is None) or (peer.fault and now >= peer.retry_at):
@@ -153,9 +153,9 @@ class Exchange(pb_grpc.SendersServicer):
 
     def find_peers(self) -> None:
         """Bring the list of the other relays in line with gossip."""
-        standing, now = self._gossip.standing(), time.monotonic()
+        standing, now = self._gossip.standing(), self.now()
         infos = {node.node_id: node.info for node in self._gossip.snapshot().nodes}
-        members = {*standing.heard_at, *standing.away_s} - {self._identity.node_id}
+        members = sorted({*standing.heard_at, *standing.away_s})
         for node in self._peers.keys() - members:
             self._disconnect(self._peers.pop(node))
             self._ledger.others.pop(node, None)
@@ -188,7 +188,7 @@ class Exchange(pb_grpc.SendersServicer):
 
     async def Exchange(self, request: pb.News, context: Context) -> pb.News:
         """Take the news of another relay, and answer with this relay's counts of the senders that it names."""
-        member = await self._identify(context)
+        member = await self._gossip.identify(context)
         answer = pb.News(run=self._ledger.run)
         if request.stops and self._rights_of(member) == "change":
             await self._on_stops(_decode_stops(request))
@@ -199,14 +199,15 @@ class Exchange(pb_grpc.SendersServicer):
         if request.wants_stops:
             answer.stops.extend(self._encode_stops())
             return answer
-        peer = self._find_peer(member.node_id)
+        peer = self._find_peer(member)
         self._hear(peer, request)
         peer.relay.wishes = Counter({(wish.limit, wish.sender): wish.count for wish in request.wishes})
         if peer.relay.silent_since is not None:
             peer.retry_at = 0.0
         named = {(count.limit, count.sender) for count in request.counts} & peer.relay.unconfirmed.keys()
-        wall = time.time()
-        answer.counts.extend(_encode_rows(self._ledger.find_row(key, wall) for key in {*named, *peer.relay.wishes}))
+        named.update(peer.relay.wishes)
+        wall = self.wall()
+        answer.counts.extend(_encode_rows(self._ledger.find_row(key, wall) for key in sorted(named)))
         answer.more = bool(self._ledger.tables) and peer.untold != []
         if self._ledger.tables:
             self._on_counts()
@@ -214,7 +215,7 @@ class Exchange(pb_grpc.SendersServicer):
 
     async def CountMail(self, request: pb.MailQuestion, context: Context) -> pb.MailCounts:
         """Count the mail that stops and limits hold at this relay."""
-        rights = self._rights_of(await self._identify(context))
+        rights = self._rights_of(await self._gossip.identify(context))
         if rights == "none":
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, REFUSES_COUNT)
         try:
@@ -225,23 +226,16 @@ class Exchange(pb_grpc.SendersServicer):
             stopped=counts.stopped, above_limit=counts.above_limit, waiting=counts.waiting, freed=counts.freed
         )
 
-    async def _identify(self, context: Context) -> Member:
-        try:
-            return self._gossip.member_of(context)
-        except IdentityError:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "not a member of this cluster")
-            raise
-
     # -- calls ---------------------------------------------------------------------------------------------------------
 
     async def _fetch_stops(self, address: str) -> bool:
         try:
-            member = self._identity.member(await fetch_certificate(self._identity, address), at=datetime.now(UTC))
-            if member.node_id == self._identity.node_id or self._rights_of(member) != "change":
+            member = await self._gossip.find_member(address)
+            if member == self._node_id or self._rights_of(member) != "change":
                 return False
-            async with open_channel(self._identity, member.node_id, address) as channel:
+            async with self._gossip.open_channel(member, address) as channel:
                 answer = await pb_grpc.SendersStub(channel).Exchange(pb.News(wants_stops=True))
-        except (OSError, ssl.SSLError, grpc.RpcError, IdentityError):
+        except (OSError, grpc.RpcError, IdentityError):
             return False
         await self._on_stops(_decode_stops(answer))
         return True
@@ -250,7 +244,7 @@ class Exchange(pb_grpc.SendersServicer):
         if not peer.address or peer.node in self._gossip.standing().away_s:
             return SILENT
         try:
-            async with open_channel(self._identity, peer.node, peer.address) as channel:
+            async with self._gossip.open_channel(peer.node, peer.address) as channel:
                 question = pb.MailQuestion(waiting_of=waiting_of, resuming=resuming)
                 searches = waiting_of or 0 < len(resuming) < len(self._stops.active)
                 timeout_s = SEARCH_TIMEOUT_S if searches else COUNT_TIMEOUT_S
@@ -293,15 +287,15 @@ class Exchange(pb_grpc.SendersServicer):
         if not peer.address:
             self.find_peers()
         if not peer.address:
-            self._note_failure(peer, SILENT, time.monotonic())
+            self._note_failure(peer, SILENT, self.now())
             return False
-        peer.channel = peer.channel or open_channel(self._identity, peer.node, peer.address)
-        unconfirmed, wall, version = peer.relay.unconfirmed.copy(), time.time(), self._stops.version
+        peer.channel = peer.channel or self._gossip.open_channel(peer.node, peer.address)
+        unconfirmed, wall, version = peer.relay.unconfirmed.copy(), self.wall(), self._stops.version
         request = self._build_news(peer, wall)
         try:
             answer = await pb_grpc.SendersStub(peer.channel).Exchange(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            self._note_failure(peer, _explain(error), time.monotonic())
+            self._note_failure(peer, _explain(error), self.now())
             return False
         if peer.fault == SILENT:
             log.info("sender.peer_answers", peer=peer.name)
@@ -310,7 +304,7 @@ class Exchange(pb_grpc.SendersServicer):
         peer.relay.unconfirmed -= unconfirmed
         peer.relay.silent_since, peer.told_at, peer.fault, peer.retry_at = None, wall, "", 0.0
         if answer.refuses_stops:
-            peer.fault, peer.retry_at = REFUSES_STOPS, time.monotonic() + REFUSED_RETRY_S
+            peer.fault, peer.retry_at = REFUSES_STOPS, self.now() + REFUSED_RETRY_S
         peer.stops_version = version
         self._hear(peer, answer)
         return True
@@ -342,16 +336,16 @@ class Exchange(pb_grpc.SendersServicer):
         if peer.run not in ("", news.run):
             peer.untold, peer.stops_version = None, 0
         peer.run, peer.relay.has_told_all = news.run, not news.more
-        self._ledger.merge(_decode_rows(news.counts), time.monotonic(), time.time())
+        self._ledger.merge(_decode_rows(news.counts), self.now(), self.wall())
 
     def _note_failure(self, peer: _Peer, fault: str, since: float) -> None:
         if fault != peer.fault:
             log.info("sender.peer_failed", peer=peer.name, reason=fault)
-        self._ledger.note_silent(peer.relay, since, time.time())
+        self._ledger.note_silent(peer.relay, since, self.wall())
         if fault == OLD:
             self._ledger.others.pop(peer.node, None)
         peer.fault, peer.untold = fault, None
-        peer.retry_at = time.monotonic() + (REFUSED_RETRY_S if fault == OLD else RETRY_S)
+        peer.retry_at = self.now() + (REFUSED_RETRY_S if fault == OLD else RETRY_S)
         if peer.task is None or peer.task is asyncio.current_task():
             self._disconnect(peer)  # gRPC itself would wait ever longer before it connects again
 
@@ -363,7 +357,7 @@ class Exchange(pb_grpc.SendersServicer):
 
     def _find_peer(self, node: NodeId) -> _Peer:
         if node not in self._peers:
-            peer = self._peers[node] = _Peer(node, name=self._gossip.name_of(node) or node[:8], told_at=time.time())
+            peer = self._peers[node] = _Peer(node, name=self._gossip.name_of(node) or node[:8], told_at=self.wall())
             self._ledger.others[node] = peer.relay
         return self._peers[node]
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -70,9 +69,15 @@ class Gate:
     """Applies the stops and limits. When a limit is exceeded, `on_above` gets the sender, the limit and the action."""
 
     def __init__(
-        self, ledger: Ledger, stops: Stops, exchange: Exchange, on_above: Callable[[str, Limit, str], None]
+        self,
+        ledger: Ledger,
+        stops: Stops,
+        exchange: Exchange,
+        on_above: Callable[[str, Limit, str], None],
+        rng: random.Random,
     ) -> None:
         self._ledger, self._stops, self._exchange, self._on_above = ledger, stops, exchange, on_above
+        self._now, self._wall, self._rng = exchange.now, exchange.wall, rng
         self._clients = ClientKeys(32, 64)
         self.rules: Sequence[Rule] = ()
 
@@ -117,23 +122,23 @@ class Gate:
             return None
         recipients = len(envelope.recipients) - len(message.refused)
         wanted = self._list_demands(sender, client.listener, message.stranger, recipients)
-        if not wanted or self._ledger.take([it for _, it in wanted], time.monotonic(), time.time()) is Answer.TAKEN:
+        if not wanted or self._ledger.take([it for _, it in wanted], self._now(), self._wall()) is Answer.TAKEN:
             return None
         return self._decide(wanted)
 
     async def take(self, demands: Sequence[Demand]) -> Answer:
         """Count something in its limits if it fits them, and ask the other relays if that is needed to know."""
         ledger, wishes = self._ledger, Counter({demand.key: demand.cost for demand in demands})
-        answer = ledger.take(demands, time.monotonic(), time.time())
+        answer = ledger.take(demands, self._now(), self._wall())
         for number in range(ASKS_MAX):
             if answer is not Answer.ASK:
                 return answer
             if number:
-                await asyncio.sleep(random.uniform(0, min(PAUSE_S_MAX, PAUSE_S * 2**number)))
+                await asyncio.sleep(self._rng.uniform(0, min(PAUSE_S_MAX, PAUSE_S * 2**number)))
             ledger.wishes += wishes
             try:
                 await self._exchange.ask_talking()
-                answer = ledger.take(demands, time.monotonic(), time.time(), asked=True)
+                answer = ledger.take(demands, self._now(), self._wall(), asked=True)
             finally:
                 ledger.wishes -= wishes
                 self._exchange.send_wishes()
@@ -145,7 +150,7 @@ class Gate:
         return uses[:count]
 
     def _find_uses(self, count: int) -> Iterator[SenderUse]:
-        wall = time.time()
+        wall = self._wall()
         for rule in self.rules:
             by, named = rule.section.by, len(rule.section.except_) + len(rule.section.only)
             for table in filter(None, map(self._ledger.tables.get, (rule.name, STRANGERS + rule.name))):
@@ -183,7 +188,7 @@ class Gate:
         return self._refuse(rule, key, action)
 
     def _find_above(self, wanted: Sequence[tuple[Rule, Demand]]) -> tuple[Rule, Demand] | None:
-        wall = time.time()
+        wall = self._wall()
         above = [pair for pair in wanted if self._ledger.is_above(pair[1], wall)]
         return max(above, key=lambda pair: ACTIONS.index(pair[0].section.action), default=None)
 

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -33,16 +33,16 @@ PROBLEM = "sender:counts file"
 class Journal:
     """The files in `folder` that hold the counts of a ledger. Nothing is written until there is a count."""
 
-    def __init__(self, folder: Path, ledger: Ledger, problems: Problems) -> None:
+    def __init__(self, folder: Path, ledger: Ledger, problems: Problems, wall: Callable[[], float] = time.time) -> None:
         self._path, self._older_path = folder / FILE, folder / OLDER_FILE
-        self._ledger, self._problems = ledger, problems
+        self._ledger, self._problems, self._wall = ledger, problems, wall
         self._descriptor: int | None = None
         self._size_bytes = self._rewritten_bytes = 0
         self._failed = False
 
     def load(self) -> None:
         """Read the counts into the ledger. This blocks."""
-        decode, wall, damaged = msgspec.json.Decoder(Row).decode, time.time(), 0
+        decode, wall, damaged = msgspec.json.Decoder(Row).decode, self._wall(), 0
         for path in (self._older_path, self._path):
             try:
                 with path.open("rb") as file:
@@ -86,7 +86,7 @@ class Journal:
                     self._path.rename(self._older_path)
         keys = self._ledger.list_keys()
         for start in range(0, len(keys), ROWS_TOGETHER):
-            rows = [self._ledger.find_row(key, time.time()) for key in keys[start : start + ROWS_TOGETHER]]
+            rows = [self._ledger.find_row(key, self._wall()) for key in keys[start : start + ROWS_TOGETHER]]
             if rewrite:
                 self.append([row for row in rows if row[1]])
             await asyncio.sleep(0)

@@ -213,17 +213,17 @@ class RoutingShell:
         record_attempt: Callable[[str, str, str, int], None] = lambda *_: None,
         on_transition: Callable[[str, Transition], None] = lambda _name, _change: None,
         on_limits: Callable[[], None] = lambda: None,
+        after_mx_attempts: Callable[[], None] = lambda: None,
     ) -> None:
-        """Set up the shell. The last three arguments are called when something has happened.
+        """Set up the shell. The last four arguments are called when something has happened.
 
         `record_attempt` receives the class, hop id, outcome and number of attempts that have ended. `on_transition`
         receives the name of a next hop and a change of its state that operators should see. `on_limits` is called when
-        a host has revealed a limit, or the use of a quota should be saved.
+        a host has revealed a limit, or the use of a quota should be saved. `after_mx_attempts` is called when attempts
+        at MX hosts have ended and are recorded, so that other domains get the connections.
         """
         self._on_transition, self._on_limits = on_transition, on_limits
-        self._record_attempt = record_attempt
-        self.after_mx_attempts: Callable[[], None] = lambda: None
-        """Called when attempts at MX hosts have ended and are recorded, so that other domains get the connections."""
+        self._record_attempt, self._after_mx_attempts = record_attempt, after_mx_attempts
         self._engine = engine
         self._targets = targets
         self._client = client
@@ -297,7 +297,7 @@ class RoutingShell:
         """Record the results of attempts of one class at one hop: in one step, if they are all plain acceptances."""
         self._record_results(attempts)
         if attempts[0].hop.kind is HopKind.MX:
-            self.after_mx_attempts()
+            self._after_mx_attempts()
 
     def _record_results(self, attempts: Sequence[Attempt]) -> None:
         last, now = attempts[-1], self._now()

@@ -121,7 +121,9 @@ class Attempts:
 
     async def _deliver(self, waiting: WaitingDelivery, target: DeliveryTarget, on_result: OnResult) -> None:
         try:
-            attempt = deliver(self._context.configuration.sinks, target.sink, waiting.claim, target.recipients_max)
+            attempt = deliver(
+                self._context.configuration.sinks, target.sink, waiting.claim, target.recipients_max, self._context.now
+            )
             result = await working_on(waiting.key[0], attempt)
         except Exception as error:
             on_result(error)

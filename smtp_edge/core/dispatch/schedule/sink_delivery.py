@@ -13,7 +13,7 @@ After `FAILURES_MAX` attempts in a row that end in one of the last two ways, the
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import structlog
@@ -57,23 +57,25 @@ class DeliveryAnswers:
         return tuple((recipient, answer.reason) for recipient, answer in pairs if isinstance(answer, Quarantine))
 
 
-async def deliver(chain: SinkChain, name: str, claim: Claim, recipients_max: int = 0) -> AttemptResult:
+async def deliver(
+    chain: SinkChain, name: str, claim: Claim, recipients_max: int = 0, now: Callable[[], float] = time.monotonic
+) -> AttemptResult:
     """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost.
 
     The sink is called with at most `recipients_max` recipients at a time; 0 means no limit.
     """
     chain.hold()
-    began = time.monotonic()
     try:
         binding = chain.find("deliver", name)
         if binding is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"{name}: {ABSENT}")
-        return await _deliver(binding, claim, began, recipients_max)
+        return await _deliver(binding, claim, recipients_max, now)
     finally:
         chain.release()
 
 
-async def _deliver(binding: Binding, claim: Claim, began: float, recipients_max: int) -> AttemptResult:
+async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Callable[[], float]) -> AttemptResult:
+    began = now()
     delivery = _describe(claim, await Content.load(claim.entry.data))
     recipients = _select(binding, delivery)
     answers = DeliveryAnswers(claim.delivery.recipients, dict.fromkeys(claim.delivery.recipients, LEFT_OUT))
@@ -93,7 +95,7 @@ async def _deliver(binding: Binding, claim: Claim, began: float, recipients_max:
         if all(isinstance(answer, Reply) and _blames_sink(answer) for answer in said.values()):
             answers.said.update(dict.fromkeys(recipients[start + step :], said[batch[-1]]))
             break
-    return _sum_up(binding, answers, time.monotonic() - began)
+    return _sum_up(binding, answers, now() - began)
 
 
 def _describe(claim: Claim, content: Content) -> Delivery:

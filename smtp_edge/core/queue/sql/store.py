@@ -46,7 +46,6 @@ from smtp_edge.core.queue.entry import (
     Stored,
 )
 from smtp_edge.core.queue.fair_share import FairShare
-from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.selection import FIRST, Damaged, SearchPage, SearchPosition, SelectedPage, Selection
 from smtp_edge.core.queue.sql import changes, requests
 from smtp_edge.core.queue.sql import read as sql_read
@@ -120,8 +119,6 @@ class DatabaseStore:
         """Answers searches and reports."""
         self.runs: QueueRuns | None = None
         """The record of starts, by which a restored backup is recognised. Only a queue in a folder has one."""
-        self.on_ownership = OwnershipObserver()
-        """Receives notifications about takeovers in a shared database. Replace it before `open`."""
         self.adopted: Mapping[str, Mapping[str, int]] = {}
         """For each dead relay, how many messages each other relay took over from second copies.
 

@@ -6,10 +6,9 @@ The server runs on an event loop of its own thread, as the blocking client needs
 from __future__ import annotations
 
 import asyncio
-import random
 import threading
 from collections.abc import Coroutine, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -32,35 +31,16 @@ from gossip.linkstate import (
 from gossip.pki.expiry import CertificateEnd
 from gossip.pki.identity import Authority, Identity
 from gossip.protocol.member_view import find_forgettable
-from gossip.status import EventKind, GossipEvent, GossipStats, MemberState, MemberStatus
+from gossip.status import GossipStats, MemberState, MemberStatus
 from gossip.transport.server_certificates import ServerCertificates
-from router.decision import ExitHop, Hop, HopKind
-from router.engine import RoutingEngine
-from router.policy import RouteRule, RouteTable
-from router.refusals import Evidence, ExitRecord, Refusal
-from router.settings import RouterSettings
+from router.policy import RouteRule
 from smtp_edge.admin.server.server import AdminServer
-from smtp_edge.base.monitoring.counters import Counters
-from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
-from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
-from smtp_edge.control.overrides import Overrides
-from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
-from smtp_edge.core.dispatch.context import Configuration, Context
-from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter, Reporting
-from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.features.copies.status import CopiesStatus
-from smtp_edge.node.events import EventFeed
 from smtp_edge.setup.reload import ActiveConfiguration, ReloadReport
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from smtp_edge.sinks.engine.rules import MessageFacts
+from tests.unit.smtp_edge.node.worlds import NodeWithFakes, Observer, build_world
 
 T = TypeVar("T")
 NOW = 1000.0
@@ -118,41 +98,16 @@ class Nobody:
         return asyncio.get_running_loop().create_future()
 
 
-class Deaf:
-    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> None: ...
-    def arrived(self, class_id: str) -> None: ...
-    def note_backlog(self, class_id: str) -> None: ...
-    def ended(self, attempts: Sequence[Attempt]) -> None: ...
-    def free_slots(self, hop: Hop) -> int:
-        return 1
+class FakeView(NodeWithFakes):
+    """A node of three: this one and a peer have sessions, the third is only known.
 
-    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        return False
-
-    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        return False
-
-    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        return False
-
-    def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
-        return Evidence(proven=True, others_pass=True)
-
-    def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None: ...
-
-    def list_refusals(self) -> list[tuple[Hop, str, ExitRecord]]:
-        return []
-
-
-class FakeView:
-    """A node of three: this one and a peer have sessions, the third is only known."""
+    It is not started: nothing is claimed from disk, and what is submitted by hand waits. It is its own gossip.
+    """
 
     def __init__(self, folder: Path, identity: Identity) -> None:
-        self.identity = identity
         self.clock_at = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
         self.drains: list[bool] = []
         """Orders about the node that were carried out."""
-        self.problems = Problems()
         self.ends: tuple[CertificateEnd, ...] = ()
         self.forgotten: list[str] = []
         self.expanders: tuple[str, ...] = ("lists",)
@@ -161,95 +116,36 @@ class FakeView:
         """Of other nodes."""
         self.peer_address = f"unix:{folder}/nobody.sock"
         """Where forwarded calls go. Nobody listens there."""
-        self.server: AdminServer | None = None
-        self.settings = Settings(
-            node=NodeSettings(name="relay-a", data_dir=folder),
+        settings = Settings(
+            node=NodeSettings(name="relay-a", hostname="relay-a.example", data_dir=folder),
             smart_host=tuple(SmartHostSettings(name=name, host=f"{name}.example") for name in "ab"),
             route=tuple(RouteSettings(name=rule.name, domains=rule.domains, via=rule.via) for rule in ROUTES),
         )
-        self.table = RouteTable(ROUTES)
-        self.counters = Counters(accepted=7, relayed=1)
+        world = build_world(identity, now=lambda: NOW, gossip=lambda *_, **__: self)
+        super().__init__(settings, world, client=Nobody(), observer=Observer(1))
+        self.counters.accepted, self.counters.relayed = 7, 1
         self.addresses = {"smtp": "127.0.0.1:2525", "mesh": "127.0.0.1:7925"}
-        self.events = EventFeed(self._name_of, lambda: datetime(2026, 3, 1, 12, 0, tzinfo=UTC))
-        self.engine = RoutingEngine(
-            node_id=identity.node_id,
-            node_name="relay-a",
-            table=self.table,
-            exits=[ExitHop(Hop(HopKind.SMART_HOST, name), name) for name in "ab"],
-            settings=RouterSettings(),
-            rng=random.Random(1),
-            now=NOW,
-        )
+        self.events._clock = self.overrides._clock = lambda: self.clock_at
+        self.overload._trouble = lambda: self.trouble
         self.engine.apply(self.snapshot(), NOW)
-        self.store = SQLiteStore(
-            folder / "queue", self.settings.queue, incarnation="test", clock=lambda: datetime.now(UTC)
-        )
-        self.overload = OverloadMonitor(
-            self.settings.queue,
-            folder,
-            entries=lambda: self.store.entries_count,
-            trouble=lambda: self.trouble,
-            on_change=lambda pressure: None,
-            now=self.now,
-        )
         self.reloads: list[tuple[str, bool]] = []
         self.report = ReloadReport()
         active = ActiveConfiguration(datetime(2026, 3, 1, 11, 58, tzinfo=UTC))
         self.reloader = SimpleNamespace(active=active, reload=self._reload)
         self.started_at = NOW - 120
-        self.gossip = self
-        self.inbound = SimpleNamespace(bound={}, listeners=(), session_count=0)
-        self.outbound = SimpleNamespace(files=SimpleNamespace(list_ends=tuple))
+        self.inbound = SimpleNamespace(bound={}, listeners=(), session_count=0, drain=lambda _: None)
         self.copies = SimpleNamespace(status=lambda: CopiesStatus(wanted=True, keeper="relay-b", owners=("relay-c",)))
         self.closed_because = ""
         self.trouble = ""
         """Of the queue's disk."""
-        reporting = Reporting(
-            RetryPolicy.from_settings(self.settings.queue),
-            Reporter(
-                hostname="relay-a.example",
-                node_id=identity.node_id,
-                new_queue_id=QueueIds("views").new,
-                class_of=lambda recipient: "default",
-                lifetime=timedelta(days=5),
-            ),
-        )
-        sinks = SinkChain([Binding("mesh", MeshRouter(self.engine, self.now))])
-        self.context = context = Context(
-            node_id=identity.node_id,
-            configuration=Configuration(
-                self.table, sinks, hostname="relay-a.example", queue=self.settings.queue, reporting=reporting
-            ),
-            store=self.store,
-            spool=Spool(folder / "queue"),
-            client=Nobody(),
-            observer=Deaf(),
-            target_of=lambda hop: DeliveryTarget(Hop.parse(hop), "127.0.0.1", 1),
-            new_queue_id=reporting.reporter.new_queue_id,
-            counters=self.counters,
-            now=self.now,
-            rng=random.Random(1),
-        )
-        self.dispatcher = Dispatcher(context)
-        """Not started: nothing is claimed from disk, and what is submitted by hand waits."""
         self.dispatcher.expanders_of = self._find_expanders
-        self.queue_commands = QueueCommands(context, self.dispatcher)
-        self.overrides = Overrides(
-            folder / "orders.json",
-            self.engine,
-            hosts=["a", "b"],
-            act=lambda changes: None,
-            on_drain=self._apply_drain,
-            publish=lambda text: self.events.publish(GossipEvent(EventKind.ORDER, self.identity.node_id, text)),
-            now=self.now,
-            clock=lambda: self.clock_at,
-        )
 
-    async def _apply_drain(self, draining: bool) -> None:
+    async def _on_drain(self, draining: bool) -> None:
         self.drains.append(draining)
-        self.engine.draining = draining
-        if self.server is not None:
-            self.server.note_change()
+        await super()._on_drain(draining)
+
+    def leave_memo(self, body: bytes) -> None: ...
+    def publish_links(self, links: Sequence[LinkState]) -> None: ...
 
     def _find_expanders(self, facts: MessageFacts) -> tuple[str, ...]:
         return self.expanders if any(item.domain == "lists.test" for item in facts.recipients) else ()
@@ -281,7 +177,7 @@ class FakeView:
             admin_address=self.admin_addresses.get(name, ""),
         )
 
-    def _name_of(self, node_id: NodeId) -> str:
+    def name_of(self, node_id: NodeId) -> str:
         return next((node.info.name for node in self.snapshot().nodes if node.node_id == node_id), "")
 
     def sessions(self) -> tuple[SessionStatus, ...]:
@@ -334,7 +230,7 @@ class Served:
     async def _build(self, listen: str) -> AdminServer:
         settings = self.view.settings
         self.view.settings = structs.replace(settings, admin=structs.replace(settings.admin, listen=listen))
-        self.view.server = AdminServer(self.view)
+        self.view.server = self.view._front = AdminServer(self.view)
         return self.view.server
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:

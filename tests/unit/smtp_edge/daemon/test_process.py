@@ -13,12 +13,12 @@ from smtp_edge.daemon import process
 
 class Node:
     reloader = type("Reloader", (), {"hang_up": None})
-    view = None
+    node = property(lambda self: self)
     def __init__(self, *_): pass
     async def start(self, stop): return asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGTERM)
     async def stop(self): await asyncio.Event().wait()
 
-process.Node, process.STOP_MAX_S = Node, 0.2
+process.MachineNode, process.STOP_MAX_S = Node, 0.2
 asyncio.run(process._serve(None, None, process.ONLY_WORKER))
 """
 

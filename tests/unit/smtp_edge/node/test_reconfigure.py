@@ -6,7 +6,7 @@ import pytest
 
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import parse_section
-from smtp_edge.node.reconfigure import routing_of
+from smtp_edge.node.node import routing_of
 
 
 @pytest.mark.parametrize(("section", "change"), [("oauth", {"client_id": "new"}), ("domain", {"recipients_max": 5})])

@@ -20,7 +20,7 @@ class Surroundings:
     def build(self, folder: Path, **settings: int) -> OverloadMonitor:
         return OverloadMonitor(
             QueueSettings(**settings),
-            folder,
+            lambda: room_module.read_machine(folder),
             entries=lambda: self.entries,
             trouble=lambda: self.trouble,
             refusing=lambda: self.refusing,

@@ -4,34 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
-from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 from router.decision import Hop, OutcomeKind
-from router.policy import RouteRule, RouteTable
-from router.refusals import Evidence, ExitRecord, Refusal
-from smtp_edge.base.monitoring.counters import Counters
-from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.storage.spool import Spool
-from smtp_edge.config.settings import QueueSettings
+from router.policy import RouteTable
+from smtp_edge.base.monitoring.overload import Overload
+from smtp_edge.config.settings import NodeSettings, QueueSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.stuck_mail import watch_stuck_mail
-from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
-from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
-from smtp_edge.core.dispatch.context import Attempter, Configuration, Context
-from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.dsn import Reporter, Reporting
-from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.dispatch.context import Attempter
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from tests.unit.smtp_edge.node.worlds import NODE as NODE
+from tests.unit.smtp_edge.node.worlds import NodeWithFakes, Observer, build_world
 
-NODE = "a" * 32
 OK = Reply(250, "ok", "2.0.0")
 BODY = b"Subject: hello\r\n\r\nhello\r\n"
 
@@ -63,57 +55,6 @@ def refused(_hop: str, _job: DeliveryJob) -> AttemptResult:
     return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connection refused")
 
 
-class Observer:
-    """Remembers what the routing engine would learn."""
-
-    def __init__(self, slots: int) -> None:
-        self.slots = slots
-        """Of each hop."""
-        self.busy: dict[str, int] = {}
-        self.ends: list[tuple[str, OutcomeKind]] = []
-
-        self.alternative = False
-
-    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> int:
-        self.busy[hop.id] = self.busy.get(hop.id, 0) + len(alike)
-        return 0
-
-    def extra_slots(self, hop: Hop) -> int:
-        return 0
-
-    def free_slots(self, hop: Hop) -> int:
-        return self.slots - self.busy.get(hop.id, 0)
-
-    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
-        return self.alternative and not waiting.refused_by
-
-    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
-        return False
-
-    def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
-        return Evidence(proven=True, others_pass=True)
-
-    def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
-        pass
-
-    def list_refusals(self) -> list[tuple[Hop, str, ExitRecord]]:
-        return []
-
-    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
-        return False
-
-    def ended(self, attempts: Sequence[Attempt]) -> None:
-        for attempt in attempts:
-            self.busy[attempt.hop.id] -= 1
-            self.ends.append((attempt.hop.id, attempt.result.kind))
-
-    def arrived(self, class_id: str) -> None:
-        pass
-
-    def note_backlog(self, class_id: str) -> None:
-        pass
-
-
 class Ordered(Sink):
     """Routes by a fixed order of hops, skipping those to avoid; `hops` may be changed at any time."""
 
@@ -130,7 +71,7 @@ class Ordered(Sink):
 
 
 class Bench:
-    """A queue with everything around it that is not under test."""
+    """The queue, acceptor and dispatcher of a node, with fakes for what is not under test."""
 
     def __init__(
         self,
@@ -146,54 +87,41 @@ class Bench:
         self.sink = sink
         self.client = ScriptedClient()
         self.observer = Observer(connections_max)
-        self.counters = Counters()
         self.settings = QueueSettings(
-            free_bytes_min=0, cut_through=cut_through, active_max=active_max, in_doubt_hold_s=30
+            free_bytes_min=0, cut_through=cut_through, active_max=active_max, retry_first_s=retry_first_s
         )
-        self.table = RouteTable(
-            [RouteRule("default", ("example.org",), ("h",)), RouteRule("other", ("o.test",), ("h",))]
-        )
-        self.store = SQLiteStore(directory, self.settings, incarnation="one", clock=lambda: datetime.now(UTC))
-        self.spool = Spool(directory)
-        self.refusal: Reply | None = None
-        """Of whatever comes."""
         numbers: Iterator[int] = itertools.count(1)
         self.new_queue_id: Callable[[datetime], str] = lambda at: f"Q{next(numbers):011d}"
         self.targets: dict[str, DeliveryTarget] = {}
         self.connections_max = connections_max
-        self.reporting = Reporting(
-            policy=RetryPolicy(first_s=retry_first_s, factor=2, max_s=3600, lifetime_s=432000, delay_notice_s=14400),
-            reporter=Reporter(
-                hostname="relay.test",
-                node_id=NODE,
-                new_queue_id=self.new_queue_id,
-                class_of=lambda recipient: recipient.domain,
-                lifetime=timedelta(days=5),
-            ),
-        )
         self.on_late: Callable[[], None] = lambda: None
-        self.problems = Problems()
-        sinks = SinkChain([Binding("test", sink)])
-        self.configuration = Configuration(
-            self.table, sinks, hostname="relay.test", queue=self.settings, reporting=self.reporting
+        settings = Settings(
+            node=NodeSettings(name="relay", hostname="relay.test", data_dir=directory),
+            queue=self.settings,
+            smart_host=(SmartHostSettings(name="h", host="h.test"),),
+            route=(RouteSettings(("h",), "default", ("example.org",)), RouteSettings(("h",), "other", ("o.test",))),
         )
-        self.context = Context(
-            node_id=NODE,
-            configuration=self.configuration,
-            store=self.store,
-            spool=self.spool,
+        self.node = node = NodeWithFakes(
+            settings,
+            build_world(now=self.now),
             client=client or self.client,
             observer=self.observer,
             target_of=self.target_of,
             new_queue_id=lambda at: self.new_queue_id(at),
-            counters=self.counters,
-            problems=self.problems,
-            now=self.now,
-            rng=random.Random(1),
             reclassify=lambda: self.on_late(),
         )
-        self.dispatcher = Dispatcher(self.context)
-        self.acceptor = QueueAcceptor(self.context, self.dispatcher, lambda size_bytes: self.refusal)
+        self.store, self.dispatcher, self.acceptor = node.store, node.dispatcher, node.acceptor
+        self.context, self.configuration, self.table = node.context, node.configuration, node.table
+        self.counters, self.problems, self.spool = node.counters, node.problems, node.context.spool
+        real = self.configuration.reporting
+        reporter = replace(real.reporter, new_queue_id=self.new_queue_id, class_of=lambda recipient: recipient.domain)
+        self.reporting = replace(real, reporter=reporter)
+        self.reload()
+        self.configuration.replace_sinks(SinkChain([Binding("test", sink)]))
+
+    def fill_disk(self) -> None:
+        """Let the node refuse new mail for lack of room."""
+        self.node.overload.pressure = Overload(0, overloaded=True)
 
     def reload(self, table: RouteTable | None = None) -> None:
         """Use these routes, and `settings` and `reporting` as they are now."""

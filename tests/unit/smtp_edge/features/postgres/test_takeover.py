@@ -84,8 +84,9 @@ async def start(server: PostgreSQL, tmp_path: Path) -> Iterator[Start]:  # type:
 
     async def begin(name: str) -> DatabaseStore:
         settings = QueueSettings(store=server.url(database), store_password_file=server.password_file)
-        store = PostgresStore(tmp_path / name, settings, name=name, incarnation=uuid.uuid4().hex, clock=lambda: AT)
-        store.on_ownership = Observer()
+        store = PostgresStore(
+            tmp_path / name, settings, name=name, incarnation=uuid.uuid4().hex, clock=lambda: AT, observer=Observer()
+        )
         await store.open()
         started.append(store)
         return store

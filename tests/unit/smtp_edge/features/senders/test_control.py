@@ -5,48 +5,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.features.senders import control
-from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.takeovers import Takeovers
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
 from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new
 
 SENDER = "a@sender.example"
-ALONE: Any = SimpleNamespace(
-    node_id="a", standing=lambda: SimpleNamespace(heard_at={}, away_s={}), snapshot=lambda: SimpleNamespace(nodes=())
-)
-"""The identity and the gossip of a relay that has no peers."""
 
 
 @pytest.fixture
 async def parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     """Return the parts of a node whose dispatcher does not run, so that only the reviews hold mail."""
     monkeypatch.setattr(control, "REVIEW_SOON_S", 3600)
-    bench = Bench(tmp_path, Ordered("host:a"))
-    shared = {"dispatcher": bench.dispatcher, "gossip": ALONE}
-    senders = SenderControl(
-        tmp_path,
-        identity=ALONE,
-        context=bench.context,
-        commands=QueueCommands(bench.context, bench.dispatcher),
-        publish=lambda _: None,
-        rights_of=lambda _: "none",
-        **shared,
-    )
-    await bench.store.open()
-    reviews = asyncio.create_task(senders.run_reviews())
-    shared |= {"store": bench.store, "counters": bench.counters, "hooks": bench.context.hooks}
-    yield SimpleNamespace(senders=senders, table=SimpleNamespace(digest=lambda: None), **shared)
+    node = Bench(tmp_path, Ordered("host:a")).node
+    await node.store.open()
+    reviews = asyncio.create_task(node.senders.run_reviews())
+    yield node
     reviews.cancel()
     await asyncio.gather(reviews, return_exceptions=True)
-    await bench.store.close()
+    await node.store.close()
 
 
 async def test_deferred_mail_that_is_taken_over_during_a_stop_is_held_before_it_is_due(parts: Any) -> None:

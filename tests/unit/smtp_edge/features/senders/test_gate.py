@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import random
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -27,7 +29,8 @@ TOKEN = f"{'a' * 32}/Q/0"
 def build_gate(*sections: dict[str, Any], stopped: str = "") -> Gate:
     stops = Stops(Path(), Problems())
     stops.merge([Stop(stopped, 1.0, True)])
-    gate = Gate(Ledger("run"), stops, cast(Any, None), lambda *_: None)  # a relay that is alone asks nobody
+    clocks = SimpleNamespace(now=lambda: 0.0, wall=lambda: 1_800_000_000.0)  # a relay that is alone asks nobody
+    gate = Gate(Ledger("run"), stops, cast(Any, clocks), lambda *_: None, random.Random(1))
     gate.configure([parse_section(SenderLimitSettings, section) for section in sections])
     return gate
 

@@ -12,7 +12,7 @@ from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
 from tests.unit.smtp_edge.core.queue.builders import build_new
 
 
-def test_a_stop_of_the_empty_address_holds_bounces_but_not_delivery_events(tmp_path: Path) -> None:
+async def test_a_stop_of_the_empty_address_holds_bounces_but_not_delivery_events(tmp_path: Path) -> None:
     bench = Bench(tmp_path, Ordered("host:a"))
     stops = Stops(tmp_path, bench.problems)
     stops.merge([Stop("sender:<>", 1.0, True)])

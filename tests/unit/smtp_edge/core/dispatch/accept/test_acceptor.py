@@ -188,7 +188,7 @@ async def test_mail_for_several_classes_is_stored(tmp_path: Path) -> None:
 async def test_too_little_space_is_refused_at_mail(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered()) as bench:
         assert bench.acceptor.admit(1000) is None
-        bench.refusal = NO_ROOM
+        bench.fill_disk()
         assert bench.acceptor.admit(1000) == NO_ROOM
 
 
@@ -313,7 +313,7 @@ async def test_a_relay_without_room_still_knows_a_repeat_of_a_peer_and_takes_not
         door = bench.acceptor.for_peers()
         transfer = Transfer(TOKEN, (PEER,), 7)
         await door.accept(message(transfer=transfer, peer=PEER))
-        bench.refusal = NO_ROOM
+        bench.fill_disk()
         assert door.admit(1000) is None
         repeated = await door.accept(message(transfer=transfer, peer=PEER))
         assert repeated.code == 250

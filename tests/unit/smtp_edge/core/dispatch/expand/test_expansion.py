@@ -178,7 +178,7 @@ async def test_a_large_message_has_a_file_of_its_own(tmp_path: Path) -> None:
         bench.client.gate.set()
         await idle(bench)
         assert sizes == [data.size_bytes]
-        await until(lambda: not [item for item in (tmp_path / "spool").glob("*") if item.is_file()])
+        await until(lambda: not [item for item in (tmp_path / "queue" / "spool").glob("*") if item.is_file()])
 
 
 async def test_mail_of_a_peer_has_been_expanded_where_it_came_in(tmp_path: Path) -> None:

@@ -15,9 +15,8 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.workers import Worker
 from smtp_edge.core.receive.listeners import listen_address
-from smtp_edge.daemon.world import RealWorld
-from smtp_edge.node.running import Node
-from smtp_edge.node.waiting import wait_for_start
+from smtp_edge.daemon.machine_node import MachineNode
+from smtp_edge.daemon.waiting import wait_for_start
 from smtp_edge.setup.new_node.node_plan import NodePlan
 from smtp_edge.setup.new_node.provision import create_node
 from tests.closed_port import closed_port
@@ -69,8 +68,9 @@ async def test_waiting_node_is_alive_but_not_ready_and_can_be_stopped(tmp_path: 
     config = tmp_path / "a" / "node.toml"
     more = f'[metrics]\nlisten = "127.0.0.1:0"\n[queue]\nstore = "postgresql://mail@127.0.0.1:{closed_port()}/mail"\n'
     config.write_text(config.read_text() + more)
-    node, stop = Node(load_configuration(config)[0], RealWorld(), config, Worker()), asyncio.Event()
-    starting = asyncio.create_task(node.start(stop))
+    running = MachineNode(load_configuration(config)[0], config, Worker())
+    node, stop = running.node, asyncio.Event()
+    starting = asyncio.create_task(running.start(stop))
     await until(lambda: "metrics" in node.addresses)
     address = node.addresses["metrics"]
     status, _, reason = await get(address, "/readyz")

@@ -1,0 +1,174 @@
+"""Defines `Gossip`: what a node can tell the other members of its cluster, ask about them, and call them for.
+
+The class answers from the protocol's state machine. A subclass carries the machine's frames and the calls between
+members: `GossipService` over gRPC, and the simulator over a modelled network.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import grpc
+
+from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, SessionStatus, Snapshot, WaitingMail
+from gossip.pki.expiry import CertificateEnd
+from gossip.protocol.effects import Effects
+from gossip.protocol.lost_members import LostMembers
+from gossip.protocol.machine import Machine
+from gossip.protocol.member_view import MemberView, find_forgettable
+from gossip.status import GossipStats, MemberStatus, Standing
+from gossip.transport.recall import Recalled
+from gossip.wire.sharding import fit_waiting, shard_links
+
+WAITING_PER_CLASS_S = 0.006
+"""The advertised count of undelivered mail is cached for this time multiplied by the number of classes.
+
+That makes a minute for ten thousand classes, which are expensive to count.
+"""
+WAITING_S = 5.0
+"""The shortest time for which a count of the waiting mail is reused. With direct delivery, counting is expensive."""
+
+
+class Gossip:
+    """The gossip of one node. `find_waiting` returns all its undelivered mail, which is advertised with its load."""
+
+    _machine: Machine
+    _view: MemberView
+    _lost: LostMembers
+
+    def __init__(
+        self, now: Callable[[], float], wall: Callable[[], int], find_waiting: Callable[[], Iterable[WaitingMail]]
+    ) -> None:
+        self._now, self._wall = now, wall
+        self._find_waiting, self._waiting, self._waiting_until = find_waiting, tuple[WaitingMail, ...](), 0.0
+
+    # -- this node's records -------------------------------------------------------------------------------------------
+
+    def publish_info(self, info: NodeInfo) -> None:
+        """Advertise this node's name, addresses and capabilities."""
+        self._publish(Kind.NODE, [info])
+
+    def publish_links(self, links: Sequence[LinkState]) -> None:
+        """Advertise this node's links to next hops.
+
+        Failures are sent at once, other changes when the rate limit allows.
+        """
+        payloads, complaints = shard_links(links)
+        if complaints:
+            self._apply(lambda *_: Effects(complaints=complaints))
+        self._publish(Kind.LINKS, payloads)
+
+    def publish_load(self, load: Load) -> None:
+        """Advertise how much mail waits here, a few times a second at most."""
+        if self._now() >= self._waiting_until:
+            waiting = tuple(self._find_waiting())
+            self._waiting = fit_waiting(waiting)
+            self._waiting_until = self._now() + max(WAITING_S, WAITING_PER_CLASS_S * len(waiting))
+        self._publish(Kind.LOAD, [dataclasses.replace(load, waiting=self._waiting)])
+
+    def forget(self, name: str) -> MemberStatus:
+        """Remove a member that is away and will not return from the lists of all nodes, and return its last status.
+
+        `name` is the member's name or node id. Raises ForgetError if it is unknown, ambiguous or not away.
+        """
+        member = find_forgettable(self.members(), name)
+        epoch = self._view.epoch_of(member.node_id)
+        self._apply(lambda now, wall: self._machine.forget(member.node_id, epoch, now, wall))
+        self._update_lost()
+        return member
+
+    def revoke(self, items: Sequence[tuple[bytes, bytes]]) -> None:
+        """Apply revocations that were read by `revocation_files.load_revocations`, and spread them to all members."""
+        self._apply(lambda now, wall: self._machine.revoke(items, now, wall))
+
+    def _publish(self, kind: Kind, payloads: Sequence[Payload]) -> None:
+        self._apply(lambda now, wall: self._machine.publish(kind, payloads, now, wall))
+
+    def _update_lost(self) -> None:
+        machine = self._machine
+        self._lost.update(machine.database, machine.is_away, machine.notices, self._now(), self._wall())
+
+    # -- the other members ---------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> Snapshot:
+        """Return an immutable copy of the database."""
+        return self._machine.snapshot(self._now())
+
+    @property
+    def joining(self) -> bool:
+        """True until the database has been equal to a peer's once. Until then it is too incomplete for routing."""
+        return not self._machine.synced and bool(self._view.known_peers())
+
+    def sessions(self) -> tuple[SessionStatus, ...]:
+        """Return the session status of every known peer, including those without a session."""
+        return self._view.sessions(self._now())
+
+    def members(self) -> tuple[MemberStatus, ...]:
+        """Return the status of every member, as this node sees it."""
+        return self._view.members(self._now(), self._wall())
+
+    def standing(self) -> Standing:
+        """Return which members are known to hear this node and which are away, for decisions that need a majority."""
+        return self._view.standing(self._now())
+
+    def name_of(self, node: NodeId) -> str:
+        """Return the name of a node, or an empty string if it is not known here."""
+        return self._view.name_of(node)
+
+    def stats(self) -> GossipStats:
+        """Return the counters and gauges of gossip."""
+        return self._machine.stats(self._now())
+
+    # -- what a subclass provides --------------------------------------------------------------------------------------
+
+    def _apply(self, change: Callable[[float, int], Effects]) -> None:
+        """Call `change` with the monotonic time and the Unix time, and carry out the effects that it returns."""
+        raise NotImplementedError
+
+    async def start(self, *, run_timer: bool = True) -> str:
+        """Start listening and dialling, and return the bound host:port. Raises GossipError if it cannot be bound.
+
+        A caller that supervises its tasks passes `run_timer=False`, and runs `run_timer` itself until `stop`.
+        """
+        raise NotImplementedError
+
+    async def run_timer(self) -> None:
+        """Send heartbeats, dial and save the state, until cancelled. Without this the node falls silent."""
+        raise NotImplementedError
+
+    async def stop(self) -> None:
+        """Notify the peers that this node leaves, and close all sessions."""
+        raise NotImplementedError
+
+    def leave_memo(self, body: bytes) -> None:
+        """Ask all peers to store `body` in case this node's disk is lost. It replaces what they stored before."""
+        raise NotImplementedError
+
+    async def recall(self) -> list[Recalled]:
+        """Fetch what this node has stored by `leave_memo` from the nodes at `list_addresses`, also before `start`."""
+        raise NotImplementedError
+
+    def list_addresses(self) -> list[str]:
+        """Return the addresses of known members and of `join`. This also works before `start`."""
+        raise NotImplementedError
+
+    async def find_member(self, address: str) -> NodeId:
+        """Return the member that listens at an address. Raises OSError, or IdentityError if it is no member."""
+        raise NotImplementedError
+
+    def open_channel(self, node: NodeId, address: str) -> grpc.aio.Channel:
+        """Open a channel for calls of the services that the member `node` has added to its listener."""
+        raise NotImplementedError
+
+    async def identify(self, context: grpc.aio.ServicerContext[Any, Any]) -> NodeId:
+        """Return the member that makes a gRPC call, or abort the call if the caller is not a member."""
+        raise NotImplementedError
+
+    def renewed(self) -> None:
+        """Advertise the new certificate after the identity was renewed. Open sessions stay."""
+
+    def certificate_ends(self) -> tuple[CertificateEnd, ...]:
+        """Return when the certificates of this node, its authorities and the reachable members expire."""
+        return ()

@@ -1,0 +1,88 @@
+"""Runs a `Node` on this machine, with the parts that only a real process has.
+
+These are the admin service and the metrics, the drop folder of `sendmail`, the renewal of the certificate, the watch
+over changed files, and the count of messages that crash the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import structlog
+
+from smtp_edge.admin.server.server import AdminServer
+from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.workers import Worker
+from smtp_edge.control.crashing_mail import CrashingMail
+from smtp_edge.daemon.waiting import wait_for_start
+from smtp_edge.node.errors import blame_async
+from smtp_edge.node.node import Node
+from smtp_edge.node.world import World
+from smtp_edge.setup.enrollment.renewal import CertificateRenewal
+from smtp_edge.setup.file_watcher import FileWatcher
+
+if TYPE_CHECKING:
+    from smtp_edge.features.pickup.pickup import Pickup
+
+log = structlog.get_logger()
+
+
+class MachineNode:
+    """The node of this process. Call `start` once, and `stop` once if it has started."""
+
+    def __init__(self, settings: Settings, config_path: Path, worker: Worker) -> None:
+        self.node = Node(settings, World(config_path=config_path), worker)
+        self._admin, self._pickup = AdminServer(self.node), _build_pickup(self.node)
+        self._background = BackgroundTasks()
+
+    async def start(self, stop: asyncio.Event) -> bool:
+        """Open the queue and start the node. Raises NodeError.
+
+        If the database or a listen address does not exist yet, wait for it. Return False if `stop` is set meanwhile;
+        then nothing runs.
+        """
+        node, settings, start = self.node, self.node.settings, self._background.start
+        handle_loop_errors(node.problems)
+        waiting = wait_for_start(settings, node.store, stop, self._show_waiting)
+        if not await blame_async("queue.store" if settings.queue.store else "node.data_dir", waiting):
+            await self._admin.stop()
+            log.info("node.stopped")
+            return False
+        crashing = CrashingMail(settings.node.data_dir, node.context)
+        crashing.begin()
+        start("crashing mail", crashing.run)
+        await node.start(self._admin)
+        renewal = CertificateRenewal(node.identity, lambda: node.settings.cluster, on_renewed=node.gossip.renewed)
+        start("certificate renewal", renewal.run)
+        start("files", FileWatcher(node.list_watched, node.problems).run)
+        if self._pickup is not None:
+            start("pickup", self._pickup.run)
+        return True
+
+    async def stop(self) -> None:
+        """Stop taking mail from the drop folder, and then stop the node."""
+        if self._pickup is not None:
+            await self._pickup.stop()
+        self._background.cancel()
+        await self.node.stop()
+
+    async def _show_waiting(self, reason: str) -> None:
+        """Answer health probes while the start waits for an address or the database, showing the node as not ready."""
+        self.node.closed_because = reason
+        await self._admin.start_probes()
+
+
+def _build_pickup(node: Node) -> Pickup | None:
+    """Build the part that takes mail from `sendmail`, or return None if this node has no drop folder."""
+    if "SMTPMESH_DROP" not in os.environ and node.world.config_path.absolute().parent != Path("/etc/smtpmesh"):
+        return None
+    from smtp_edge.base.smtp.drop_folder import find_folder
+    from smtp_edge.features.pickup.pickup import Pickup  # only a node that may have a drop folder needs this module
+
+    if node.worker.retiring or not (folder := find_folder()):
+        return None
+    return Pickup(folder, node.context, node.acceptor, lambda: node.settings)

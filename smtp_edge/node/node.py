@@ -1,0 +1,781 @@
+"""Defines `Node`, the one place where the parts of a relay are built, connected, started, reloaded and stopped.
+
+The parts know nothing of the node. They call back into it, and it passes each event on to the parts that it concerns.
+A real process, the simulator and the tests differ only in the `World` that they give to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+import grpc
+import structlog
+
+from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail
+from gossip.pki.identity import Identity
+from gossip.pki.revocation_files import load_revocations
+from gossip.settings import GossipSettings
+from gossip.status import EventKind, GossipEvent
+from gossip.transport.local_member import Gossip
+from router.decision import Hop, Transition
+from router.limits.limit import Limit
+from smtp_edge import __version__
+from smtp_edge.auth.api import AuthError
+from smtp_edge.base.monitoring.counters import Counters
+from smtp_edge.base.monitoring.logs import configure_logs
+from smtp_edge.base.monitoring.overload import Overload
+from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
+from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.replies.reader import ReplyReader
+from smtp_edge.base.runtime.background import BackgroundTasks
+from smtp_edge.base.runtime.clock_steps import watch_clock
+from smtp_edge.base.runtime.late_import import import_late
+from smtp_edge.base.runtime.watched_files import FileOwner, Watched
+from smtp_edge.base.storage.errors import StoreError, StoreFaultKind
+from smtp_edge.base.storage.spool import Spool, read_whole
+from smtp_edge.config.load import find_hostname
+from smtp_edge.config.routes import (
+    build_exits,
+    build_router_settings,
+    build_site_policy,
+    build_table,
+    find_classes,
+    find_other_machines,
+)
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.values.endpoints import find_advertised
+from smtp_edge.config.workers import ONLY_WORKER, Worker
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
+from smtp_edge.control.limit_keeper import LimitKeeper
+from smtp_edge.control.memo_writer import MemoWriter
+from smtp_edge.control.overrides import Overrides
+from smtp_edge.control.overrides_file import FILE as OVERRIDES_FILE
+from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.refusal_watch import watch_refusals
+from smtp_edge.control.restored_queue import begin_run
+from smtp_edge.control.stuck_mail import watch_stuck_mail
+from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
+from smtp_edge.core.dispatch.context import Configuration, Context
+from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.dispatch.dsn import Reporter, Reporting
+from smtp_edge.core.dispatch.routing.drain import DrainHandover, may_leave
+from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
+from smtp_edge.core.dispatch.routing.routing_shell import DeliveryTargets, RoutingShell
+from smtp_edge.core.dispatch.routing.site_shell import SiteShell
+from smtp_edge.core.hooks import Hooks
+from smtp_edge.core.queue.classify import ROUTES_FILE
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.receive.listeners.listen_address import ListenerError
+from smtp_edge.core.send.dns.own_hosts import OwnHosts, find_own_hosts, list_receiving
+from smtp_edge.features.copies.cluster import Cluster
+from smtp_edge.features.copies.record import CopiesRecord, load_record
+from smtp_edge.features.copies.second_copies import SecondCopies
+from smtp_edge.features.copies.service import CopiesService
+from smtp_edge.features.copies.store import CopiedStore
+from smtp_edge.features.senders.control import SenderControl
+from smtp_edge.node.errors import START_ERRORS, NodeError, blame, blame_async, describe
+from smtp_edge.node.events import EventFeed
+from smtp_edge.node.route_events import DrainWatch, describe_transition
+from smtp_edge.node.services import Services
+from smtp_edge.node.takeovers import Takeovers
+from smtp_edge.node.world import World
+from smtp_edge.setup.reload import Reloader, ReloadError
+from smtp_edge.sinks.engine.bindings import check_alone, check_exits, digest_of, load_bindings
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
+
+if TYPE_CHECKING:
+    from smtp_edge.features.events.writer import EventWriter
+    from smtp_edge.features.http.options import HttpOptions
+    from smtp_edge.features.provider_apis.client import ApiClient
+
+
+log = structlog.get_logger()
+
+STOP_GRACE_S = 10.0
+"""Time that running transactions get to finish when the node stops."""
+VERDICT_GRACE_S = 50.0
+"""How long a stopping node waits for replies to messages that it has sent completely.
+
+The service manager allows 75 s for the whole stop.
+"""
+VERDICT_CHECK_S = 0.1
+SETTLE_S = 3.0
+"""How long a stopping node waits for the results of its last delivery attempts to be stored."""
+PRUNE_S = 60.0
+"""Seconds between two removals of the expired history of finished messages from the queue."""
+
+
+class Front(Protocol):
+    """The servers through which operators, Prometheus and load balancers watch and control a node."""
+
+    def add_calls(self, server: grpc.aio.Server) -> None:
+        """Offer the admin calls to other members on the server of gossip."""
+
+    async def start(self) -> None:
+        """Start all servers, and note their addresses in the node. Raises NodeError."""
+
+    def note_change(self) -> None:
+        """Update the health checks, because a drain or an overload has begun or ended."""
+
+    async def stop(self) -> None:
+        """Stop the servers that have been started."""
+
+
+class Node:
+    """A relay, or one worker process of a relay with its own `settings`. Its parts are available as attributes.
+
+    Open its `store`, call `start` once, and `stop` once. A reload changes the settings and the parts in place. The
+    constructor raises NodeError.
+    """
+
+    def __init__(self, settings: Settings, world: World, worker: Worker = ONLY_WORKER) -> None:
+        self.settings, self.world, self.worker = settings, world, worker
+        self.started_at = world.now()
+        self.closed_because = "starting"
+        """Why the node is not ready, while it starts or stops. Empty at other times."""
+        self.addresses: dict[str, str] = {}
+        """Where the node listens for peers, metrics and admin calls: name -> host:port. Filled as it starts."""
+        self.hostname, self.table = find_hostname(settings), build_table(settings)
+        self.identity = blame("cluster", lambda: world.load_identity(*cluster_files(settings)))
+        self._identity_files = blame("cluster", lambda: self._watch_identity(settings))
+        self.hooks, self.counters, self.problems = Hooks(), Counters(), Problems(world.now)
+        self.events = EventFeed(lambda node: self.gossip.name_of(node), world.clock)
+        self.reloader = Reloader(world.config_path, self, self._publish_order, world.clock, derive=worker.derive)
+        self._takeovers = Takeovers(self)
+        self._drain_watch, self._snapshot = DrainWatch(), Snapshot("")
+        self._front: Front | None = None
+        self._background = BackgroundTasks()
+        self._gossip_timer = BackgroundTasks()
+        """Runs the timer of gossip. It is stopped after the other tasks, because second copies need it until then."""
+        self._retiring: set[asyncio.Task[None]] = set()
+        """The tasks that stop the sinks (plugins) of earlier configurations once their running calls have finished."""
+        self._build_queue()
+        self._build_routing()
+        self._build_dispatch()
+        self._build_features()
+
+    # -- building ------------------------------------------------------------------------------------------------------
+
+    def _build_queue(self) -> None:
+        data_dir, queue = self.settings.node.data_dir, self.settings.queue
+        blame("node.data_dir", lambda: data_dir.mkdir(parents=True, exist_ok=True, mode=0o700))
+        self._queue_ids = QueueIds(self.identity.node_id, self.world.rng())
+        self._copies_record = blame("node.data_dir", lambda: load_record(data_dir / "queue"))
+        if queue.copies > 1 and self._copies_record is None:
+            self._copies_record = CopiesRecord(f"{self.world.rng().getrandbits(128):032x}")
+        self.store = self.world.create_store(
+            data_dir / "queue",
+            queue,
+            name=self.worker.queue_name(self.settings.node.name),
+            copied=queue.copies > 1 or (self._copies_record is not None and bool(self._copies_record.keepers)),
+            observer=self._takeovers,
+        )
+        self.overload = OverloadMonitor(
+            queue,
+            lambda: self.world.read_machine(data_dir),
+            workers=self.worker.count,
+            entries=lambda: self.store.entries_count,
+            trouble=lambda: self.store.trouble.reason if self.store.trouble is not None else "",
+            refusing=lambda: self.store.trouble is None or self.store.trouble.kind is not StoreFaultKind.AWAY,
+            on_change=self._on_overload,
+            now=self.world.now,
+        )
+
+    def _build_routing(self) -> None:
+        settings, world = self.settings, self.world
+        self.engine = world.engine(
+            node_id=self.identity.node_id,
+            node_name=settings.node.name,
+            table=self.table,
+            exits=build_exits(settings),
+            settings=replace(build_router_settings(settings), clock_offset_s=world.clock().timestamp() - world.now()),
+            rng=world.rng(),
+            now=world.now(),
+            tags=settings.node.tags,
+        )
+        self.outbound = world.outbound(
+            settings,
+            hostname=self.hostname,
+            identity=self.identity,
+            clock=world.clock,
+            rng=world.rng(),
+            token_folder=self.worker.shared_dir(settings.node.data_dir) / "oauth",
+            own_hosts=self._find_own_hosts,
+            exits=self.hooks.exits,
+        )
+        self.outbound.files.on_change = self._use_new_credentials
+        self.engine.configure_sites(build_site_policy(settings))
+        self.targets = DeliveryTargets(settings, self.engine.sites)
+        self.routing = RoutingShell(
+            self.engine,
+            self.targets,
+            self.outbound.client,
+            backlogs=self.store.moving,
+            classes_of=lambda hop: find_classes(self.table, hop, self.store.backlog_counts()),
+            now=world.now,
+            record_attempt=self.counters.record_attempt,
+            on_transition=self._publish_transition,
+            on_limits=lambda: self.limits.note_change(),
+            after_mx_attempts=lambda: self._sites.after_attempts(),
+        )
+        self.limits: LimitKeeper = LimitKeeper(
+            settings.node.data_dir,
+            self.engine,
+            self.problems,
+            now=world.now,
+            clock=world.clock,
+            apply=self.targets.limit_recipients,
+            forgotten=lambda: self.gossip.standing().forgotten,
+            name_of=lambda node: self.gossip.name_of(NodeId(node)),
+        )
+        self.overrides = Overrides(
+            settings.node.data_dir / OVERRIDES_FILE,
+            self.engine,
+            hosts=[host.name for host in settings.smart_host],
+            act=self.routing.act,
+            on_drain=self._on_drain,
+            publish=self._publish_order,
+            now=world.now,
+            clock=world.clock,
+        )
+        gossip = settings.gossip
+        self.gossip: Gossip = world.gossip(
+            self.identity,
+            GossipSettings(listen=gossip.listen, advertise=gossip.advertise, join=gossip.join),
+            state_path=settings.node.data_dir / "gossip.state",
+            on_change=self._on_snapshot,
+            on_session=self.routing.on_session,
+            on_event=self._on_gossip_event,
+            find_waiting=self._find_waiting,
+            add_calls=self._add_calls,
+        )
+        self._memos = MemoWriter(self.store.runs, lambda: self.store.commits_count, self.gossip.leave_memo)
+
+    def _build_dispatch(self) -> None:
+        settings, now = self.settings, self.world.now
+        self._router = self.world.router(self.engine, now)
+        self.sinks = blame("sink", lambda: self._build_sinks(settings))
+        self.configuration = Configuration(
+            self.table, self.sinks, hostname=self.hostname, queue=settings.queue, reporting=self._build_reporting()
+        )
+        self.configuration.reader = ReplyReader(settings.reply)
+        self.context = context = self.build_context()
+        self.dispatcher = Dispatcher(context)
+        self.queue_commands = QueueCommands(context, self.dispatcher)
+        self.routing.connect(self.dispatcher, self.gossip)
+        self._sites: SiteShell = SiteShell(self.engine, self.outbound.client, self.dispatcher, self.problems, now)
+        self._handover = DrainHandover(
+            context, self.dispatcher, may_leave=lambda class_id: may_leave(self.engine, class_id, now())
+        )
+        self.acceptor = QueueAcceptor(
+            context, self.dispatcher, self.overload.refuse, member_names=lambda: self._find_own_hosts().every.names
+        )
+        self.reclassifier = Reclassifier(context, self.dispatcher, settings.node.data_dir / ROUTES_FILE)
+        self.doubts = DoubtfulTransfers(self.store, self.dispatcher)
+        self.inbound = self.world.inbound(
+            settings,
+            self.acceptor,
+            self.acceptor.for_peers(),
+            hostname=self.hostname,
+            identity=self.identity,
+            sinks=self.sinks,
+            on_refusal=self.store.finder.record_refusal,
+            protocols=self.hooks.listeners,
+        )
+
+    def build_context(self) -> Context:
+        """Collect what the acceptor and the dispatcher need of the other parts."""
+        return Context(
+            node_id=self.identity.node_id,
+            configuration=self.configuration,
+            store=self.store,
+            spool=Spool(self.settings.node.data_dir / "queue"),
+            client=self.outbound.client,
+            observer=self.routing,
+            target_of=self.targets.find,
+            new_queue_id=self._queue_ids.new,
+            counters=self.counters,
+            hooks=self.hooks,
+            problems=self.problems,
+            now=self.world.now,
+            clock=self.world.clock,
+            rng=self.world.rng(),
+            reclassify=lambda: self.reclassifier.begin(),
+        )
+
+    def _build_features(self) -> None:
+        """Attach the features. Those with large imports are built only when a configuration asks for them."""
+        node, node_id, count = self.settings.node, self.identity.node_id, self.worker.count
+        siblings = [f"{node.name.rpartition('-')[0]}-{number}" for number in range(1, count + 1)] if count > 1 else []
+        self.copies = SecondCopies(
+            Cluster(node_id, self.gossip, siblings),
+            self.store,
+            self._takeovers,
+            name=node.name,
+            data_dir=node.data_dir,
+            source=self.store if isinstance(self.store, CopiedStore) else None,
+            record=self._copies_record,
+            settings=lambda: self.settings.queue,
+            clock=self.world.clock,
+            problems=self.problems,
+        )
+        # The workers of a machine take each other's stops, whatever `admin.peers` says.
+        workers = set(self.world.read_node_ids(self.worker.list_certificates(self.settings.cluster.certificate)))
+        self.senders = SenderControl(
+            node.data_dir,
+            gossip=self.gossip,
+            context=self.context,
+            dispatcher=self.dispatcher,
+            commands=self.queue_commands,
+            publish=lambda text: self.events.publish(GossipEvent(EventKind.SENDER, node_id, text)),
+            rights_of=lambda member: "change" if member in workers else self.settings.admin.peers,
+        )
+        self._http: HttpOptions | None = None
+        self._event_writer: EventWriter | None = None
+        self._apis: ApiClient | None = None
+        # Each worker has its own queue, so only one may serve HTTP: another would not know an Idempotency-Key.
+        if self.worker.number == 1:
+            self.hooks.listeners["http"] = self._build_http_sessions
+        self._configure_events()
+        self._configure_apis(self.settings)
+
+    def _build_http_sessions(self, listener: ListenerSettings) -> Callable[..., Any]:
+        """Return the function that builds the sessions of an HTTP listener. Blocks, because it imports aiohttp."""
+        from smtp_edge.features.http.options import HttpOptions
+        from smtp_edge.features.http.session import build_sessions
+
+        if self._http is None:
+            self._http = HttpOptions(self.settings.node.name, self.settings.node.data_dir, self.store.find_request)
+        return build_sessions(self._http, listener)
+
+    # -- building again when the configuration changes -----------------------------------------------------------------
+
+    def _build_reporting(self) -> Reporting:
+        """Build the retry policy and the settings for bounces from the current configuration."""
+        settings, queue = self.settings, self.settings.queue
+        reporter = Reporter(
+            hostname=self.hostname,
+            node_id=self.identity.node_id,
+            new_queue_id=self._queue_ids.new,
+            class_of=lambda recipient: self.acceptor.class_of(recipient),
+            lifetime=timedelta(seconds=queue.lifetime_s),
+            read=lambda data: read_whole(data, settings.dsn.return_bytes_max),
+            double_bounces_to=settings.dsn.double_bounces_to,
+        )
+        return Reporting(RetryPolicy.from_settings(queue), reporter)
+
+    def _configure_events(self) -> None:
+        """Attach a writer of delivery events for the current settings, if they ask for events."""
+        if self._event_writer is not None:
+            self.hooks.settling.attach(self._event_writer.add_to, when=False)
+        if self.settings.events.url:
+            from smtp_edge.features.events.writer import EventWriter
+
+            self._event_writer = EventWriter(
+                self.settings.events,
+                self.store.count_event_entries,
+                self.overload.is_disk_low,
+                self.configuration.reporting.reporter,
+                self.problems,
+            )
+            self.hooks.settling.attach(self._event_writer.add_to)
+
+    def _configure_apis(self, settings: Settings) -> None:
+        """Configure the client for the APIs of providers, or attach it if the settings have the first such exit."""
+        if self._apis is not None:
+            self._apis.configure(settings)
+        elif uses_apis(settings):
+            from smtp_edge.features.provider_apis.client import ApiClient  # it needs aiohttp, which is large
+
+            self._apis = ApiClient(settings, self.outbound.tokens, self.outbound.files, self._apply_reported_limits)
+            self.hooks.exits.attach(self._apis)
+
+    def _build_sinks(self, settings: Settings) -> SinkChain:
+        """Build the chain of a configuration's sinks, with the mesh's own router as the last one. Raises SinkError."""
+        bindings = load_bindings(settings.sink)
+        check_exits(bindings, settings.smart_host)
+        check_alone(bindings, self.worker.count)
+        rank = MeshRouter(self.engine, self.world.now).rank
+        return SinkChain([*bindings, Binding("mesh", self._router)], rank=rank, rng=self.world.rng())
+
+    def _build_services(self, name: str) -> Services:
+        """Build the services that the node offers to the sink with this name."""
+        return Services(
+            name,
+            self.identity.node_id,
+            lambda: self.settings.dns.servers,
+            lambda: self.hostname,
+            self.settings.node.data_dir / "sinks",
+            lambda: self.acceptor,
+            lambda: self.queue_commands,
+            lambda: self.senders,
+        )
+
+    def _watch_identity(self, settings: Settings) -> Watched[Identity]:
+        """Read the node's certificate, key and authorities, and use them whenever they change. Raises IdentityError."""
+
+        def load() -> Identity:
+            fresh = self.world.load_identity(*cluster_files(settings))
+            self.identity.check_renewal(fresh)
+            return fresh
+
+        watched = Watched(load, *cluster_files(settings))
+        watched.on_change = self._renew_identity
+        return watched
+
+    def _renew_identity(self) -> None:
+        """Switch to the certificate and the authorities that were read last, if they differ from those in use."""
+        if self.identity.renew(self._identity_files.value):
+            self.gossip.renewed()
+
+    def list_watched(self) -> Iterator[Watched[Any]]:
+        """Yield all values that come from files which may change while the node runs."""
+        yield self._identity_files
+        yield from self.outbound.files.watched_files
+        yield from self.sinks.watched_files
+        if isinstance(self.store, FileOwner):
+            yield from self.store.watched_files
+        for listener in self.inbound.listeners:
+            yield from listener.watched_files
+
+    # -- starting and stopping -----------------------------------------------------------------------------------------
+
+    async def start(self, front: Front | None = None) -> None:
+        """Start gossip, the deliveries, the listeners and `front`, once the store is open. Raises NodeError.
+
+        A node that was draining when it stopped goes on draining: it greets clients with 421.
+        """
+        settings, addresses, self._front = self.settings, self.addresses, front
+        self.closed_because = "starting"
+        beginning = begin_run(
+            settings.node.data_dir, self.store, self.gossip.recall, run=self._queue_ids.run, clock=self.world.clock
+        )
+        await blame_async("node.data_dir", beginning)
+        await blame_async("node.data_dir", self.overrides.restore(retiring=self.worker.retiring))
+        await self.senders.start(settings.sender_limit)
+        await self.overload.measure()
+        await blame_async("sink", self.sinks.start(self._build_services))
+        await self.outbound.start()
+        addresses["mesh"] = await blame_async("mesh.listen", self.inbound.start_mesh())
+        addresses["gossip"] = await blame_async("gossip.listen", self.gossip.start(run_timer=False))
+        self._gossip_timer.start("gossip", self.gossip.run_timer)
+        revocations = blame(
+            "cluster.revocations", lambda: load_revocations(settings.cluster.revocations_folder, self.identity)
+        )
+        self.gossip.revoke(revocations)
+        self.copies.start()
+        self._advertise()
+        self.gossip.publish_links(self.engine.links(self.world.now()))
+        self.routing.on_snapshot(self.gossip.snapshot())
+        if self.gossip.joining:
+            self.limits.expect_others()
+        self._start_background()
+        await self.reclassifier.begin_if_changed()
+        await self.dispatcher.start()
+        await self.senders.meet_others()
+        try:
+            await self.inbound.start(settings, self.table, hostname=self.hostname, sinks=self.sinks)
+        except (ListenerError, AuthError) as error:  # the error names the section
+            raise NodeError(str(error)) from error
+        if front is not None:
+            await front.start()
+        await self.reloader.start()
+        self.closed_because = ""
+        identity, addresses = self.identity, {**addresses, **self.inbound.bound}
+        log.info("node.ready", node_id=identity.node_id, cluster=identity.cluster, **addresses)
+
+    def _start_background(self) -> None:
+        start = self._background.start
+        start("routing", self.routing.run)
+        start("sites", self._sites.run)
+        start("limits", self.limits.run)
+        start("prune", self._prune_loop)
+        start("search", self.store.finder.run)
+        start("refusals", lambda: watch_refusals(self.context))
+        start("stuck mail", lambda: watch_stuck_mail(self.context))
+        start("drain", self._handover.run)
+        start("pins", self.overrides.run)
+        start("overload", self.overload.run)
+        start("reclassify", self.reclassifier.run)
+        start("sender counts", self.senders.run_exchange)
+        start("stopped senders", self.senders.run_reviews)
+        start("clock", lambda: watch_clock(self.world.now, self.world.clock, self._on_clock_set_back))
+        if not self.settings.queue.store:  # a queue in PostgreSQL has no memos
+            start("memos", self._memos.run)
+
+    async def stop(self) -> None:
+        """Stop accepting mail, give running transactions time to finish, and leave all other mail in the queue.
+
+        The parts stop in the reverse order of the start, so that no mail is accepted that will not be delivered.
+        """
+        log.info("node.stopping")
+        self.closed_because = "stopping"
+        await self.reloader.stop()
+        await asyncio.gather(self.inbound.stop(STOP_GRACE_S / 2), self.inbound.stop_mesh(STOP_GRACE_S / 2))
+        await self._finish_deliveries()
+        await self._background.stop()
+        await self.outbound.close()
+        await self.limits.save()
+        await self.senders.stop()
+        await self._memos.write()
+        await self.copies.stop()
+        await self.doubts.stop()
+        await self._gossip_timer.stop()
+        await self.gossip.stop()
+        await self.copies.keeper.close()
+        if self._front is not None:
+            await self._front.stop()
+        await self.sinks.stop()
+        await asyncio.gather(*self._retiring)  # the dispatcher has stopped: nobody waits for their answers
+        await self.store.close()
+        log.info("node.stopped")
+
+    async def _finish_deliveries(self) -> None:
+        """Give running delivery attempts time to finish before the node stops.
+
+        Attempts that have sent the final dot get longer, because their messages would otherwise be sent twice.
+        """
+        dispatcher, client = self.dispatcher, self.outbound.client
+        deadline = self.world.now() + VERDICT_GRACE_S
+        await dispatcher.finish(STOP_GRACE_S)
+        while client.awaits_verdicts and self.world.now() < deadline:
+            await dispatcher.finish(VERDICT_CHECK_S)
+        client.give_up_verdicts("the node stopped before the reply came")
+        await dispatcher.stop(SETTLE_S)
+
+    async def _prune_loop(self) -> None:
+        while True:
+            await asyncio.sleep(PRUNE_S)
+            try:
+                await self.store.prune(self.world.clock())
+            except StoreError as error:
+                log.error("queue.prune_failed", reason=str(error))
+            await self.inbound.tidy()
+
+    async def _on_clock_set_back(self, by_s: float) -> None:
+        """Retry deferred mail now, because it would otherwise wait longer by the time that the clock was set back."""
+        log.warning("clock.set_back", by_s=round(by_s))
+        await self.dispatcher.wake(list(self.store.backlog_counts()))
+
+    # -- reloading -----------------------------------------------------------------------------------------------------
+
+    async def reconfigure(self, settings: Settings) -> int:
+        """Apply new settings, and return the number of client sessions that still use the old ones.
+
+        The files that the settings name are read again. The steps that can fail or take time come first: reading files
+        and binding addresses. Then all components change in one step of the event loop. Running sessions and attempts
+        keep the settings that they began with. Raises ReloadError, and then nothing has changed.
+        """
+        async with AsyncExitStack() as undo:
+            try:
+                identity_files = await asyncio.to_thread(self._watch_identity, settings)
+                identity = identity_files.value
+                revocations = await asyncio.to_thread(load_revocations, settings.cluster.revocations_folder, identity)
+                hostname = await asyncio.to_thread(find_hostname, settings)
+                sinks = await self._prepare_sinks(settings, undo)
+                change = await self.inbound.prepare(settings, build_table(settings), hostname=hostname, sinks=sinks)
+                undo.push_async_callback(self.inbound.discard, change)
+                if uses_apis(settings):
+                    await import_late("smtp_edge.features.provider_apis.client")
+                policies = await self.outbound.prepare(settings)
+                self._identity_files = identity_files
+                self._renew_identity()
+            except START_ERRORS as error:
+                raise ReloadError(describe(error)) from error
+            self.outbound.configure(settings, hostname=hostname, cache=policies)
+            self._configure_apis(settings)
+            undo.pop_all()
+        rerouted = self._switch(settings, hostname)
+        self.inbound.switch(change)
+        self._exchange_sinks(sinks)
+        self._advertise()
+        self.gossip.revoke(revocations)
+        stale = self.inbound.stale_count
+        await self.inbound.finish(change)
+        if rerouted:
+            await self.overrides.adapt([host.name for host in settings.smart_host])
+            self.reclassifier.begin()
+        return stale
+
+    async def _prepare_sinks(self, settings: Settings, undo: AsyncExitStack) -> SinkChain:
+        """Return the running sinks if their settings are unchanged, and otherwise start new ones. Raises SinkError."""
+        if settings.sink == self.settings.sink:
+            for watched in self.sinks.watched_files:
+                await watched.current()
+                if watched.fault:
+                    raise ReloadError(watched.describe_fault())
+            return self.sinks
+        sinks = await asyncio.to_thread(self._build_sinks, settings)
+        await sinks.start(self._build_services)
+        undo.push_async_callback(sinks.stop)
+        return sinks
+
+    def _exchange_sinks(self, sinks: SinkChain) -> None:
+        """Replace the node's sinks (plugins), and route waiting mail again. The old ones finish their running calls."""
+        if sinks is self.sinks:
+            return
+        before, self.sinks = self.sinks, sinks
+        self.configuration.replace_sinks(sinks)
+        self.dispatcher.ask_again(news=True)
+        task = asyncio.create_task(before.retire())
+        self._retiring.add(task)
+        task.add_done_callback(self._retiring.discard)
+
+    def _switch(self, settings: Settings, hostname: str) -> bool:
+        """Apply new settings to all parts except the listeners, without yielding. Return True if routing may differ."""
+        before, self.settings, queue = self.settings, settings, settings.queue
+        rerouted = hostname != self.hostname or routing_of(before) != routing_of(settings)
+        self.hostname, self.table = hostname, build_table(settings)
+        if settings.log != before.log:
+            configure_logs(settings.log.format, settings.log.level, settings.node.name)
+        self.store.configure(queue)
+        self.senders.configure(settings.sender_limit)
+        self.configuration.reader = ReplyReader(settings.reply)
+        self.overload.configure(queue)
+        self.configuration.update(self.table, hostname=hostname, queue=queue, reporting=self._build_reporting())
+        self._configure_events()
+        if rerouted:
+            self.targets.configure(settings)
+        self._reroute(before)
+        return rerouted
+
+    def _use_new_credentials(self) -> None:
+        """Log in anew after a password or certificate has changed, also at hosts that have refused the previous one."""
+        self.outbound.reconnect(self.settings, hostname=self.hostname)
+        if self._apis is not None:
+            self._apis.transport.configure(self.settings)
+        self._reroute(self.settings)
+
+    def _reroute(self, before: Settings) -> None:
+        """Give the router the new settings, which also ends its pauses for hosts that refuse mail.
+
+        This is done even if no setting has changed: the operator may have fixed a password file or the account itself.
+        """
+        self.engine.configure_sites(build_site_policy(self.settings))
+        self.routing.act(
+            self.engine.reconfigure(
+                self.table.rules,
+                build_exits(self.settings),
+                self.world.now(),
+                tags=self.settings.node.tags,
+                anew=find_other_machines(before, self.settings),
+            )
+        )
+
+    # -- passing events between the parts ------------------------------------------------------------------------------
+
+    def _on_gossip_event(self, event: GossipEvent) -> None:
+        self.events.publish(event)
+        self._takeovers.on_gossip_event(event)
+        if event.kind is EventKind.IN_SYNC:
+            self._advertise()  # from now on others may send their mail through this node
+
+    async def _on_drain(self, draining: bool) -> None:
+        """Begin or end a drain, in which the node refuses new mail and hands over its own. Inform peers and probes."""
+        self.engine.draining = draining
+        self.acceptor.set_draining(draining)
+        self.inbound.drain(draining)
+        self._advertise_load()
+        if draining:
+            self._handover.begin()
+        else:
+            self._handover.end()
+        self.dispatcher.ask_again(news=True)
+        if self._front is not None:
+            self._front.note_change()
+
+    def _on_overload(self, overload: Overload) -> None:
+        """Tell peers how much more mail they may send, and tell operators and probes about an overload."""
+        self.engine.headroom_permille = overload.headroom_permille
+        self._advertise_load()
+        self.events.publish(GossipEvent(EventKind.PRESSURE, self.identity.node_id, str(overload)))
+        if self._front is not None:
+            self._front.note_change()
+
+    def _apply_reported_limits(self, hop: Hop, limits: Sequence[Limit]) -> None:
+        if self.engine.limits.report(hop, limits, self.world.now()):
+            self.limits.note_change()
+
+    def _find_own_hosts(self) -> OwnHosts:
+        snapshot = self._snapshot if self._snapshot.nodes else self.gossip.snapshot()
+        return find_own_hosts(snapshot, self.identity.node_id)
+
+    def _on_snapshot(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self.routing.on_snapshot(snapshot)
+        for event in self._drain_watch.compare(snapshot):
+            self.events.publish(event)
+
+    def _publish_transition(self, name: str, change: Transition) -> None:
+        self.events.publish(describe_transition(self.identity.node_id, name, change))
+
+    def _find_waiting(self) -> Iterator[WaitingMail]:
+        for item in self.store.waiting():
+            if item.count and item.oldest_at is not None:
+                yield WaitingMail(item.class_id, item.count, int(item.oldest_at.timestamp()))
+
+    def _add_calls(self, server: grpc.aio.Server) -> None:
+        """Add the services that other members call to the gRPC server of gossip."""
+        CopiesService(self.copies.keeper, self.gossip).add_calls(server)
+        self.senders.exchange.add_calls(server)
+        if self._front is not None:
+            self._front.add_calls(server)
+
+    # -- what others hear of this node ---------------------------------------------------------------------------------
+
+    def _advertise(self) -> None:
+        """Publish this node's own record by gossip: its name, addresses and whether it takes mail."""
+        settings = self.settings
+        self.gossip.publish_info(
+            NodeInfo(
+                name=settings.node.name,
+                gossip_address=settings.gossip.advertise or self.addresses["gossip"],
+                mesh_address=settings.mesh.advertise or self.addresses["mesh"],
+                zone=settings.node.zone,
+                software=f"smtpmesh/{__version__}",
+                draining=self.overrides.draining,
+                overloaded=self.overload.pressure.overloaded,
+                no_transit=not settings.mesh.transit or self.gossip.joining,
+                direct_mx=any("mx" in route.via for route in settings.route),
+                mx_sources=settings.mx.source,
+                routes_digest=self.table.digest(),
+                sinks_digest=digest_of(settings.sink),
+                tags=settings.node.tags,
+                receives_at=list_receiving(settings, self.hostname),
+                admin_address=find_advertised(settings.admin.listen, settings.admin.advertise),
+            )
+        )
+
+    def _advertise_load(self) -> None:
+        """Publish the node's record and how much mail it can accept. Does nothing before gossip has started."""
+        if "gossip" in self.addresses:
+            self._advertise()
+            self.gossip.publish_load(self.engine.load(self.world.now()))
+
+    def _publish_order(self, text: str) -> None:
+        """Publish a line about an operator's command, such as a drain, as an event for `smtpmesh monitor`."""
+        self.events.publish(GossipEvent(EventKind.ORDER, self.identity.node_id, text))
+
+
+def uses_apis(settings: Settings) -> bool:
+    """Return True if this node reaches a smart host by a provider's HTTP API."""
+    return any(host.is_api and not host.elsewhere for host in settings.smart_host)
+
+
+def cluster_files(settings: Settings) -> tuple[Path, Path, Path]:
+    """Return the paths of the authority's certificate, the node's certificate and its key."""
+    return settings.cluster.ca, settings.cluster.certificate, settings.cluster.key
+
+
+def routing_of(settings: Settings) -> tuple[object, ...]:
+    """Return the settings that decide where mail goes and how the node logs in there."""
+    return settings.smart_host, settings.oauth, settings.route, settings.mx, settings.domain, settings.node.tags

@@ -1,0 +1,110 @@
+"""A small world for tests that need the parts of a real `Node`, with a real SQLite store.
+
+Such a test opens the store and starts only the parts that it needs, so the node opens no socket by itself.
+"""
+
+from __future__ import annotations
+
+import functools
+import random
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Authority, Identity
+from router.decision import Hop, OutcomeKind
+from router.refusals import Evidence, ExitRecord, Refusal
+from smtp_edge.base.monitoring.overload import Readings
+from smtp_edge.config.settings import Settings
+from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.node.node import Node
+from smtp_edge.node.world import World
+
+NODE = NodeId("a" * 32)
+FREE_BYTES = 2**40
+
+
+@functools.cache
+def make_identity() -> Identity:
+    """Return an identity with real keys, whose node id is `NODE`."""
+    at = datetime.now(UTC)
+    authority = Authority.create("test", at=at)
+    identity = Identity(authority.certificate_pem, *authority.issue("relay", at=at))
+    identity.node_id = NODE
+    return identity
+
+
+def build_world(identity: Identity | None = None, **fields: Any) -> World:
+    """Return a world with fixed dice, an identity without files and a disk that has room. `fields` replace others."""
+    world = World(
+        rng=lambda: random.Random(1),
+        load_identity=lambda *_: identity or make_identity(),
+        read_machine=lambda _: (FREE_BYTES, 0),
+    )
+    return replace(world, **fields)
+
+
+class NodeWithFakes(Node):
+    """A node whose dispatcher gets `fakes`, such as a scripted `client`, in place of those fields of its `Context`."""
+
+    def __init__(self, settings: Settings, world: World, **fakes: Any) -> None:
+        self._fakes = fakes
+        super().__init__(settings, world)
+        self.overload.readings = Readings(FREE_BYTES, 0, 0)  # the first measurement is part of `start`
+
+    def build_context(self) -> Context:
+        return replace(super().build_context(), **self._fakes)
+
+
+class Observer:
+    """Remembers what the routing engine would learn."""
+
+    def __init__(self, slots: int) -> None:
+        self.slots = slots
+        """Of each hop."""
+        self.busy: dict[str, int] = {}
+        self.ends: list[tuple[str, OutcomeKind]] = []
+
+        self.alternative = False
+
+    def began(self, alike: Sequence[WaitingDelivery], hop: Hop) -> int:
+        self.busy[hop.id] = self.busy.get(hop.id, 0) + len(alike)
+        return 0
+
+    def extra_slots(self, hop: Hop) -> int:
+        return 0
+
+    def free_slots(self, hop: Hop) -> int:
+        return self.slots - self.busy.get(hop.id, 0)
+
+    def has_alternative(self, waiting: WaitingDelivery, hop: Hop, *, any_relay: bool = False) -> bool:
+        return self.alternative and not waiting.refused_by
+
+    def has_larger_exit(self, waiting: WaitingDelivery, hop: Hop) -> bool:
+        return False
+
+    def weigh(self, hop: Hop, class_id: str, refusal: Refusal) -> Evidence:
+        return Evidence(proven=True, others_pass=True)
+
+    def restore_refusal(self, hop: Hop, class_id: str, refusal: Refusal) -> None:
+        pass
+
+    def list_refusals(self) -> list[tuple[Hop, str, ExitRecord]]:
+        return []
+
+    def has_untried_exit(self, waiting: WaitingDelivery, *, returned: bool) -> bool:
+        return False
+
+    def ended(self, attempts: Sequence[Attempt]) -> None:
+        for attempt in attempts:
+            self.busy[attempt.hop.id] -= 1
+            self.ends.append((attempt.hop.id, attempt.result.kind))
+
+    def arrived(self, class_id: str) -> None:
+        pass
+
+    def note_backlog(self, class_id: str) -> None:
+        pass
