@@ -9,6 +9,8 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
+from itertools import chain
+from pathlib import Path
 
 import click
 
@@ -65,28 +67,43 @@ COMMANDS = {
         "version": "setup.version.version",
     },
 }
-"""The module and function of every command, grouped by task in the order of `smtpmesh --help`."""
+"""The module and function of commands, grouped by task in the order of `smtpmesh --help`.
+
+A command needs no entry if it has a module of the same name. It is then listed last for the task of its folder.
+"""
 
 LINK_NAMES = {"sendmail": ["sendmail"], "mailq": ["sendmail", "-bp"], "newaliases": ["sendmail", "-bi"]}
 """The arguments that the program implies when it is called through a link with one of these names."""
 
 
+def list_commands(heading: str) -> dict[str, str]:
+    """Return the places of all commands of a task, by name, with those in its folder that `COMMANDS` lacks."""
+    places = dict(COMMANDS[heading])
+    folder = next(iter(places.values())).partition(".")[0]
+    listed = {place.rpartition(".")[0] for commands in COMMANDS.values() for place in commands.values()}
+    for path in sorted(Path(__file__).with_name(folder).glob("*.py")):
+        # The text is searched because some modules without commands take long to import.
+        if f"{folder}.{path.stem}" not in listed and "\n@click." in path.read_text("utf-8"):
+            places[path.stem.replace("_", "-")] = f"{folder}.{path.stem}.{path.stem}"
+    return places
+
+
 class CommandsOnDemand(Mapping[str, click.Command]):
     """A mapping from names to commands that imports a command's module when the command is looked up."""
 
-    def __init__(self) -> None:
-        self._places = {name: place for commands in COMMANDS.values() for name, place in commands.items()}
-
     def __getitem__(self, name: str) -> click.Command:
-        module, function = self._places[name].rsplit(".", 1)
-        command: click.Command = getattr(import_module(f"smtp_edge.cli.{module}"), function)
-        return command
+        for places in chain(COMMANDS.values(), map(list_commands, COMMANDS)):
+            if name in places:
+                module, function = places[name].rsplit(".", 1)
+                command: click.Command = getattr(import_module(f"smtp_edge.cli.{module}"), function)
+                return command
+        raise KeyError(name)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._places)
+        return chain.from_iterable(map(list_commands, COMMANDS))
 
     def __len__(self) -> int:
-        return len(self._places)
+        return sum(1 for _ in self)
 
 
 class CommandsByTask(click.Group):
@@ -96,7 +113,8 @@ class CommandsByTask(click.Group):
         """Write one list of commands for each task, all with the same column widths."""
         width = max(len(name) for name in self.commands)
         limit = formatter.width - width - 6
-        for heading, commands in COMMANDS.items():
+        for heading in COMMANDS:
+            commands = list_commands(heading)
             with formatter.section(heading):
                 formatter.write_dl(
                     [(f"{name:<{width}}", self.commands[name].get_short_help_str(limit)) for name in commands]
