@@ -18,8 +18,15 @@ from smtp_edge.features.applications.sql import Sql
 from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
 from tests.e2e.postgresql import PostgreSQL, postgresql
 from tests.e2e.scene import admin_calls, wait_until
-from tests.unit.smtp_edge.features.applications.sql_killed import KILL_STEPS, check_kills
-from tests.unit.smtp_edge.features.applications.store_contract import ANN, BOB, Shelf, StoreContract, codes, delivery_of
+from tests.unit.smtp_edge.features.applications.storing.sql_killed import KILL_STEPS, check_kills
+from tests.unit.smtp_edge.features.applications.storing.store_contract import (
+    ANN,
+    BOB,
+    Shelf,
+    StoreContract,
+    codes,
+    delivery_of,
+)
 
 pytestmark = [pytest.mark.peer("initdb", "postgres", "psql")]
 

@@ -22,7 +22,7 @@ from smtp_edge.features.applications.lists.posts import build_mailto
 from smtp_edge.features.applications.lists.sink import Lists
 from smtp_edge.features.applications.lists.store import DAY_S, HELD_LIFE_S, SCHEMA, TOKEN_LIFE_S, Store
 from smtp_edge.sinks.api import NodeServices, verp_tag
-from tests.unit.smtp_edge.features.applications.expanding import Arrival, Services, World
+from tests.unit.smtp_edge.features.applications.lists.expanding import Arrival, Services, World
 
 TALK, OWNER, ANN, BOB, EVE = "talk@l.test", "owner@x.test", "ann@x.test", "bob@x.test", "eve@x.test"
 

@@ -16,7 +16,7 @@ from smtp_edge.features.applications.aliases import sink as aliases
 from smtp_edge.features.applications.aliases.file import parse_entries
 from smtp_edge.features.applications.aliases.sink import AliasError, Aliases, AliasTable
 from tests.conftest import find_command
-from tests.unit.smtp_edge.features.applications.expanding import World
+from tests.unit.smtp_edge.features.applications.lists.expanding import World
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n"
 WORKING = """\

@@ -13,8 +13,8 @@ import pytest
 from smtp_edge.features.applications import sql
 from smtp_edge.features.applications.sql import Sql
 from smtp_edge.sinks.testing import deliver
-from tests.unit.smtp_edge.features.applications.sql_killed import KILL_STEPS, check_kills
-from tests.unit.smtp_edge.features.applications.store_contract import (
+from tests.unit.smtp_edge.features.applications.storing.sql_killed import KILL_STEPS, check_kills
+from tests.unit.smtp_edge.features.applications.storing.store_contract import (
     ANN,
     BOB,
     TEXT,

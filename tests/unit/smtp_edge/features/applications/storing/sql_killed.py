@@ -1,6 +1,6 @@
 """kill -9 at each step by which `sql` stores a message: a program that forks one child for each.
 
-    python -m tests.unit.smtp_edge.features.applications.sql_killed URL PASSWORD_FILE MAIL_FILE
+    python -m tests.unit.smtp_edge.features.applications.storing.sql_killed URL PASSWORD_FILE MAIL_FILE
 
 Each run is for a recipient of its own (`kill-N@box.test`). Prints a line of JSON for each: at which step it was killed
 and what the sink said when it was asked again. Who called it looks into the database.
@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from smtp_edge.features.applications import sql
 from smtp_edge.features.applications.sql import Sql
-from tests.unit.smtp_edge.features.applications.store_contract import TRACE, Shelf, codes, spooled_delivery
+from tests.unit.smtp_edge.features.applications.storing.store_contract import TRACE, Shelf, codes, spooled_delivery
 
 SIZE_BYTES = 3 * sql.CHUNK_BYTES
 STEPS_MAX = 40
@@ -99,7 +99,7 @@ def check_kills(shelf: Shelf, url: str, password_file: str, folder: Path) -> lis
     words = [
         sys.executable,
         "-m",
-        "tests.unit.smtp_edge.features.applications.sql_killed",
+        "tests.unit.smtp_edge.features.applications.storing.sql_killed",
         url,
         password_file,
         str(mail),

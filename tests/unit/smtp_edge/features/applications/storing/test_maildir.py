@@ -27,7 +27,7 @@ from smtp_edge.features.applications.maildir.names import MailboxFolder, Mailbox
 from smtp_edge.features.applications.maildir.sink import Maildir
 from smtp_edge.sinks.api import TempFail
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.features.applications.store_contract import (
+from tests.unit.smtp_edge.features.applications.storing.store_contract import (
     ANN,
     BOB,
     EVE,
@@ -364,7 +364,7 @@ async def test_what_is_visible_is_on_stable_storage_before_and_the_name_after(
 @pytest.mark.slow
 def test_a_kill_at_any_step_leaves_exactly_one_copy_when_it_is_asked_again(tmp_path: Path) -> None:
     """Each run is a process of its own that ends by SIGKILL at one system call; see `maildir_killed`."""
-    words = [sys.executable, "-m", "tests.unit.smtp_edge.features.applications.maildir_killed", str(tmp_path)]
+    words = [sys.executable, "-m", "tests.unit.smtp_edge.features.applications.storing.maildir_killed", str(tmp_path)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=240, check=False)
     assert done.returncode == 0, done.stderr[-2000:]
     runs = [json.loads(line) for line in done.stdout.splitlines()]

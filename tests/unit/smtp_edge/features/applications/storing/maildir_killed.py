@@ -1,6 +1,6 @@
 """kill -9 at each system call by which `maildir` writes a message: a program that forks one child for each.
 
-    python -m tests.unit.smtp_edge.features.applications.maildir_killed FOLDER
+    python -m tests.unit.smtp_edge.features.applications.storing.maildir_killed FOLDER
 
 Prints a line of JSON for each run: at which step it was killed, what a reader saw then, and after it was asked again.
 Every other time the reader has moved the file from new to cur in between, as IMAP servers do.
@@ -18,7 +18,7 @@ from typing import Any
 
 from smtp_edge.features.applications.maildir import files as maildir_files
 from smtp_edge.features.applications.maildir.sink import Maildir
-from tests.unit.smtp_edge.features.applications.store_contract import codes, spooled_delivery
+from tests.unit.smtp_edge.features.applications.storing.store_contract import codes, spooled_delivery
 
 STEPS = ("open", "fchmod", "write", "fsync", "close", "link", "unlink", "mkdir", "chmod", "listdir", "stat")
 STEPS_MAX = 200
