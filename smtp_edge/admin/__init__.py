@@ -1,1 +1,4 @@
-"""The gRPC admin service of a node, its client, and metrics for Prometheus."""
+"""Answers the admin calls of a node, and serves its metrics.
+
+`client` and `wording` are the side of the callers. They never import a node, so that commands and tools can use them.
+"""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from router.patterns import ADDRESSES, PatternMap
 from smtp_edge.auth.users import load_auth_table
-from smtp_edge.config.tables import Table, split_fields, split_lines
+from smtp_edge.config.tables import split_fields, split_lines
 
 
 class SenderMap:
@@ -28,7 +28,7 @@ class SenderMap:
                 raise line.refuse("expected user: address, @domain, or user: *")
             for field in fields:
                 owners.setdefault(line.parse_pattern(field), set()).add(user.strip())
-        self._owners: Table[set[str]] = PatternMap(ADDRESSES, owners)
+        self._owners = PatternMap(ADDRESSES, owners)
 
     @classmethod
     def load(cls, path: Path) -> SenderMap:

@@ -13,30 +13,21 @@ A line that cannot be understood is an error with its number. The manual is `doc
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from router.patterns import ADDRESSES, NULL_SENDER, POSTMASTER
 from smtp_edge.config.text_files import TextFileError, decode_commented_text
 from smtp_edge.config.values.section import show_value
 
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 BLANKS = " \t\f\v"
 _FIELD = re.compile(r'#.*|(?:[^\s,;"]+|"(?:[^"\\\n]+|\\.)*"?)+')
 """Matches a comment or a field. The closing quote is optional, so that the search never backtracks."""
-
-
-class Table(Protocol[T_co]):
-    """The interface through which a table is consulted. `router.patterns.PatternMap` implements it."""
-
-    def find(self, key: str) -> Sequence[T_co]:
-        """Return the values of the entries that match an address or domain in any spelling, the best match first."""
-        ...
 
 
 class TableError(ValueError):

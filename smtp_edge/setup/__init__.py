@@ -1,1 +1,1 @@
-"""Creates the files of new nodes, checks configurations, reloads them, and finds the mail of removed workers."""
+"""Creates and enrols new nodes, checks and reloads configurations, and finds the mail of removed workers."""

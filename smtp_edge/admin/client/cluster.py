@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any, Protocol
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
-from smtp_edge.admin.client.connection import TIMEOUT_S, AdminClient, CallError, ClusterFiles, UnreachableError
-from smtp_edge.config.values.endpoints import Endpoint
+from smtp_edge.admin.client.connection import TIMEOUT_S, AdminClient, CallError, UnreachableError
+from smtp_edge.config.values.endpoints import ClusterFiles, Endpoint
 
 THREADS_MAX = 64
 """The most nodes that are asked at the same time. Further nodes wait for their turn."""

@@ -12,14 +12,13 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import grpc
 from google.protobuf import json_format
 
 from smtp_edge.admin.client.grpc_target import open_target
-from smtp_edge.config.values.endpoints import Endpoint, needs_certificates
+from smtp_edge.config.values.endpoints import ClusterFiles, Endpoint, needs_certificates
 from smtpmesh.admin.v1 import admin_pb2, admin_pb2_grpc
 
 if TYPE_CHECKING:  # imported late at run time, because most calls use a local socket and need no certificates
@@ -48,19 +47,6 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),  # gRPC waits for the longer of this and the keepalive timeout
 ]
-
-
-class ClusterFiles(Protocol):
-    """The certificate and key files that are needed for mutual TLS with the admin service of another machine."""
-
-    @property
-    def ca(self) -> Path: ...
-
-    @property
-    def certificate(self) -> Path: ...
-
-    @property
-    def key(self) -> Path: ...
 
 
 class UnreachableError(Exception):

@@ -9,7 +9,7 @@ Each problem has one of these levels:
                 routes, smart hosts or drains; the endpoint for delivery events is down
     unknown     the command could not ask the node, because the configuration or a permission is missing
 
-Parts of the node also report problems (`runtime.problems`), and choose their level. Only `check_cluster` and
+Parts of the node also report problems (`monitoring.problems`), and choose their level. Only `check_cluster` and
 `ask_node` do I/O.
 """
 

@@ -1,7 +1,7 @@
 """Merges what several nodes answer to `Search` and `GetReport` into one list of messages, or one report.
 
 A message that crossed relays has a record at each of them, with different queue ids and one origin. The messages with
-which a list or an alias has replaced it count as its parts. These functions do no I/O; `ask.py` makes the calls.
+which a list or an alias has replaced it count as its parts. These functions do no I/O; `search.py` makes the calls.
 """
 
 from __future__ import annotations

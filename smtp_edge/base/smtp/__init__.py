@@ -1,1 +1,1 @@
-"""Syntax of SMTP: addresses, dot-stuffing, the Received field, and the extension that nodes use among themselves."""
+"""Syntax of SMTP and of messages: addresses, dot-stuffing, header fields, encodings, and the extension for peers."""

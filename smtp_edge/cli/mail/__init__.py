@@ -1,1 +1,1 @@
-"""Commands that send mail and work on the queue."""
+"""Commands that send mail, search for it and work on the queue."""

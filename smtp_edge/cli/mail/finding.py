@@ -17,7 +17,7 @@ from smtp_edge.cli.shared.all_nodes import ask_cluster
 
 @dataclass(frozen=True, slots=True)
 class ChosenNodes:
-    """The nodes that the command's options select, which by default are all. Implements `admin.finding.ask.Nodes`."""
+    """The nodes that the command's options select, which by default are all. Implements `admin.client.search.Nodes`."""
 
     config: Path
     admin: str | None

@@ -1,1 +1,1 @@
-"""Commands that run, reload and drain a node."""
+"""Commands that run, reload and drain a node, pin routes and stop senders."""

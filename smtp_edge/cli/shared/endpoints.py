@@ -22,20 +22,11 @@ import click
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, WORKER_KEY, fail
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, read_text
-from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, Endpoint, find_fault, needs_certificates
+from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, ClusterFiles, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
 
 _HEADING = re.compile(r"\s*\[\s*([\w-]+)\s*\]\s*(#.*)?")
 _ANY_HEADING = re.compile(r"\s*\[[^=]*\]\s*(#.*)?")
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterFiles:
-    """The certificate and key files of [cluster] that are needed to connect to another machine."""
-
-    ca: Path
-    certificate: Path
-    key: Path
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ def web(port: int, read_only: bool, addresses: tuple[str, ...], config: Path) ->
     import asyncio
 
     from smtp_edge.admin.client.cluster import Cluster, Entry
-    from smtp_edge.tools.web.run import WebError, serve_console
+    from smtp_edge.tools.web.server import WebError, serve_console
 
     found = [endpoint for given in addresses or (None,) for endpoint in find_endpoints(config, given)]
     entries = [Entry(endpoint.address, endpoint.cluster, endpoint.worker) for endpoint in found]

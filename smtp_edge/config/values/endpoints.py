@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
 
 UNIX = "unix:"
 LOCAL_SOCKET = "unix:admin.sock"
@@ -97,6 +98,15 @@ class Endpoint:
         if self.address is None or not self.is_wildcard:
             return self
         return replace(self, host="127.0.0.1" if self.address.version == 4 else "::1")
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterFiles:
+    """The certificate and key files of [cluster] that are needed to connect to another machine."""
+
+    ca: Path
+    certificate: Path
+    key: Path
 
 
 def is_loopback(host: str) -> bool:

@@ -1,1 +1,4 @@
-"""The SMTP server: listeners, sessions and access control. Outgoing SMTP is in `smtp_edge.core.send`."""
+"""The SMTP server: listeners, sessions and access control. Start reading at `inbound`.
+
+Outgoing SMTP is in `smtp_edge.core.send`.
+"""

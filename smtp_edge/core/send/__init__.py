@@ -1,1 +1,1 @@
-"""The outbound SMTP client: connections, pools, MX lookups and TLS policies."""
+"""The outbound SMTP client: connections, pools, MX lookups and TLS policies. Start reading at `delivery_client`."""

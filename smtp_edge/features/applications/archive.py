@@ -23,6 +23,7 @@ import structlog
 from router.addresses import canonical_address
 from router.patterns import ADDRESSES, NULL_SENDER, PatternSet
 from smtp_edge.base.smtp.address import parse_mailbox
+from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.sinks.api import Message, Sink
 
 log = structlog.get_logger()
@@ -115,7 +116,7 @@ class ArchiveFile:
         above = self._folder
         for part in self._day.split("/"):
             (above / part).mkdir(mode=0o700, exist_ok=True)
-            _sync(above)  # also if it exists: another thread may not have synced it yet
+            sync_directory(above)  # also if it exists: another thread may not have synced it yet
             above = above / part
         self._number = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
 
@@ -129,7 +130,7 @@ class ArchiveFile:
         """Sync the file and give it its final name, so that it survives a power cut."""
         os.fsync(self._number)
         os.rename(self._partial, self._partial.with_name(self._name))
-        _sync(self._partial.parent)
+        sync_directory(self._partial.parent)
 
     def close(self) -> None:
         """Close the file, and remove it if it was not committed."""
@@ -146,11 +147,3 @@ def envelope_fields(message: Message) -> bytes:
     lines = [f"X-Envelope-To: {recipient.address}" for recipient in message.envelope.recipients]
     lines.append(f"Return-Path: <{message.envelope.sender}>")
     return "".join(f"{line}\r\n" for line in lines).encode("utf-8", "surrogateescape")
-
-
-def _sync(folder: Path) -> None:
-    number = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)

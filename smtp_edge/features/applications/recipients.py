@@ -22,7 +22,7 @@ from router.addresses import canonical_address, split_address
 from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.tables.file import list_watched, watch_table
-from smtp_edge.config.tables import Line, Table, split_fields, split_lines
+from smtp_edge.config.tables import Line, split_fields, split_lines
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.envelope import Client, Envelope, Recipient
 from smtp_edge.sinks.api import MatchList, Reject, Sink, Tables, find_address
@@ -77,7 +77,7 @@ class RecipientList:
         lines = split_lines(text, stands_alone=lambda line: "@" in line)
         valid = {line.parse_pattern(field): True for line in lines for field in _find_addresses(line)}
         self._count = len(valid)
-        self._valid: Table[bool] = PatternMap(ADDRESSES, valid)
+        self._valid = PatternMap(ADDRESSES, valid)
         domains = (pattern.rpartition("@")[2] for pattern in valid)
         self._checked = PatternSet(DOMAINS, (domain for domain in domains if domain != EVERYTHING))
         """The domains that the file names. `postmaster@` names none, or it would close all other mailboxes."""

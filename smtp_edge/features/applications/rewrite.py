@@ -24,7 +24,7 @@ from smtp_edge.base.smtp.address import SyntaxFault, build_orcpt, parse_mailbox
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched, watch_table
-from smtp_edge.config.tables import Table, split_fields, split_lines
+from smtp_edge.config.tables import split_fields, split_lines
 from smtp_edge.sinks.api import Message, Recipient, Sink
 from smtp_edge.sinks.message.fields import Field
 
@@ -51,7 +51,7 @@ class RewriteTable:
             rank = line.number if "*" in fields[0] or fields[0].startswith(".") else 0
             entries.setdefault(line.parse_pattern(fields[0]), (rank, fields[1]))
         self._count = len(entries)
-        self._entries: Table[tuple[int, str]] = PatternMap(ADDRESSES, entries)
+        self._entries = PatternMap(ADDRESSES, entries)
         """Each replacement with its rank: 0 for a whole address or domain, and the line's number for a pattern."""
         parents: dict[str, tuple[int, str]] = {}
         for rank, entry in enumerate(masquerade):

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
+from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.envelope import Client, Envelope, MailData
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, rewrite
-from smtp_edge.sinks.message.new_body import BodyWriter, Scratch
+from smtp_edge.sinks.message.new_body import Scratch
 
 
 async def edit_originated(
@@ -18,7 +19,7 @@ async def edit_originated(
     envelope: Envelope,
     content: Content,
     fields: tuple[Field, ...],
-    begin_file: Callable[[], BodyWriter] | None,
+    begin_file: Callable[[], SpoolWriter] | None,
 ) -> MailData:
     """Call the `originate` sinks on a message that this relay has created, and return its edited mail data.
 

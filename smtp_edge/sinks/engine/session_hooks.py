@@ -25,7 +25,7 @@ from functools import partial
 import structlog
 
 from smtp_edge.base.storage.errors import StoreError, StoreFull
-from smtp_edge.base.storage.spool import MailDataLost
+from smtp_edge.base.storage.spool import MailDataLost, SpoolWriter
 from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Recipient
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
@@ -34,7 +34,7 @@ from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain,
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, read, remove, rewrite
-from smtp_edge.sinks.message.new_body import BodyWriter, Scratch
+from smtp_edge.sinks.message.new_body import Scratch
 from smtp_edge.sinks.message.protection import detect, find_broken
 
 log = structlog.get_logger()
@@ -237,7 +237,7 @@ class SessionHooks:
 
     # -- the message ---------------------------------------------------------------------------------------------------
 
-    async def data(self, message: ReceivedMessage, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
+    async def data(self, message: ReceivedMessage, begin_file: Callable[[], SpoolWriter]) -> ReceivedMessage | Reply:
         """Ask the sinks about a complete message. Return the message to store, or else the reply for the client.
 
         Call this only if `concerns` returned True for the message. A spool file that is no longer needed is removed.
@@ -252,7 +252,7 @@ class SessionHooks:
             await remove(message.data)
         return result
 
-    async def _screen(self, message: ReceivedMessage, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
+    async def _screen(self, message: ReceivedMessage, begin_file: Callable[[], SpoolWriter]) -> ReceivedMessage | Reply:
         scratch = Scratch(begin_file)
         try:
             work = await self._begin(message, scratch)
@@ -379,7 +379,7 @@ def _apply(work: Screening, binding: Binding, verdict: Verdict | None, recipient
     return isinstance(verdict, Accept | TempFail)
 
 
-async def _conclude(work: Screening, begin_file: Callable[[], BodyWriter]) -> ReceivedMessage | Reply:
+async def _conclude(work: Screening, begin_file: Callable[[], SpoolWriter]) -> ReceivedMessage | Reply:
     envelope = work.envelope
     left = [item for item in envelope.recipients if item not in work.dropped and item not in work.refused]
     refusals = [work.refused[item] for item in envelope.recipients if item in work.refused]

@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from router.addresses import canonical_domain, unquote
 from smtp_edge.base.runtime.content_thread import run_in_content_thread
@@ -26,13 +27,12 @@ from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.smtp.conversion import CONVERTED_BYTES_MAX, SEVEN_BIT, CannotConvert, FormCheck, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
 from smtp_edge.base.smtp.transfer_encoding import split_pieces
-from smtp_edge.base.storage.spool import read_whole
+from smtp_edge.base.storage.spool import SpoolWriter, read_whole
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, Notify, Recipient
 from smtp_edge.sinks.message.fields import Field, Header, join_header, make_field, split_header
 from smtp_edge.sinks.message.mime import content_of, media_type_of, with_content
-from smtp_edge.sinks.message.new_body import BodyWriter as Writer
 from smtp_edge.sinks.message.new_body import NewBody, Scratch, Source, read_stuffed
-from smtp_edge.sinks.message.protected_mime import DecryptionKey, Entity, decrypt, first_part, open_signed, sign
+from smtp_edge.sinks.message.protected_mime import Entity, decrypt, first_part, open_signed, sign
 from smtp_edge.sinks.message.protection import (
     NONE,
     BodyScan,
@@ -44,6 +44,9 @@ from smtp_edge.sinks.message.protection import (
     detect_type,
     drop_signatures,
 )
+
+if TYPE_CHECKING:  # it imports the library for cryptography, which is large
+    from smtp_edge.sinks.message.smime import SmimeIdentity
 
 CHUNK_BYTES = 64 * 1024
 MODIFIED = "X-smtpmesh-Modified"
@@ -283,7 +286,7 @@ class Message:
             return await open_signed(self.fields, self.body())
         return Entity(content_of(self.fields), self.body)
 
-    async def decrypt(self, key: DecryptionKey) -> None:
+    async def decrypt(self, key: SmimeIdentity) -> None:
         """Replace an S/MIME encrypted message with its decrypted content. Raises ProtectedError.
 
         Afterwards `protected` describes the decrypted content, which may itself be signed.
@@ -300,7 +303,7 @@ class Message:
         body: Source,
         *,
         signed: Signed | None = None,
-        key: DecryptionKey | None = None,
+        key: SmimeIdentity | None = None,
         content: Mapping[str, str] | None = None,
         reason: str = "body changed",
     ) -> None:
@@ -326,7 +329,7 @@ class Message:
         self,
         body: Source,
         signed: Signed | None,
-        key: DecryptionKey | None,
+        key: SmimeIdentity | None,
         content: Mapping[str, str] | None,
         reason: str,
     ) -> None:
@@ -383,7 +386,7 @@ class Message:
             return
         await self._put(fields, await self.editing.scratch.keep_converted(body), self.editing.guarded)
 
-    def _check_choice(self, found: Protection, signed: Signed | None, key: DecryptionKey | None) -> None:
+    def _check_choice(self, found: Protection, signed: Signed | None, key: SmimeIdentity | None) -> None:
         if signed is None:
             raise ProtectedError(f"the message is {found}: say what becomes of that (strip, annotate or resign)")
         if signed is not Signed.RESIGN:
@@ -447,7 +450,7 @@ def _convert(fields: tuple[Field, ...], stored: MailData, body_at: int) -> tuple
 
 
 async def rewrite(
-    content: Content, fields: tuple[Field, ...], begin_file: Callable[[], Writer], body: NewBody | None = None
+    content: Content, fields: tuple[Field, ...], begin_file: Callable[[], SpoolWriter], body: NewBody | None = None
 ) -> MailData:
     """Return mail data with new header fields, and with `body` if one is given. Raises StoreError or MailDataLost.
 

@@ -11,12 +11,11 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Protocol
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
 from smtp_edge.base.smtp.transfer_encoding import split_pieces
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.base.storage.spool import read_spooled
+from smtp_edge.base.storage.spool import SpoolWriter, read_spooled
 from smtp_edge.envelope import BodyType, MailData
 
 CHUNK_BYTES = 64 * 1024
@@ -29,22 +28,6 @@ _STRAY = re.compile(rb"\r(?!\n)|(?<!\r)\n")
 
 Source = bytes | Iterable[bytes] | AsyncIterable[bytes]
 """The forms in which a sink can supply a replacement body: bytes, or an iterable or async iterable of chunks."""
-
-
-class BodyWriter(Protocol):
-    """A spool file that is being written (`smtp_edge.base.storage.spool.SpoolWriter`)."""
-
-    def write(self, chunk: bytes) -> None:
-        """Append bytes to the file. Raises StoreError."""
-        ...
-
-    async def commit(self, header: bytes) -> MailData:
-        """Put the file on stable storage and return it as mail data. Raises StoreError."""
-        ...
-
-    async def abort(self) -> None:
-        """Remove the file."""
-        ...
 
 
 class CrlfConverter:
@@ -133,7 +116,7 @@ async def chunks_of(source: Source) -> AsyncIterator[bytes]:
 class Scratch:
     """Temporary storage for the replacement bodies that sinks write for one message, until it is queued or refused."""
 
-    def __init__(self, begin_file: Callable[[], BodyWriter] | None) -> None:
+    def __init__(self, begin_file: Callable[[], SpoolWriter] | None) -> None:
         """Use `begin_file` to create spool files for large bodies. Without it, all bodies are kept in memory."""
         self._begin_file = begin_file
         self._kept: list[MailData] = []

@@ -18,7 +18,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
@@ -27,22 +27,13 @@ from smtp_edge.sinks.message.mime import MediaType, PieceKind, Walker, content_o
 from smtp_edge.sinks.message.new_body import NewBody, Scratch, unstuffed
 from smtp_edge.sinks.message.protection import ProtectedError
 
+if TYPE_CHECKING:  # it imports the library for cryptography, which is large
+    from smtp_edge.sinks.message.smime import SmimeIdentity
+
 BLOB_BYTES_MAX = 16 * 1024 * 1024
 """The largest S/MIME message that is decrypted or unwrapped. Such a message must be read into memory as a whole."""
 BASE64_LINE = 76
 _NO_PART = "it is signed, but its first part cannot be told from the rest"
-
-
-class DecryptionKey(Protocol):
-    """The interface of an S/MIME private key with its certificate, which `SmimeIdentity` implements."""
-
-    def sign(self, entity: bytes | memoryview) -> bytes:
-        """Return a detached CMS signature of a MIME entity, in DER and with SHA-256."""
-        ...
-
-    def decrypt(self, enveloped: bytes) -> bytes:
-        """Return the content of enveloped-data. Raises ProtectedError."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +76,7 @@ async def open_signed(fields: Sequence[Field], chunks: AsyncIterable[bytes]) -> 
         raise ProtectedError(f"the signed message cannot be opened: {error}") from error
 
 
-async def decrypt(fields: Sequence[Field], chunks: AsyncIterable[bytes], key: DecryptionKey) -> Entity:
+async def decrypt(fields: Sequence[Field], chunks: AsyncIterable[bytes], key: SmimeIdentity) -> Entity:
     """Decrypt an enveloped-data message. Raises ProtectedError if it is too large, damaged or for another key."""
     return _entity(await asyncio.to_thread(key.decrypt, await _read_blob(fields, chunks)))
 
@@ -115,7 +106,7 @@ def _entity(text: bytes) -> Entity:
 
 
 async def sign(
-    fields: tuple[Field, ...], body: NewBody, key: DecryptionKey, scratch: Scratch
+    fields: tuple[Field, ...], body: NewBody, key: SmimeIdentity, scratch: Scratch
 ) -> tuple[tuple[Field, ...], NewBody]:
     """Wrap a message as multipart/signed (RFC 8551 section 3.5.3), and return its new fields and body."""
     header = join_header(content_of(fields))
@@ -147,7 +138,7 @@ async def sign(
     return with_content(fields, [Field(value.encode())]), signed
 
 
-def _sign(data: MailData, key: DecryptionKey) -> bytes:
+def _sign(data: MailData, key: SmimeIdentity) -> bytes:
     if data.path is None:
         return key.sign(data.inline or b"")
     with (

@@ -4,11 +4,9 @@ nodes        makes admin calls at all nodes, and names the nodes that did not an
 sample       polls the nodes for their state and the findings of `health`
 rates        turns the counters of successive samples into messages per second
 page_data    combines a sample and the rates into the state that every view gets
-events       describes what changed between two states
-live         repeats the poll, and notifies the open browser pages
+live         repeats the poll, describes what has changed, and notifies the open browser pages
 queries      fetches the data of single views, such as a page of the queue
 orders       changes the cluster: drains, stopped senders, and actions on counted mail
 server       serves all of this over HTTP, to a browser that knows the token
-run          starts and stops the server
 static/      the front end: plain JavaScript modules, of which main.js is the first to read
 """

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterator
 
 import structlog
 
-from smtp_edge.tools.web.events import find_events
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
 from smtp_edge.tools.web.page_data import build_page
 from smtp_edge.tools.web.rates import Rates
@@ -70,3 +70,25 @@ class LivePage:
         if "relays" in self.page:
             self._events.extendleft(find_events(self.page, page))
         self.page = {**page, "events": list(self._events), "read_only": self.read_only, "error": ""}
+
+
+def find_events(before: Json, after: Json) -> Iterator[Json]:
+    """Yield an event for each relay that has joined, and for each relay or exit whose state has changed.
+
+    An event has a time, a name, a text that follows the name ("is down"), and a `kind`, which is the new state's tone.
+    """
+    for group in ("relays", "exits"):
+        known = {item["name"]: item["status"]["text"] for item in before[group]}
+        for item in after[group]:
+            name, status = item["name"], item["status"]
+            if name not in known and group == "relays":
+                yield {"at": after["at"], "name": name, "text": "has joined", "kind": "info"}
+            elif known.get(name, status["text"]) != status["text"]:
+                yield {"at": after["at"], "name": name, "text": _describe(status["text"]), "kind": status["tone"]}
+
+
+def _describe(state: str) -> str:
+    """Make a predicate of a state's text: "down" becomes "is down", and "has left" stays as it is."""
+    if state == "in use":
+        return "is in use again"
+    return state if state.startswith(("is ", "has ", "accepts ", "cannot ")) else f"is {state}"

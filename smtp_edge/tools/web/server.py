@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -29,13 +30,15 @@ import msgspec
 import structlog
 from aiohttp import web
 
+from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.tools.web.live import LivePage
-from smtp_edge.tools.web.nodes import RequestError
+from smtp_edge.tools.web.nodes import Nodes, RequestError
 from smtp_edge.tools.web.orders import QueueOrders, change_drain, change_sender
 from smtp_edge.tools.web.queries import QUERIES
 
 log = structlog.get_logger()
 
+ADDRESS = "127.0.0.1"
 Body = TypeVar("Body")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -74,6 +77,28 @@ class CountBody(msgspec.Struct, forbid_unknown_fields=True):
 class ActBody(msgspec.Struct):
     ticket: str
     reason: str = ""
+
+
+class WebError(Exception):
+    """The console cannot be served. The exception's text gives the reason."""
+
+
+async def serve_console(cluster: Cluster, port: int, on_ready: Callable[[str], None], *, read_only: bool) -> None:
+    """Serve the console until cancelled. `on_ready` is called with its URL, including the token. Raises WebError."""
+    try:
+        listening = socket.create_server((ADDRESS, port))
+    except OSError as error:
+        raise WebError(f"cannot listen on {ADDRESS}:{port}: {error.strerror}") from error
+    token = secrets.token_urlsafe(16)
+    application = build_application(LivePage(Nodes(cluster), read_only=read_only), token)
+    runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
+    await runner.setup()
+    try:
+        await web.SockSite(runner, listening).start()
+        on_ready(f"http://{ADDRESS}:{listening.getsockname()[1]}/?token={token}")
+        await asyncio.Event().wait()
+    finally:
+        await runner.cleanup()
 
 
 def build_application(live: LivePage, token: str) -> web.Application:

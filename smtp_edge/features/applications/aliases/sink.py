@@ -24,7 +24,6 @@ from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternS
 from smtp_edge.base.smtp.address import SyntaxFault, build_orcpt, parse_mailbox
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched, watch_table
-from smtp_edge.config.tables import Table
 from smtp_edge.features.applications.aliases.file import TARGETS_MAX, AliasEntry, AliasError, parse_entries
 from smtp_edge.sinks.api import Expansion, Message, Sink
 
@@ -49,7 +48,7 @@ class AliasTable:
                 self.repeated.append(entry)
             self._entries.setdefault(entry.name, entry)
         patterns = {name: entry for name, entry in self._entries.items() if "*" in name and "@" in name}
-        self._patterns: Table[AliasEntry] = PatternMap(ADDRESSES, patterns)
+        self._patterns = PatternMap(ADDRESSES, patterns)
         self._check_loops()
 
     def __len__(self) -> int:

@@ -30,6 +30,7 @@ from typing import BinaryIO, Literal
 import structlog
 
 from router.addresses import canonical_address, split_address
+from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.features.applications.lists.addresses import ListAddress, ListDirectory, MailingList, Role
 from smtp_edge.features.applications.lists.bounces import find_member, is_hard, take_bounce
 from smtp_edge.features.applications.lists.commands import obey, read_commands
@@ -280,18 +281,10 @@ async def _keep(message: Message, path_of: Callable[[str], Path]) -> tuple[str, 
             partial.rename(path)
         finally:
             partial.unlink(missing_ok=True)
-    await offload(_sync_folder, path.parent)
+    await offload(sync_directory, path.parent)
     return identity, begun[:EXCERPT_BYTES_MAX]
 
 
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -8,8 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from smtp_edge.cli import cli
-from smtp_edge.cli.shared.endpoints import ClusterFiles, read_location
+from smtp_edge.cli.shared.endpoints import read_location
 from smtp_edge.config.load import load_configuration
+from smtp_edge.config.values.endpoints import ClusterFiles
 from smtp_edge.config.workers import list_workers
 from tests.unit.smtp_edge.admin.views import Served
 

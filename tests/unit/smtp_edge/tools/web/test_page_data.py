@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from smtp_edge.admin.client.health import CRITICAL, WARNING, Finding
-from smtp_edge.tools.web.events import find_events
+from smtp_edge.tools.web.live import find_events
 from smtp_edge.tools.web.page_data import build_page, split_numbers
 from smtp_edge.tools.web.sample import RelayAnswers, Sample
 from smtpmesh.admin.v1 import admin_pb2 as pb
