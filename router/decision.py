@@ -15,6 +15,7 @@ from router.limits.limit import UNITS_S, Limit
 from router.policy import NO_TERMS, Terms
 from router.reading import About, Reading
 from router.value import value
+from router.waiting import Obstacle, WaitReason
 
 
 class HopKind(enum.StrEnum):
@@ -104,7 +105,7 @@ Python 3.11 looks up a constant faster than an enum member.
 """
 
 
-OVER_QUOTA = "hold: the quota of its hosts is used up"
+OVER_QUOTA = Obstacle("hold: the quota of its hosts is used up", WaitReason.OVER_QUOTA)
 """The reason why a message waits if no exit has room for it in its quota."""
 EXITS_REFUSE: Final = "hold: refused"
 """The beginning of the router's reason for letting a message wait because its exits refuse such mail."""

@@ -26,12 +26,11 @@ from gossip.linkstate import LinkState, Load, NodeId, Snapshot
 from router.choice.backlog import Backlogs
 from router.choice.class_views import ClassViews
 from router.choice.direct import DirectRule
-from router.choice.forwarding import NO_PATH, PLANNED, PLANNED_PEER, ClassView, ForwardingRule
+from router.choice.forwarding import PLANNED, PLANNED_PEER, ClassView, ForwardingRule
 from router.choice.held_exits import HeldExits
 from router.choice.refused_mail import choose_with_holds
 from router.choice.within_limits import choose_within_limits
 from router.decision import (
-    EXITS_REFUSE,
     MX,
     OVER_QUOTA,
     AttemptOutcome,
@@ -60,6 +59,7 @@ from router.refusals import Refusal, is_firm
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy
 from router.sites.sites import Sites
+from router.waiting import WaitReason, find_reason
 
 
 class RoutingEngine:
@@ -92,7 +92,7 @@ class RoutingEngine:
         self._forwarding = ForwardingRule(node_id, settings, self._backlogs)
         self.refusals = HeldExits()
         """The record of which exits refuse which mail. Callers must not change it."""
-        self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals)
+        self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals, self._forwarding)
         self.sites = Sites(settings)
         """The groups of MX hosts that domains share. Callers may only read them."""
         self._direct = DirectRule(node_id, self.sites, self._views, self._forwarding)
@@ -142,7 +142,7 @@ class RoutingEngine:
 
     @draining.setter
     def draining(self, draining: bool) -> None:
-        self._forwarding.draining = self._views.draining = draining
+        self._forwarding.draining = draining
         self._views.forget()
 
     @property
@@ -267,7 +267,7 @@ class RoutingEngine:
             self.limits.note_waiting(view.exits, query.recipients, self._backlogs.here(query.class_id), now)
             if rule is OVER_QUOTA:
                 self.limits.note_over_quota(view.exits, query.recipients, urgent=query.urgent)
-        if edge is None and (rule is NO_PATH or rule.startswith(EXITS_REFUSE)):
+        if edge is None and find_reason(rule) in (WaitReason.NO_PATH, WaitReason.EXITS_REFUSE):
             self._views.note_stranded(query.class_id)
         return (edge.hop if edge is not None else None), rule
 

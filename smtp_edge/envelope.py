@@ -13,7 +13,8 @@ from __future__ import annotations
 import base64
 import enum
 import hmac
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -100,6 +101,36 @@ class Envelope:
     """A secret key. If it is set, a VERP reverse-path contains a tag instead of the recipient's address."""
 
 
+@dataclass(frozen=True, slots=True)
+class Original:
+    """The sender, recipients and id of a message as its client knows them, before sinks and aliases changed them."""
+
+    sender: str
+    recipients: tuple[tuple[str, tuple[str, ...]], ...]
+    """Each address that the client gave, with the addresses that stand for it now."""
+    key: str = ""
+    """The origin of the message whose queue id the client was told, or an empty string if that is this message."""
+
+    @classmethod
+    def of(cls, envelope: Envelope) -> Original:
+        """Return the original of a message that still has the client's envelope."""
+        return cls(envelope.sender, tuple((item.address, (item.address,)) for item in envelope.recipients))
+
+    def follow(self, successors: Mapping[str, Iterable[str]]) -> Original:
+        """Return the original after some of the present addresses have been replaced by their `successors`."""
+        followed = (
+            (given, tuple(dict.fromkeys(new for address in now for new in successors.get(address, (address,)))))
+            for given, now in self.recipients
+        )
+        return replace(self, recipients=tuple(followed))
+
+    def narrow(self, recipients: Iterable[Recipient]) -> Original:
+        """Return the original of a part of the message, which has only these of the present recipients."""
+        addresses = {item.address for item in recipients}
+        left = ((given, tuple(filter(addresses.__contains__, now))) for given, now in self.recipients)
+        return replace(self, recipients=tuple(pair for pair in left if pair[1]))
+
+
 LOCAL_PART_BYTES_MAX = 64
 """The longest local part that every server must accept (RFC 5321 section 4.5.3.1.1)."""
 TAG_BYTES = 10
@@ -151,9 +182,11 @@ class Transfer:
     selected: tuple[str, ...] = ()
     """The names of the routes that the message has selected by its listener or header at the first relay."""
     refusal: str = ""
-    """The note that binds the message to the smart host that has refused it (`dispatch.refusal_note`), or empty."""
+    """The note that binds the message to the smart host that has refused it (`queue.wait_text`), or empty."""
     submitter: str = ""
     """The IP address of the first relay's client, a blank and its login, so that `sender stop` finds the message."""
+    record: bytes = b""
+    """What else the delivery remembers, encoded by `smtp_edge.core.dispatch.transfer`. Empty for most mail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,6 +259,8 @@ class ReceivedMessage:
     """False if this node must not add a Received header."""
     request_token: str = ""
     """Identifies an HTTP request that has an Idempotency-Key. It is stored with the message, to recognise a repeat."""
+    original: Original | None = None
+    """The envelope as the client gave it, if sinks have changed it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from gossip.linkstate import NodeId, Snapshot
 from router.choice.backlog import Backlogs
-from router.choice.forwarding import ClassView, build_view
+from router.choice.forwarding import ClassView, ForwardingRule, build_view
 from router.choice.held_exits import HeldExits
 from router.decision import Hop, HopKind, Pin
 from router.links.adjacency import PER_LINK_S, Adjacency
@@ -46,13 +46,13 @@ class ClassViews:
         adjacency: Adjacency,
         backlogs: Backlogs,
         refusals: HeldExits,
+        forwarding: ForwardingRule,
     ) -> None:
+        self._forwarding = forwarding
         self._node_id, self._adjacency, self._backlogs = node_id, adjacency, backlogs
         self.refusals, self.topology = refusals, Topology()
         self.pins: dict[str, Pin] = {}
         """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
-        self.draining = False
-        """True if this node hands its mail to other relays, even to those whose exits would refuse it as well."""
         self._weights: dict[Hop, float] = {}
         """The last known weight of each of this node's links; `CLOSED_WEIGHT` for a closed link."""
         self._reweigh_at = -math.inf
@@ -243,7 +243,8 @@ class ClassViews:
         topology, closed = self.topology, self.closed_to(wanted.policy)
         peers, peer_arcs = self._read_peers(now)
         elsewhere, futile = self._exits_elsewhere(wanted), set[tuple[str, str]]()
-        if class_id in self.refusals.held_classes and not self.draining:
+        # A draining node hands its mail to other relays, even to those whose exits would refuse it as well.
+        if class_id in self.refusals.held_classes and not self._forwarding.draining:
             futile = {(a.origin, a.hop.id) for a in elsewhere if self.refusals.is_futile(a.origin, a.hop, class_id)}
             elsewhere = [arc for arc in elsewhere if (arc.origin, arc.hop.id) not in futile]
         ranks = topology.compute_ranks(wanted, without=self._node_id, closed=closed, ignored=futile)

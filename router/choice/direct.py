@@ -28,15 +28,15 @@ from router.links.measured_link import MeasuredLink
 from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
 from router.sites.sites import Domain, Sites
+from router.waiting import Obstacle, WaitReason
 
 TO_FALLBACK, TO_PARTNER = "fallback host", "relay with another address"
-LOOKING_UP = "hold: its MX hosts are being looked up"
-SITE_BUSY = "hold: its turn for a connection to the MX hosts has not come"
-SITE_THROTTLED = "hold: its MX hosts throttle this relay"
+LOOKING_UP = Obstacle("hold: its MX hosts are being looked up", WaitReason.LOOKING_UP)
+SITE_BUSY = Obstacle("hold: its turn for a connection to the MX hosts has not come", WaitReason.SITE_BUSY)
+SITE_THROTTLED = Obstacle("hold: its MX hosts throttle this relay", WaitReason.SITE_THROTTLED)
 SITE_CLOSED = "hold: its MX hosts have throttled this relay for more than an hour"
-ADDRESS_BLOCKED = "hold: its MX hosts refuse this relay's address"
-WAITS_FOR_SITE = frozenset({LOOKING_UP, SITE_BUSY, SITE_THROTTLED})
-"""The reasons for which mail waits in a line that is moving, so that it need not be deferred to disk."""
+ADDRESS_BLOCKED = Obstacle("hold: its MX hosts refuse this relay's address", WaitReason.ADDRESS_BLOCKED)
+
 
 Choice = tuple[MeasuredLink | None, str]
 """The link for a message and the rule that chose it, or None and the reason why the message waits."""

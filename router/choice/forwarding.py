@@ -39,6 +39,7 @@ from router.planning.plan_refresh import ClassPlan
 from router.policy import DestinationClass, PolicyRefusal
 from router.reading import About
 from router.settings import RouterSettings
+from router.waiting import Obstacle, WaitReason
 
 IN_DOUBT = "in doubt: the same hop first"
 PLANNED, PLANNED_PEER = "planned share", "planned share of a relay"
@@ -46,11 +47,16 @@ LARGEST_GAIN, TRIAL, DETOUR, STEP_BACK = "largest gain", "trial", "detour", "ste
 SECOND_OPINION = "second opinion"
 OPINIONS_MAX = 3
 """Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
-NO_SLOT, BACKING_OFF, NO_PATH = "hold: no slot", "hold: backing off", "hold: no path"
-OVER_RATE = "hold: its hosts take no more at this moment"
-EVERY_WAY_BACK, NO_GAIN, TOO_MANY_HOPS = "hold: every way leads back", "hold: no gain", "hold: too many transfers"
-PINNED, PIN_NO_SLOT, PIN_BACKING_OFF = "pinned", "hold: pinned, no slot", "hold: pinned, backing off"
-PIN_DOWN, PIN_NOT_DUE = "hold: pinned, its hop takes nothing", "hold: pinned to an exit, not due"
+NO_SLOT = Obstacle("hold: no slot", WaitReason.NO_SLOT)
+BACKING_OFF = Obstacle("hold: backing off", WaitReason.BACKING_OFF)
+NO_PATH = Obstacle("hold: no path", WaitReason.NO_PATH)
+OVER_RATE = Obstacle("hold: its hosts take no more at this moment", WaitReason.OVER_RATE)
+EVERY_WAY_BACK = Obstacle("hold: every way leads back", WaitReason.EVERY_WAY_BACK)
+TOO_MANY_HOPS = Obstacle("hold: too many transfers", WaitReason.TOO_MANY_HOPS)
+PIN_NO_SLOT = Obstacle("hold: pinned, no slot", WaitReason.NO_SLOT)
+PIN_BACKING_OFF = Obstacle("hold: pinned, backing off", WaitReason.BACKING_OFF)
+PIN_DOWN = Obstacle("hold: pinned, its hop takes nothing", WaitReason.PIN_DOWN)
+PINNED, NO_GAIN, PIN_NOT_DUE = "pinned", "hold: no gain", "hold: pinned to an exit, not due"
 TRUSTED = frozenset({HopState.UP, HopState.UNKNOWN})
 PANIC_SHARE = 0.5
 """If more than this share of a class's exits is suspect or down, suspect and flapping exits are not throttled.

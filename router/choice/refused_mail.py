@@ -18,6 +18,7 @@ from router.decision import BACKUP_COST, EXITS_REFUSE, Hop, HopState, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.reading import About
 from router.refusals import Run
+from router.waiting import Obstacle, WaitReason
 
 STAYS = "it stays with the exit that refused it"
 """The name of the rule that retries a message at the exit which has objected to the message itself."""
@@ -85,7 +86,8 @@ def _stay(
     if not edge.open:
         if query.about in (About.RECIPIENT, About.SIZE):
             return None
-        return None, f"{EXITS_REFUSE}: it waits for {hop.id}, which has objected to it and is {edge.breaker.state} now"
+        words = f"{EXITS_REFUSE}: it waits for {hop.id}, which has objected to it and is {edge.breaker.state} now"
+        return None, Obstacle(words, WaitReason.EXITS_REFUSE)
     if hop in query.avoid:
         return None, BACKING_OFF
     return (edge, STAYS) if edge.free_slots(now) > 0 else (None, NO_SLOT)
@@ -96,4 +98,4 @@ def _wait_for(runs: dict[Hop, Run]) -> Choice:
     for run in runs.values():
         run.kept_mail = True
     hop, run = next(iter(runs.items()))
-    return None, f"{EXITS_REFUSE}: {hop.id} said: {run.cause}"
+    return None, Obstacle(f"{EXITS_REFUSE}: {hop.id} said: {run.cause}", WaitReason.EXITS_REFUSE)

@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 
 from gossip.linkstate import TlsLevel
 from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
-from router.policy import MX_VIA, NO_TERMS, RoutePolicy, RouteRule, RouteTable, Terms, split_class_id
+from router.policy import ANY_WAY, MX_VIA, NO_TERMS, RoutePolicy, RouteRule, RouteTable, Terms, split_class_id
 from router.priority import PRIORITIES
 from router.settings import RouterSettings
 from router.sites.naming import SitePolicy
@@ -46,12 +46,13 @@ def build_terms(host: SmartHostSettings) -> Terms:
 
 def build_policy(route: RouteSettings) -> RoutePolicy:
     """Return the requirements that a route sets for the relays and exits of its mail."""
-    return RoutePolicy(
+    policy = RoutePolicy(
         require_tags=tuple(sorted(set(route.require_tags))),
         forbid_tags=tuple(sorted(set(route.forbid_tags))),
         tls_min=LEVELS[route.tls_min],
         transit=route.transit and not route.users,
     )
+    return ANY_WAY if policy == ANY_WAY else policy  # the queue compares by identity for each message
 
 
 def build_table(settings: Settings) -> RouteTable:

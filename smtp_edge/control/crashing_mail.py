@@ -21,6 +21,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.entry import DeliveryState, QueueEntry
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.wait import Hold, Holder
 
 log = structlog.get_logger()
 
@@ -68,8 +69,8 @@ class CrashingMail:
     def _is_crashing(self, queue_id: str) -> bool:
         return self._counts.get(queue_id, 0) >= CRASHES_MAX
 
-    def _find_hold(self, entry: QueueEntry) -> str:
-        return REASON if self._is_crashing(entry.queue_id) else ""
+    def _find_hold(self, entry: QueueEntry) -> Hold | None:
+        return Hold(Holder.CRASHES, words=REASON) if self._is_crashing(entry.queue_id) else None
 
     def _forget(self, queue_ids: Collection[str]) -> None:
         """Reset the counts of messages that the operator releases."""

@@ -119,17 +119,17 @@ async def _end(store: DatabaseStore, dispatcher: Dispatcher, arrived: list[tuple
     """
     if not arrived:
         return 0
-    keys = {_key(claim) for claim, _ in arrived}
-    taken = {waiting.key: waiting for waiting in dispatcher.take_out(lambda claim: _key(claim) in keys)}
+    keys = {claim.key for claim, _ in arrived}
+    taken = {waiting.key: waiting for waiting in dispatcher.take_out(lambda claim: claim.key in keys)}
     changed = set[Key]()
     try:
         wanted = [
             (claim, there)
             for claim, there in arrived
-            if claim.delivery.state is not DeliveryState.CLAIMED or _key(claim) in taken
+            if claim.delivery.state is not DeliveryState.CLAIMED or claim.key in taken
         ]
         applied = await store.change([_decide(claim, there) for claim, there in wanted])
-        changed = {_key(claim) for (claim, _), done in zip(wanted, applied, strict=True) if done}
+        changed = {claim.key for (claim, _), done in zip(wanted, applied, strict=True) if done}
     finally:
         dispatcher.forget_doubts([waiting for key, waiting in taken.items() if key in changed])
         dispatcher.take_back([waiting for key, waiting in taken.items() if key not in changed])
@@ -150,7 +150,3 @@ def _decide(claim: Claim, there: str) -> OperatorDecision:
         notes=(note,),
     )
     return OperatorDecision(delivery.state, end)
-
-
-def _key(claim: Claim) -> Key:
-    return claim.delivery.queue_id, claim.delivery.copy

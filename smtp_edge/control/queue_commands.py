@@ -18,14 +18,17 @@ from itertools import compress
 import structlog
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTransition, decide
+from smtp_edge.config.own_classes import EVENTS_CLASS, OWN_CLASSES
+from smtp_edge.control.queue_transitions import APPLIES_TO, OrderAction, QueueTransition, applies, decide, plan_release
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.dsn import complete_bounces
+from smtp_edge.core.queue.classify import choose_policy
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, OperatorDecision
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.sql.rows import HELD
+from smtp_edge.core.queue.wait import BY_OPERATOR, Hold
 
 log = structlog.get_logger()
 
@@ -62,6 +65,8 @@ class QueueOrderResult:
 
     That includes mail of a stopped sender, which cannot be released.
     """
+    still_held: int = 0
+    """The number of changed deliveries that have another hold beside the one that was released."""
     other_route: int = 0
     """The number of selected deliveries that were not moved because they would have lost their route."""
     damaged: int = 0
@@ -96,8 +101,8 @@ class QueueOrder:
     """Whether a dry run may leave out the keys of the deliveries, so that it need not read a large queue."""
     keeps_route: Callable[[Claim], bool] = lambda _claim: True
     """Returns False for a delivery that the target of a move would route differently. Such a delivery stays here."""
-    reply: str | None = None
-    """The text that replaces the last reply of the deliveries, such as why they are held. None keeps it."""
+    hold: Hold | None = None
+    """The hold of the stop or limit that gives the order. None if an operator does."""
 
 
 class QueueCommands:
@@ -114,20 +119,14 @@ class QueueCommands:
             raise QueueOrderError(f"select deliveries: {kinds}")
         if order.action is OrderAction.MOVE and EVENTS_CLASS in (order.class_id, *order.selection.class_ids):
             raise QueueOrderError(f"the class {EVENTS_CLASS} is only for delivery events, which cannot be moved")
-        # A stop would hold released mail again at once. Stops and moves are decided by the whole message.
-        find_stop = self._hooks.find_hold if order.action is OrderAction.RELEASE and self._hooks.hold else None
-        if order.dry_run and order.action is not OrderAction.MOVE and find_stop is None:
+        if order.dry_run and order.action is not OrderAction.MOVE and await self._state_decides(order):
             return await self._count(order, after)
         page = await self._store.find(order.selection, PAGE, after=after, with_data=order.action is OrderAction.BOUNCE)
-        if order.action is OrderAction.RELEASE and not order.dry_run:
-            for forget in self._hooks.released:
-                forget([claim.delivery.queue_id for claim in page.found])
-        found = [claim for claim in page.found if find_stop is None or not find_stop(claim.entry)]
+        found = page.found
         done = await self._change(order, found)
         changed = set(done.changed)
-        recipients = [item.address for claim in found if _key(claim) in changed for item in claim.delivery.recipients]
-        unfit, others = done.unfit + len(page.found) - len(found), order.selection.count_others(recipients)
-        done = replace(done, unfit=unfit, other_recipients=others, after=page.after)
+        recipients = [item.address for claim in found if claim.key in changed for item in claim.delivery.recipients]
+        done = replace(done, other_recipients=order.selection.count_others(recipients), after=page.after)
         if order.action in DAMAGED_ACTIONS and after == FIRST and not order.dry_run:
             done = replace(done, damaged=await self._change_damaged(order))
         if not order.dry_run:
@@ -147,16 +146,25 @@ class QueueCommands:
 
     # -- pages ---------------------------------------------------------------------------------------------------------
 
+    async def _state_decides(self, order: QueueOrder) -> bool:
+        """Return True if the states of deliveries tell which of them an order changes, without their holds."""
+        if order.action not in (OrderAction.HOLD, OrderAction.RELEASE):
+            return True
+        held = await self._store.count_held()
+        if order.action is OrderAction.HOLD:
+            return all(BY_OPERATOR in holds for holds in held)
+        return not self._hooks.hold and all(len(holds) == 1 for holds in held)
+
     async def _count(self, order: QueueOrder, after: SearchPosition) -> QueueOrderResult:
         """Make a dry run over the next page of deliveries without reading their messages, or from the totals."""
         selection = replace(order.selection, only_mail=not _concerns_events(order))
+        states = {state for state in APPLIES_TO[order.action] if order.action is not OrderAction.HOLD or state != HELD}
         if order.count_only and order.selection.everything and after == FIRST:
             counts = await self._store.count_unfinished(only_mail=selection.only_mail)
             if (total := sum(counts.values())) > PAGE:
-                fitting = sum(counts[state] for state in APPLIES_TO[order.action])
+                fitting = sum(counts[state] for state in states)
                 return QueueOrderResult(unlisted=fitting, unfit=total - fitting)
         page = await self._store.list_selected(selection, after)
-        states = {state.value for state in APPLIES_TO[order.action]}
         fits = [state in states for state in page.states]
         return QueueOrderResult(
             tuple(sorted(compress(page.keys, fits))),
@@ -171,13 +179,22 @@ class QueueCommands:
         fitting = [claim for claim in found if self._fits(order, claim)]
         todo = list(filter(order.keeps_route, fitting))
         unfit, other_route = len(found) - len(fitting), len(fitting) - len(todo)
+        released = {
+            claim.key: plan_release(claim, order.hold, self._hooks)
+            for claim in todo
+            if order.action is OrderAction.RELEASE
+        }
+        still_held = {key for key, wait in released.items() if wait is not None and wait.holds}
         if order.dry_run:
-            return QueueOrderResult(tuple(_key(claim) for claim in todo), unfit=unfit, other_route=other_route)
+            keys = tuple(claim.key for claim in todo)
+            return QueueOrderResult(keys, unfit=unfit, other_route=other_route, still_held=len(still_held))
+        for forget in self._hooks.released if released and order.hold is None else ():
+            forget([queue_id for queue_id, _ in released.keys() - still_held])
         if order.hop:
             return replace(await self._hand_over(order, todo), unfit=unfit, other_route=other_route)
         if self._hooks.settling and order.action in (OrderAction.HOLD, OrderAction.REMOVE):
-            with_data = {_key(claim): claim for claim in await self._find_again(order, todo, ())}
-            todo = [with_data.get(_key(claim), claim) for claim in todo]  # events need the header, for the Message-ID
+            with_data = {claim.key: claim for claim in await self._find_again(order, todo, ())}
+            todo = [with_data.get(claim.key, claim) for claim in todo]  # events need the header, for the Message-ID
         changed: list[Key] = []
         for number in range(ROUNDS_MAX):
             if number:
@@ -186,17 +203,21 @@ class QueueCommands:
             todo = await self._find_again(order, todo, changed)
             if not todo:
                 break
-        return QueueOrderResult(tuple(changed), under_way=len(todo), unfit=unfit)
+        kept = len(still_held.intersection(changed))
+        return QueueOrderResult(tuple(changed), under_way=len(todo), unfit=unfit, still_held=kept)
 
     async def _change_once(self, order: QueueOrder, claims: Sequence[Claim]) -> list[Key]:
         """Try the order once, and return the keys of the deliveries that were changed."""
-        transition = QueueTransition(order.action, order.by, self._clock(), order.reason, order.class_id, order.reply)
+        found = self._context.configuration.classifier.table.find_class(order.class_id) if order.class_id else None
+        transition = QueueTransition(
+            order.action, order.by, self._clock(), order.reason, order.class_id, choose_policy(found), order.hold
+        )
         taken, reporting = self._take_out(claims), self._context.configuration.reporting
         try:
             decided = [
                 (claim, decision)
                 for claim in claims
-                if (claim.delivery.state is not DeliveryState.CLAIMED or _key(claim) in taken)
+                if (claim.delivery.state is not DeliveryState.CLAIMED or claim.key in taken)
                 and (decision := decide(transition, claim, reporting, self._hooks)) is not None
             ]
             outcomes = (
@@ -205,7 +226,7 @@ class QueueCommands:
         except BaseException:
             self._dispatcher.take_back(taken.values())
             raise
-        changed = [_key(claim) for (claim, _), applied in zip(decided, outcomes, strict=True) if applied]
+        changed = [claim.key for (claim, _), applied in zip(decided, outcomes, strict=True) if applied]
         for (claim, decision), applied in zip(decided, outcomes, strict=True):
             if applied and order.action is OrderAction.BOUNCE:
                 self._store.tally.add_settled(claim, decision.settlement, transition.at)
@@ -220,18 +241,18 @@ class QueueCommands:
 
     def _take_out(self, claims: Sequence[Claim]) -> dict[Key, WaitingDelivery]:
         """Take the deliveries that wait in memory away from the dispatcher, so that no attempt begins."""
-        wanted = {_key(claim) for claim in claims}
-        return {waiting.key: waiting for waiting in self._dispatcher.take_out(lambda claim: _key(claim) in wanted)}
+        wanted = {claim.key for claim in claims}
+        return {waiting.key: waiting for waiting in self._dispatcher.take_out(lambda claim: claim.key in wanted)}
 
     async def _find_again(self, order: QueueOrder, todo: Sequence[Claim], changed: Sequence[Key]) -> list[Claim]:
         """Read again the deliveries that could not be changed, leaving out those that have finished."""
-        left = {_key(claim) for claim in todo} - set(changed)
+        left = {claim.key for claim in todo} - set(changed)
         if not left:
             return []
         ids = tuple(sorted({queue_id for queue_id, _ in left}))
         with_data = order.action is OrderAction.BOUNCE or bool(self._hooks.settling)
         page = await self._store.find(Selection(queue_ids=ids), 2 * PAGE, with_data=with_data)
-        return [claim for claim in page.found if _key(claim) in left]
+        return [claim for claim in page.found if claim.key in left]
 
     async def _change_damaged(self, order: QueueOrder) -> int:
         """Apply the order to unreadable deliveries, which only their ids can select, and return their number."""
@@ -248,26 +269,30 @@ class QueueCommands:
 
     # -- to a peer -----------------------------------------------------------------------------------------------------
 
-    @staticmethod
-    def _fits(order: QueueOrder, claim: Claim) -> bool:
+    def _fits(self, order: QueueOrder, claim: Claim) -> bool:
         """Return True if the order applies to this delivery.
 
-        A move to a peer applies only to mail that is not held, has not passed that peer before, and cannot have been
+        Recipients that were refused or are not expanded yet cannot be moved, because that would send mail to them. A
+        move to a peer applies only to mail that is not held, has not passed that peer before, and cannot have been
         received by another next hop whose reply was lost.
         """
-        if not order.hop:
-            return claim.delivery.state in APPLIES_TO[order.action]
         delivery, node_id = claim.delivery, order.hop.partition(":")[2]
+        if order.action is OrderAction.MOVE and delivery.class_id in OWN_CLASSES:
+            return False
+        if order.action is OrderAction.RELEASE:
+            return plan_release(claim, order.hold, self._hooks) is not None
+        if not order.hop:
+            return applies(order.action, delivery.state, delivery.wait.holds, order.hold)
         in_doubt = delivery.in_doubt_hop not in ("", order.hop)
         return delivery.state is not DeliveryState.HELD and node_id not in claim.entry.trace and not in_doubt
 
     async def _hand_over(self, order: QueueOrder, claims: Sequence[Claim]) -> QueueOrderResult:
         taken = [waiting.claim for waiting in self._take_out(claims).values()]
         idle = [claim for claim in claims if claim.delivery.state is not DeliveryState.CLAIMED]
-        taken += await self._store.claim_these([_key(claim) for claim in idle], self._clock())
+        taken += await self._store.claim_these([claim.key for claim in idle], self._clock())
         note = QueueTransition(order.action, order.by, self._clock(), order.reason).note
         self._dispatcher.hand_over(taken, order.hop, replace(note, hop=order.hop))
-        return QueueOrderResult(tuple(_key(claim) for claim in taken), under_way=len(claims) - len(taken))
+        return QueueOrderResult(tuple(claim.key for claim in taken), under_way=len(claims) - len(taken))
 
     def _log(self, order: QueueOrder, done: QueueOrderResult) -> None:
         log.warning(
@@ -292,7 +317,3 @@ def _concerns_events(order: QueueOrder) -> bool:
 async def _complete(decision: OperatorDecision) -> OperatorDecision:
     reports = await complete_bounces(decision.settlement.reports)
     return replace(decision, settlement=replace(decision.settlement, reports=reports))
-
-
-def _key(claim: Claim) -> Key:
-    return claim.delivery.queue_id, claim.delivery.copy

@@ -1,26 +1,30 @@
 """Computes the new state of a queued delivery after an operator's queue command. This module does no I/O.
 
 order     of                             becomes
-hold      queued, deferred, waiting      held, until it is released
-release   held                           queued
+hold      anything not under way         held, with the order's hold beside any others
+release   held                           without one hold, and queued if that was its last
 retry     deferred, waiting              due now; attempts and times go on from where they are
 bounce    anything not under way         failed, and reported to the sender as the sender wishes
 remove    anything not under way         failed, reported to nobody: the operator takes the responsibility
-move      anything not under way         the same in another class, due now (held stays held)
+move      anything not under way         the same in another class, where it stays; due now unless it is held
 
+A stop or a limit releases only its own hold. An operator releases the latest hold, except that of a stop in force.
 Every order leaves a note in the history with the operator's name. A delivery in doubt stays in doubt.
 """
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, Settlement
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, Settlement, plan_state
+from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
 
 RETURNED = "returned by the administrator of this relay"
 RETURNED_STATUS = "5.3.0"
@@ -49,7 +53,7 @@ class OrderAction(enum.StrEnum):
 _WAITS = frozenset({DeliveryState.QUEUED, DeliveryState.DEFERRED, DeliveryState.CLAIMED})
 _HELD = frozenset({DeliveryState.HELD})
 APPLIES_TO = {
-    OrderAction.HOLD: _WAITS,
+    OrderAction.HOLD: _WAITS | _HELD,
     OrderAction.RELEASE: _HELD,
     OrderAction.RETRY: _WAITS - {DeliveryState.QUEUED},
     OrderAction.BOUNCE: _WAITS | _HELD,
@@ -70,8 +74,10 @@ class QueueTransition:
     """The operator's reason. For a bounce, it is shown to the sender."""
     class_id: str = ""
     """The class to move the delivery to."""
-    reply: str | None = None
-    """The text that replaces the delivery's last reply. None keeps it."""
+    policy: RoutePolicy = ANY_WAY
+    """The policy of that class."""
+    hold: Hold | None = None
+    """The hold of the stop or limit that places or releases it. None if an operator does."""
 
     @property
     def note(self) -> HistoryNote:
@@ -82,53 +88,54 @@ class QueueTransition:
         return HistoryNote(self.at, NOTES[self.action.value], detail=detail)
 
 
+def applies(action: OrderAction, state: DeliveryState, holds: Sequence[Hold], own: Hold | None = None) -> bool:
+    """Return True if an action fits a delivery with this state and these holds. `own` is as `QueueTransition.hold`."""
+    return state in APPLIES_TO[action] and not (action is OrderAction.HOLD and (own or BY_OPERATOR) in holds)
+
+
+def plan_release(claim: Claim, own: Hold | None, hooks: Hooks) -> Wait | None:
+    """Return the record of a held delivery after a release, or None if it has no hold that the release may remove.
+
+    Held mail of a stopped sender gets the hold of the stop now, so that it does not count as released.
+    """
+    wait = claim.delivery.wait
+    stops = [hold for hold in hooks.find_holds(claim.entry) if hold.holder is Holder.STOP]
+    own = own or next((hold for hold in reversed(wait.holds) if hold not in stops), None)
+    return wait.release(own).hold(stops) if own is not None and own in wait.holds else None
+
+
 def decide(transition: QueueTransition, claim: Claim, reporting: Reporting, hooks: Hooks) -> OperatorDecision | None:
-    """Return the new state of a delivery, or None if the order does not apply to its current state."""
+    """Return the new state of a delivery, or None if the order does not apply to it."""
     before = claim.delivery.state
-    if before not in APPLIES_TO[transition.action]:
+    if not applies(transition.action, before, claim.delivery.wait.holds, transition.hold):
         return None
-    settlement = _settle(transition, claim, reporting)
+    settlement = _settle(transition, claim, reporting, hooks)
+    if settlement is None:
+        return None
     if hooks.settling and (settlement.state.final or transition.action is OrderAction.HOLD):
         explained = replace(settlement, reply=f"{transition.note.event} {transition.note.detail}")
         settlement = replace(settlement, reports=hooks.complete(claim, explained, transition.at).reports)
     return OperatorDecision(before, settlement)
 
 
-def _settle(transition: QueueTransition, claim: Claim, reporting: Reporting) -> Settlement:
+def _settle(transition: QueueTransition, claim: Claim, reporting: Reporting, hooks: Hooks) -> Settlement | None:
+    note, wait = transition.note, claim.delivery.wait
     match transition.action:
         case OrderAction.HOLD:
-            return _end(transition, claim, DeliveryState.HELD)
+            return plan_state(claim, DeliveryState.HELD, note, wait.hold([transition.hold or BY_OPERATOR]))
         case OrderAction.RELEASE:
-            return _end(transition, claim, DeliveryState.QUEUED)
+            released = plan_release(claim, transition.hold, hooks)
+            return plan_state(claim, DeliveryState.QUEUED, note, released) if released is not None else None
         case OrderAction.RETRY:
-            return _end(transition, claim, DeliveryState.DEFERRED, next_attempt_at=transition.at)
+            return replace(plan_state(claim, DeliveryState.DEFERRED, note), next_attempt_at=transition.at)
         case OrderAction.BOUNCE:
             return _bounce(transition, claim, reporting)
         case OrderAction.REMOVE:
-            return _end(transition, claim, DeliveryState.FAILED)
+            return plan_state(claim, DeliveryState.FAILED, note)
         case OrderAction.MOVE:
-            held = claim.delivery.state is DeliveryState.HELD
-            state = DeliveryState.HELD if held else DeliveryState.DEFERRED
-            moved = _end(transition, claim, state, next_attempt_at=None if held else transition.at)
-            return replace(moved, class_id=transition.class_id)
-
-
-def _end(
-    transition: QueueTransition, claim: Claim, state: DeliveryState, *, next_attempt_at: datetime | None = None
-) -> Settlement:
-    delivery = claim.delivery
-    return Settlement(
-        delivery.queue_id,
-        delivery.copy,
-        claim.token,
-        state,
-        next_attempt_at=next_attempt_at,
-        reply=delivery.last_reply if transition.reply is None else transition.reply,
-        attempted=False,
-        in_doubt_hop=delivery.in_doubt_hop,
-        delay_notified=delivery.delay_notified,
-        notes=(transition.note,),
-    )
+            moved = plan_state(claim, DeliveryState.DEFERRED, note, replace(wait, chosen_class=transition.class_id))
+            due_at = None if wait.holds else transition.at
+            return replace(moved, next_attempt_at=due_at, class_id=transition.class_id, policy=transition.policy)
 
 
 def _bounce(transition: QueueTransition, claim: Claim, reporting: Reporting) -> Settlement:

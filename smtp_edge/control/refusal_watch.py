@@ -18,7 +18,7 @@ from smtp_edge.base.monitoring.problems import Problem
 from smtp_edge.base.replies.reader import suggest_entry
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.refusal_note import build_refusal, read_note, remove_note
+from smtp_edge.core.dispatch.refusals import build_refusal
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 
@@ -64,13 +64,14 @@ async def _restore(context: Context) -> None:
         page = await context.store.find(waiting, PAGE_COUNT, after=after)
         after = page.after
         for claim in page.found:
-            delivery, note = claim.delivery, read_note(claim.delivery.last_reply)
+            delivery, note = claim.delivery, claim.delivery.wait.refusal
             if note is None or not note.in_run or not note.refused_by:
                 continue
             hop_id = delivery.last_hop if delivery.last_hop in note.refused_by else note.refused_by[-1]
             if hop_id.startswith("host:") and hop_id != "host:":
-                reply = remove_note(delivery.last_reply).rpartition(" said: ")[2].partition(" (about ")[0]
-                refusal = build_refusal(claim, hop_id, note.reading, reply, context.now(), context.clock())
+                refusal = build_refusal(
+                    claim, hop_id, note.reading, note.reply or delivery.wait.reply, context.now(), context.clock()
+                )
                 context.observer.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
 
 

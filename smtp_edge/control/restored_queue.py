@@ -16,7 +16,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 
@@ -30,12 +30,13 @@ from smtp_edge.core.queue.entry import (
     HistoryNote,
     OperatorDecision,
     RestoredMail,
-    Settlement,
+    plan_state,
     utc_now,
 )
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.queue_memo import MemoError, QueueMemo, decode_memo
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.wait import AFTER_RESTORE
 from smtp_edge.envelope import Recipient
 
 log = structlog.get_logger()
@@ -146,18 +147,20 @@ def decide(
     left, keeper = _find_left(claim, memos)
     if left == ():
         text = ENDED.format(keeper)
-        return Fate.ENDED, _change(claim, DeliveryState.RELAYED, HistoryNote(at, "ended", detail=text), reply=text)
-    held = hold or left is None or delivery.state is DeliveryState.HELD
-    fate = Fate.HELD if held else Fate.WAITING
+        ended = plan_state(claim, DeliveryState.RELAYED, HistoryNote(at, "ended", detail=text))
+        return Fate.ENDED, OperatorDecision(delivery.state, replace(ended, reply=text))
+    wait = delivery.wait.hold([AFTER_RESTORE]) if hold or left is None else delivery.wait
+    fate = Fate.HELD if wait.holds else Fate.WAITING
     if left is not None and len(left) < len(delivery.recipients):
         count = len(delivery.recipients) - len(left)
         note = HistoryNote(at, "ended", detail=f"for {count} of {len(delivery.recipients)}: {ENDED.format(keeper)}")
-        state = DeliveryState.HELD if held else DeliveryState.DEFERRED
-        due_at = None if held else delivery.next_attempt_at or at
-        return fate, _change(claim, state, note, recipients=left, next_attempt_at=due_at)
-    if not held or delivery.state is DeliveryState.HELD:
+        due_at = None if wait.holds else delivery.next_attempt_at or at
+        rest = replace(plan_state(claim, DeliveryState.DEFERRED, note, wait), recipients=left, next_attempt_at=due_at)
+        return fate, OperatorDecision(delivery.state, rest)
+    if wait == delivery.wait:
         return fate, None
-    return fate, _change(claim, DeliveryState.HELD, HistoryNote(at, "held", detail=ORDERED if hold else UNKNOWN))
+    note = HistoryNote(at, "held", detail=ORDERED if hold else UNKNOWN)
+    return fate, OperatorDecision(delivery.state, plan_state(claim, DeliveryState.HELD, note, wait))
 
 
 def _find_left(claim: Claim, memos: Sequence[KeptMemo]) -> tuple[tuple[Recipient, ...] | None, str]:
@@ -175,29 +178,3 @@ def _find_left(claim: Claim, memos: Sequence[KeptMemo]) -> tuple[tuple[Recipient
         if left is None or len(found) < len(left):
             left, keeper = found, item.keeper
     return left, keeper
-
-
-def _change(
-    claim: Claim,
-    state: DeliveryState,
-    note: HistoryNote,
-    *,
-    reply: str = "",
-    recipients: tuple[Recipient, ...] | None = None,
-    next_attempt_at: datetime | None = None,
-) -> OperatorDecision:
-    delivery = claim.delivery
-    settlement = Settlement(
-        delivery.queue_id,
-        delivery.copy,
-        claim.token,
-        state,
-        recipients=recipients,
-        next_attempt_at=next_attempt_at,
-        reply=reply or delivery.last_reply,
-        attempted=False,
-        in_doubt_hop=delivery.in_doubt_hop,
-        delay_notified=delivery.delay_notified,
-        notes=(note,),
-    )
-    return OperatorDecision(delivery.state, settlement)

@@ -1,25 +1,18 @@
 """Reports in `smtpmesh health` the messages that are stuck in the queue although other mail to their destination flows.
 
-The last reply of a delivery says why it waits. The stored replies are searched, so a problem is shown for as long as
-the mail waits at this relay, also after a restart or a takeover.
+The records in the queue are counted, so a problem is shown for as long as the mail waits at this relay, also after a
+restart or a takeover.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 
 import structlog
 
-from router.choice.direct import ADDRESS_BLOCKED
-from router.choice.forwarding import TOO_MANY_HOPS
-from router.decision import EXITS_REFUSE
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.refusal_note import FOR_CONTENT, IN_A_RUN, OPENING, describe_reply
-from smtp_edge.core.dispatch.wait_reasons import SINK_FAILURE, WAITS_FOR_EXIT
-from smtp_edge.core.queue.entry import FROM_OLD_COPY
-from smtp_edge.core.send.transaction.fallback import HOST_REPLIED
+from smtp_edge.core.queue.wait import Stuck
 
 log = structlog.get_logger()
 
@@ -34,46 +27,19 @@ PAUSE_PER_DELIVERY_S = 0.01
 """The pause is at most this long for each delivery. A slow search of a small queue only shows a busy machine."""
 
 
-@dataclass(frozen=True, slots=True)
-class Cause:
-    """A reason why mail is stuck in the queue, and how to find such mail and report it in `smtpmesh health`."""
-
-    text: str
-    patterns: tuple[str, ...]
-    """Patterns for SQL's LIKE that match the stored last reply of the deliveries that are stuck for this reason."""
-    critical: bool
-    held: bool = False
-    """True if the deliveries that are stuck for this reason are in the held state, and False if they are deferred."""
-
-
-HELD_AFTER_FAILURES = Cause(
-    "held after repeated failures (`smtpmesh queue --state held`)", ("%, in % attempts",), critical=True, held=True
-)
-"""Mail that is held because this relay's own code or a sink failed on it several times in a row."""
-CAUSES = (
-    HELD_AFTER_FAILURES,
-    Cause("cannot reach an exit that takes them", (f"{WAITS_FOR_EXIT}%", f"{TOO_MANY_HOPS}%"), critical=True),
-    Cause("wait because every exit refuses them", (f"{EXITS_REFUSE}%", f"%{OPENING}account %"), critical=True),
-    Cause(
-        "wait although they were refused with 5yz",
-        (
-            *(f"%{OPENING}{about} %; 5yz%" for about in ("sender", "address", "host", "unknown")),
-            f"%; 5yz%{IN_A_RUN}]",
-            f"%{FOR_CONTENT}%; refused by %",
-            f"%{HOST_REPLIED}5%",
-        ),
-        critical=False,
+CAUSES = {
+    Stuck.FAILURES: "held after repeated failures (`smtpmesh queue --state held`)",
+    Stuck.NO_EXIT: "cannot reach an exit that takes them",
+    Stuck.EXITS_REFUSE: "wait because every exit refuses them",
+    Stuck.REFUSED: "wait although they were refused with 5yz",
+    Stuck.ADDRESS_BLOCKED: "wait because MX hosts refuse this relay's address",
+    Stuck.SINK_FAILED: "wait because a sink failed",
+    Stuck.ENDPOINT_REFUSED: "wait because their HTTP endpoint refuses them",
+    Stuck.OLD_COPY: (
+        "are held because they came from old copies, and may have been sent or removed (`smtpmesh queue --state held`)"
     ),
-    Cause("wait because MX hosts refuse this relay's address", (f"{ADDRESS_BLOCKED}%",), critical=True),
-    Cause("wait because a sink failed", (f"%({SINK_FAILURE} %",), critical=False),
-    Cause("wait because their HTTP endpoint refuses them", ("451 4.2.0 the endpoint answered %",), critical=False),
-    Cause(
-        "are held because they came from old copies, and may have been sent or removed (`smtpmesh queue --state held`)",
-        (FROM_OLD_COPY,),
-        critical=False,
-        held=True,
-    ),
-)
+}
+CRITICAL = frozenset({Stuck.FAILURES, Stuck.NO_EXIT, Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
 
 
 async def watch_stuck_mail(context: Context) -> None:
@@ -88,7 +54,7 @@ async def watch_stuck_mail(context: Context) -> None:
         count = summary.held + sum(backlog.deferred for backlog in summary.classes)
         if shown or count:
             try:
-                shown = sum([await _report(context, cause, summary.held) for cause in CAUSES]) > 0
+                shown = await _report(context)
             except StoreError as error:
                 log.error("queue.search_failed", reason=str(error))
                 shown = True
@@ -96,17 +62,14 @@ async def watch_stuck_mail(context: Context) -> None:
         await asyncio.sleep(max(CHECK_S, pause_s))
 
 
-async def _report(context: Context, cause: Cause, held_count: int) -> int:
-    """Count the deliveries that are stuck for one cause, report or clear that problem in `health`, and return the
-    count.
-    """
-    count, example = 0, ""
-    if held_count or not cause.held:
-        count, example = await context.store.count_by_reply(cause.patterns, held=cause.held)
-    if count:
-        queue_id, _, reply = example.partition(": ")
-        text = f"{count} {cause.text}, such as {queue_id}: {describe_reply(reply)}"
-        context.problems.report(cause.text, text, critical=cause.critical)
-    else:
-        context.problems.clear(cause.text)
-    return count
+async def _report(context: Context) -> bool:
+    """Report or clear the problem of each cause in `health`. Return True if any mail is stuck."""
+    found = await context.store.count_stuck()
+    for stuck, cause in CAUSES.items():
+        if stuck in found:
+            count, example = found[stuck]
+            text = f"{count} {cause}, such as {example.queue_id}: {example.wait.describe()}"
+            context.problems.report(cause, text, critical=stuck in CRITICAL)
+        else:
+            context.problems.clear(cause)
+    return bool(found)

@@ -23,6 +23,7 @@ from typing import Any, Protocol, TypeVar
 from router.policy import Submission
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.core.queue.entry import Claim, QueueEntry, Settlement
+from smtp_edge.core.queue.wait import Hold
 from smtp_edge.core.send.attempt import ExitClient
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.reply import Reply
@@ -48,8 +49,8 @@ class Admission(Protocol):
         """Return a refusal for RCPT if the message would be refused anyway."""
         ...
 
-    def check(self, message: ReceivedMessage) -> Awaitable[Reply | str] | None:
-        """Return None if the message may pass. Otherwise the result is a refusal, a reason to hold it, or ""."""
+    def check(self, message: ReceivedMessage) -> Awaitable[Reply | Hold | None] | None:
+        """Return None if the message may pass at once. Otherwise the result is a refusal, a hold, or None."""
         ...
 
 
@@ -60,8 +61,7 @@ class Hooks:
     listeners: dict[str, Callable[[ListenerSettings], Callable[..., Any]]] = field(default_factory=dict)
     """For each `protocol`, a blocking function that returns what builds the sessions of such a listener."""
     admit: Hook[Admission] = field(default_factory=Hook)
-    hold: Hook[Callable[[QueueEntry], str]] = field(default_factory=Hook)
-    """Each function returns why a message must be held, or an empty string."""
+    hold: Hook[Callable[[QueueEntry], Hold | None]] = field(default_factory=Hook)
     exits: Hook[ExitClient] = field(default_factory=Hook)
     settling: Hook[Callable[[Claim, Settlement, datetime], Settlement]] = field(default_factory=Hook)
     """Each function gets an outcome with its time, and returns the outcome with any further `reports`."""
@@ -69,9 +69,9 @@ class Hooks:
     """Each function gets the queue ids of the messages, before they are released."""
     adopted: Hook[Callable[[], None]] = field(default_factory=Hook)
 
-    def find_hold(self, entry: QueueEntry) -> str:
-        """Return why a message must be held, or an empty string."""
-        return next(filter(None, (find(entry) for find in self.hold)), "")
+    def find_holds(self, entry: QueueEntry) -> list[Hold]:
+        """Return the holds that a message must get."""
+        return [hold for find in self.hold if (hold := find(entry)) is not None]
 
     def complete(self, claim: Claim, settlement: Settlement, at: datetime) -> Settlement:
         """Return an outcome with everything that features store in the same commit."""

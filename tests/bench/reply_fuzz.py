@@ -24,18 +24,19 @@ def one_input(data: bytes) -> None:
     from router.reading import Stage
     from smtp_edge.base.replies.reader import ReplyReader
     from smtp_edge.config.sections.replies import ReplySettings, parse_phrase
-    from smtp_edge.core.dispatch.refusal_note import RefusalNote, add_note, read_note
+    from smtp_edge.core.queue.wait import RefusalNote, Wait
+    from smtp_edge.core.queue.wait_text import parse_note, parse_text, write_text
     from smtp_edge.core.send.readings import parse_refusal
 
     phrase, _, text = data.decode("utf-8", "replace").partition("\n")
-    read_note(text)
+    parse_text(text, "default", held=bool(len(data) % 2))
     try:
         reader, reply = ReplyReader([ReplySettings("rate", (parse_phrase(phrase),))]), parse_refusal(text)
     except ValueError:
         return
     reading = reader.read(reply, list(Stage)[len(data) % len(Stage)], echoed={"example.org"})
-    assert read_note(add_note(str(reply), None)) is None
-    note = read_note(add_note(str(reply), RefusalNote(reading)))
+    assert parse_note(write_text(Wait(reply=str(reply)))) is None
+    note = parse_note(write_text(Wait(reply=str(reply), refusal=RefusalNote(reading))))
     assert note is not None
     assert (note.reading.about, note.stay_at) == (reading.about, "")
 
@@ -51,8 +52,8 @@ TARGET = Target(
     name="reply_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.base.replies", "smtp_edge.core.send.readings", "smtp_edge.core.dispatch.refusal_note"),
-    modules=("smtp_edge.core.send.readings", "smtp_edge.core.dispatch.refusal_note"),
+    instrumented=("smtp_edge.base.replies", "smtp_edge.core.send.readings", "smtp_edge.core.queue.wait_text"),
+    modules=("smtp_edge.core.send.readings", "smtp_edge.core.queue.wait_text"),
     bytes_max=1500,
     holds="every reply gets a reading, and none can forge the note of its delivery",
 )

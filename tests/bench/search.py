@@ -32,8 +32,8 @@ from smtp_edge.core.queue.entry import to_us
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.sql.finding.refusals import RecordRefusals
 from smtp_edge.core.queue.sql.finding.tallies import SaveCounts
-from smtp_edge.core.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COLUMNS, insert_into
-from smtp_edge.core.queue.sql.rows import Row, encode_entry
+from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS, insert_into
+from smtp_edge.core.queue.sql.rows import DELIVERY_NAMES, Row, encode_entry
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.tally import QUARTER_S, Quarter
 from smtp_edge.envelope import Client, RefusedMail
@@ -57,7 +57,7 @@ RARE = 777
 CHUNK_COUNT = 20_000
 COLUMNS = {
     "entry": ENTRY_COLUMNS,
-    "delivery": DELIVERY_COLUMNS,
+    "delivery": DELIVERY_NAMES,
     "note": NOTE_COLUMNS,
     "body": "queue_id, header_bytes, content",
 }

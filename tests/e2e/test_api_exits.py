@@ -16,7 +16,7 @@ from smtp_edge.tools.demo.cluster import Cluster, Relay, find_port
 from tests.e2e.api_provider import Call, Fault, Provider
 from tests.e2e.keeper import Keeper
 from tests.e2e.one_relay import send, wait_kept
-from tests.e2e.releases import RELEASES, from_release, unpack_release
+from tests.e2e.releases import from_release, unpack_release
 from tests.e2e.scene import events, wait_until
 from tests.e2e.test_drain import smtpmesh
 
@@ -157,7 +157,7 @@ def test_retry_after_and_the_quota_of_an_ses_account_are_obeyed(folder: Path) ->
 
 
 def test_a_relay_of_an_earlier_release_routes_through_the_api_exit_of_a_new_one(folder: Path) -> None:
-    release = unpack_release(RELEASES[-1])
+    release = unpack_release("0c7fa85")
     if release is None:
         pytest.skip("this checkout lacks the earlier release")
     with Provider() as provider, Cluster(folder / "c", relays=("A", "B"), hosts=()) as cluster:

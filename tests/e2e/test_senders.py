@@ -22,7 +22,7 @@ from tests.e2e.test_drain import smtpmesh
 from tests.unit.smtp_edge.core.send.certificates import issue
 
 LIMIT = '[[sender_limit]]\nlimits = ["1000 recipients/day"]\naction = "hold"\n'
-STAY = "not released, because a stop is in force (`smtpmesh sender list`)"
+STAY = "left in the queue, because a stop or another hold is in force (`smtpmesh queue --state held`)"
 LOGINS = 'tls = "starttls"\ncertificate = "../tls.pem"\nauth_users = "../users"\n'
 
 
@@ -113,8 +113,9 @@ async def test_one_user_at_three_relays_stays_within_the_limit_also_after_a_cras
         listed = await call(b, "ListSenders")
         assert dict(listed.above_limit) == {"user:alice": 40}
         assert (listed.uses[0].name, listed.uses[0].used, listed.uses[0].over) == ("user:alice", 1000, True)
-        assert "user:alice sent more than a limit allows" in await run(a, "health")
-        assert any(events(relay.server.log, "sender.above_limit") for relay in (a, b, c))
+        # Which relays get the messages above the limit depends on their speed.
+        first = next(relay for relay in (a, b, c) if events(relay.server.log, "sender.above_limit"))
+        assert "user:alice sent more than a limit allows" in await run(first, "health")
         assert host.recipients == {"alice.test": 1000, "bob.test": 10}
 
         for relay in (a, b, c):

@@ -29,7 +29,6 @@ from smtp_edge.config.own_classes import EXPANSION, REFUSED
 from smtp_edge.control.moves import keeps_route
 from smtp_edge.control.queue_commands import QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.core.dispatch.refusal_note import describe_reply
 from smtp_edge.core.queue.age_histogram import BOUNDS_S, AgeHistogramRow, ShapeBy
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, DeliveryState, MessageHistory, QueuedDelivery
@@ -154,6 +153,7 @@ async def change_queue(node: Node, request: pb.ChangeQueueRequest, by: str) -> p
         changed=len(done.changed) + done.unlisted,
         under_way=done.under_way,
         unfit=done.unfit,
+        still_held=done.still_held,
         other_route=done.other_route,
         other_recipients=done.other_recipients,
         damaged=done.damaged,
@@ -190,7 +190,7 @@ def _show(node: Node, claim: Claim, recipients_max: int) -> pb.QueuedDelivery:
     if position is not None:
         shown.stage, shown.reason = position.stage, position.reason
     else:
-        shown.reason = reword_hold(describe_reply(claim.delivery.last_reply))
+        shown.reason = reword_hold(claim.delivery.wait.describe())
     return shown
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from smtp_edge.admin.client.cluster import NodeClient
 
-COUNTED = ("changed", "under_way", "unfit", "other_route", "damaged", "other_recipients")
+COUNTED = ("changed", "under_way", "unfit", "still_held", "other_route", "damaged", "other_recipients")
 """The fields of a ChangeQueue response that count what was changed and skipped."""
 
 

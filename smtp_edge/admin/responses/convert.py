@@ -17,21 +17,19 @@ from router.links.cluster_limits import describe_limits
 from router.links.measured_link import MeasuredLink
 from router.planning.plan_refresh import Planning
 from router.priority import WORDS
+from router.waiting import WaitReason
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.runtime.descriptors import count_open, find_client_limit
 from smtp_edge.control.overrides_file import OverrideOrder, PinOrder, StoredOverrides
-from smtp_edge.core.dispatch.refusal_note import read_note, remove_note
 from smtp_edge.core.queue.entry import (
     Claim,
     ClassBacklog,
-    DeliveryState,
     HistoryNote,
     MessageHistory,
     QueuedDelivery,
     QueueSummary,
 )
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.core.queue.sql.moved import EXPORTED, TAKEN_OVER
 from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.node.events import SubscribedEvent
 from smtp_edge.setup.reload import ActiveConfiguration
@@ -364,7 +362,7 @@ def convert_summary(summary: QueueSummary, at: datetime) -> pb.GetQueueResponse:
 def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery:
     """Convert a queued delivery to a protobuf message with at most `recipients_max` recipients (0 means all)."""
     entry, delivery = claim.entry, claim.delivery
-    note = read_note(delivery.last_reply)
+    note = delivery.wait.refusal
     return pb.QueuedDelivery(
         queue_id=delivery.queue_id,
         copy=delivery.copy,
@@ -379,7 +377,7 @@ def convert_delivery(claim: Claim, recipients_max: int = 0) -> pb.QueuedDelivery
         next_attempt_at=convert_time(delivery.next_attempt_at),
         attempts=delivery.attempts,
         last_hop=delivery.last_hop,
-        last_reply=remove_note(delivery.last_reply),
+        last_reply=delivery.wait.summary,
         about=note.reading.about if note is not None else "",
         in_doubt_hop=delivery.in_doubt_hop,
         priority=WORDS[delivery.priority],
@@ -392,10 +390,8 @@ def name_departure(delivery: QueuedDelivery) -> str:
 
     The stored state of such a delivery is `failed`, although nothing has failed.
     """
-    if delivery.state is not DeliveryState.FAILED:
-        return ""
-    words = {TAKEN_OVER: "taken over", EXPORTED: "exported"}
-    return next((word for prefix, word in words.items() if delivery.last_reply.startswith(prefix)), "")
+    reason = delivery.wait.reason
+    return reason.value if reason in (WaitReason.TAKEN_OVER, WaitReason.EXPORTED) else ""
 
 
 def convert_damaged(item: Damaged) -> pb.DamagedDelivery:

@@ -10,16 +10,16 @@ import re
 from dataclasses import dataclass
 from datetime import datetime
 
-from router.decision import EXITS_REFUSE, Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
+from router.decision import Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
+from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.wording import duration, reword_hold
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.class_queues import QueuePosition
-from smtp_edge.core.dispatch.expand.expansion import FAILURES_MAX
-from smtp_edge.core.dispatch.refusal_note import describe_reply, read_note
 from smtp_edge.core.dispatch.settle.settlement import label_fate
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.selection import Damaged
+from smtp_edge.core.queue.wait import ALSO, SINK_FAILURES_MAX
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PARTLY_BOUNCED = "partly bounced"
@@ -125,7 +125,7 @@ def _explain(history: MessageHistory, delivery: QueuedDelivery, context: Deliver
         return _explain_expansion(history, delivery, context)
     match delivery.state:
         case DeliveryState.HELD:
-            return _explain_hold(history), f"nothing, until `smtpmesh queue release {delivery.queue_id}`"
+            return _explain_hold(history, delivery), f"nothing, until `smtpmesh queue release {delivery.queue_id}`"
         case DeliveryState.DEFERRED:
             return _explain_deferral(delivery), _explain_next(history, delivery, context)
         case DeliveryState.QUEUED:
@@ -143,12 +143,12 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
     match delivery.state:
         case DeliveryState.HELD:
             way_out = f"repair the sink, then run `smtpmesh queue release {delivery.queue_id}`"
-            return f"{asked}; {_explain_hold(history, ':')}", f"nothing by itself: {way_out}"
+            return f"{asked}; {_explain_hold(history, delivery, ':')}", f"nothing by itself: {way_out}"
         case DeliveryState.DEFERRED if delivery.attempts:
             when = f"it is asked again {_when(delivery, context.at)}"
-            left = f"after {FAILURES_MAX} failures the message is held for an operator"
+            left = f"after {SINK_FAILURES_MAX} failures the message is held for an operator"
             times = "once" if delivery.attempts == 1 else f"{delivery.attempts} times"
-            return f"{asked}; it was asked {times}: {delivery.last_reply or 'no answer'}", f"{when}; {left}"
+            return f"{asked}; it was asked {times}: {delivery.wait.summary or 'no answer'}", f"{when}; {left}"
         case DeliveryState.DEFERRED:
             return asked, f"it is asked {_when(delivery, context.at)}"
         case DeliveryState.CLAIMED if context.position is not None and context.position.stage == "resting":
@@ -159,23 +159,24 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
             return f"{asked}; the message is on disk", "it is loaded when there is room in memory"
 
 
-def _explain_hold(history: MessageHistory, then: str = "") -> str:
-    note = next((note for note in reversed(history.notes) if note.event == "held" and note.detail), None)
-    if note is None:
-        return "it is held"
+def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, then: str = "") -> str:
+    """Quote the line of history about a delivery's hold, or list its holds if that line does not tell all."""
+    note = next((note for note in reversed(history.notes) if note.event in ("held", "released") and note.detail), None)
+    if note is None or note.event == "released" or len(delivery.wait.holds) > 1:
+        return f"it is held: {reword_hold(ALSO.join(map(str, delivery.wait.holds)))}"
     return f"it is held since {convert.convert_time(note.at)}{then} {reword_hold(note.detail)}"
 
 
 def _explain_deferral(delivery: QueuedDelivery) -> str:
-    last, note = describe_reply(delivery.last_reply) or "no reply", read_note(delivery.last_reply)
+    last, note = delivery.wait.describe() or "no reply", delivery.wait.refusal
     if note is not None and note.in_run:
         last += "; it does not bounce while the host refuses other mail too"
     if note is not None and note.stay_at:
         last += f"; it is retried only at {_name(note.stay_at)}"
         last += ", which has refused its content before" if note.about is not note.reading.about else ""
-    if not delivery.attempts or last.startswith(EXITS_REFUSE):
+    if not delivery.attempts or delivery.wait.reason is WaitReason.EXITS_REFUSE:
         return f"no next hop has accepted it: {last}"
-    if not (delivery.last_reply or delivery.last_hop):
+    if not (delivery.wait.reason or delivery.last_hop):
         return f"another relay handed it over after attempt {delivery.attempts}, and the next one is not due yet"
     where = f" at {_name(delivery.last_hop)}" if delivery.last_hop else ""
     doubt = f"; {_name(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
@@ -214,13 +215,13 @@ def _explain_claim(context: DeliveryContext) -> tuple[str, str]:
 
 def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
     if convert.name_departure(delivery):
-        return f"it was {delivery.last_reply}; `smtpmesh find --id {delivery.queue_id}` shows what became of it"
+        return f"it was {delivery.wait.summary}; `smtpmesh find --id {delivery.queue_id}` shows what became of it"
     note = _last(history.notes, delivery)
     hop = re.sub(f"^{HopKind.SMART_HOST.value}:", "smart host ", delivery.last_hop)
     where = f" to {hop}" if hop and delivery.state is DeliveryState.RELAYED else ""
     when = f" at {convert.convert_time(note.at)}" if note is not None else ""
     _, found, about = note.detail.rpartition(" (about ") if note is not None and note.reply else ("", "", "")
-    last = describe_reply(delivery.last_reply) or "no reply"
+    last = delivery.wait.describe() or "no reply"
     return f"{delivery.state.value}{where}{when}: {last}{found + about if found and found not in last else ''}"
 
 

@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from router.decision import HopKind
+from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure
 from smtp_edge.admin.wording import name_hop, reword_hold
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import forwarded
-from smtp_edge.core.dispatch.refusal_note import remove_note
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
 from smtp_edge.core.queue.query import Condition, Query, Searchable, Status
 from smtp_edge.core.queue.queue_ids import read_time
@@ -125,7 +125,7 @@ def _list_outcomes(mail: FoundMail, node_name: str, names: Mapping[str, str]) ->
         addresses = [recipient.address for recipient in delivery.recipients if recipient.address not in bounced]
         if addresses:
             hop = "" if name_departure(delivery) else delivery.last_hop  # the last attempt did not move the message
-            status, last = _find_status(delivery, mail.notes), (hop, delivery.last_reply)
+            status, last = _find_status(delivery, mail.notes), (hop, delivery.wait.summary)
             owner = last_owners.get(last, node_name) if delivery.state is DeliveryState.RELAYED else node_name
             outcome = build(status, addresses, *last, owner)
             outcome.state = delivery.state
@@ -150,7 +150,7 @@ def _add_owners(notes: Sequence[HistoryNote], node_name: str) -> list[tuple[Hist
 
 
 def _show_reply(reply: str, hop: str) -> str:
-    reply = reword_hold(remove_note(reply))
+    reply = reword_hold(reply)
     return _BACKLOG.sub("", reply) if hop.startswith(_PEER) else reply
 
 
@@ -160,14 +160,14 @@ def _find_status(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Stat
     if delivery.state is DeliveryState.RELAYED:
         if delivery.class_id == EXPANSION and any(note.event == "expanded" for note in notes):
             return Status.EXPANDED
-        if delivery.last_reply.startswith("2"):
+        if delivery.wait.reason is WaitReason.ANSWERED:
             return _find_handover(delivery.last_hop)
         # Without a positive reply, the delivery was ended because another relay was found to have the message.
         return Status.PASSED if any(note.event == DeliveryState.RELAYED for note in notes) else Status.DELIVERED
     if name_departure(delivery):
         return Status.PASSED
     events = {note.event for note in notes}
-    was_refused = delivery.last_reply.startswith("5") and "bounced" in events
+    was_refused = delivery.wait.reason is WaitReason.ANSWERED and "bounced" in events
     has_failed = was_refused or delivery.state is DeliveryState.EXPIRED
     return Status.REMOVED if "removed" in events and not has_failed else Status.BOUNCED
 

@@ -2,7 +2,7 @@
 
 It adds a message's identity, path and age to the MAIL command, and the receiver's queue lengths to the final reply:
 
-    250-XSMTPMESH STATE STRANGER PRIORITY REFUSAL SUBMITTER STREAM=BYTES
+    250-XSMTPMESH STATE STRANGER PRIORITY REFUSAL SUBMITTER RECORD STREAM=BYTES
     MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
     250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT CLASS=COUNT
 
@@ -20,11 +20,14 @@ that has refused it.
 
 A peer that lists SUBMITTER gets `XSUBMITTER=ADDRESS%20LOGIN`, percent-encoded, which names the first relay's client.
 
+A peer that lists RECORD gets `XRECORD=BASE64` with what else a delivery remembers, such as the policy of its route.
+
 The extension exists only on the mesh listener, where both ends have shown a certificate of the cluster.
 """
 
 from __future__ import annotations
 
+import base64
 import re
 from collections.abc import Mapping
 from functools import lru_cache
@@ -36,7 +39,7 @@ from smtp_edge.config.values.types import NAME_PATTERN
 from smtp_edge.envelope import Transfer
 
 KEYWORD, STATE, STRANGER, PRIORITY, REFUSAL = "XSMTPMESH", "STATE", "STRANGER", "PRIORITY", "REFUSAL"
-SUBMITTER = "SUBMITTER"
+SUBMITTER, RECORD = "SUBMITTER", "RECORD"
 TRACE_MAX = 100
 """Most entries in the list of relays that a message has visited. Routing stops forwarding it long before that."""
 TOKEN_MAX = 200
@@ -97,6 +100,8 @@ def build_parameters(transfer: Transfer, features: str = "") -> list[str]:
         words.append(f"XREFUSAL={quote(transfer.refusal)}")
     if transfer.submitter and SUBMITTER in features.upper().split():
         words.append(f"XSUBMITTER={quote(transfer.submitter)}")
+    if transfer.record and RECORD in features.upper().split():
+        words.append(f"XRECORD={base64.urlsafe_b64encode(transfer.record).decode().rstrip('=')}")
     return words
 
 
@@ -117,6 +122,10 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
     routes = parameters.pop("XROUTE", None)
     refusal = unquote(parameters.pop("XREFUSAL", None) or "")
     submitter = unquote(parameters.pop("XSUBMITTER", None) or "")
+    try:
+        record = base64.urlsafe_b64decode(f"{parameters.pop('XRECORD') or ''}==") if "XRECORD" in parameters else b""
+    except ValueError:
+        raise TransferFault("bad XRECORD") from None
     if token is None:
         return None
     nodes = tuple(trace.split(",")) if trace else ()
@@ -130,7 +139,18 @@ def parse_transfer(parameters: dict[str, str | None]) -> Transfer | None:
     if not all(map(_ROUTE.fullmatch, selected)):
         raise TransferFault("bad XROUTE")
     return Transfer(
-        unmark_token(token), nodes, age, attempts, due, delayed, stranger, priority, selected, refusal, submitter
+        unmark_token(token),
+        nodes,
+        age,
+        attempts,
+        due,
+        delayed,
+        stranger,
+        priority,
+        selected,
+        refusal,
+        submitter,
+        record,
     )
 
 

@@ -92,6 +92,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     selected: Annotated[tuple[RouteName, ...], Meta(max_length=RECIPIENTS_MAX)] = ()
     refusal: str = ""
     submitter: str = ""
+    record: bytes = b""
 
 
 class FrameFault(ValueError):
@@ -151,6 +152,7 @@ def build_frame(envelope: Envelope, transfer: Transfer, data: bytes) -> bytes:
             transfer.selected,
             transfer.refusal,
             transfer.submitter,
+            transfer.record,
         )
     )
     return len(frame).to_bytes(LENGTH_BYTES) + frame
@@ -195,6 +197,7 @@ def parse_frame(raw: bytes | bytearray) -> tuple[Envelope, Transfer, bytes] | No
             frame.selected,
             frame.refusal,
             frame.submitter,
+            frame.record,
         ),
         frame.data,
     )

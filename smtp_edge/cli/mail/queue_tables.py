@@ -225,6 +225,8 @@ def show_done(action: str, done: Mapping[str, Any], *, dry_run: bool) -> str:
     lines = [f"{done['node_name']}: {what}"]
     if done["damaged"]:
         lines.append(f"{count_of(done['damaged'], 'damaged delivery', 'damaged deliveries')} among them")
+    if done["still_held"]:
+        lines.append(f"{done['still_held']} of them still held for another reason (`smtpmesh queue --state held`)")
     if done["other_recipients"]:
         others = count_of(done["other_recipients"], "recipient")
         lines.append(f"this includes {others} that you did not select, because a delivery is changed as a whole")

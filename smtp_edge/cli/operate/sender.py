@@ -177,7 +177,8 @@ def _describe_list(answer: Any, top: int) -> str:
 
 
 def _describe_rest(still_held: int) -> str:
-    return f"; {still_held} not released, because a stop is in force (`smtpmesh sender list`)" if still_held else ""
+    why = "because a stop or another hold is in force (`smtpmesh queue --state held`)"
+    return f"; {still_held} left in the queue, {why}" if still_held else ""
 
 
 def _count(deliveries: int) -> str:

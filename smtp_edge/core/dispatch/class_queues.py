@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import enum
 import itertools
-import re
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -24,11 +23,14 @@ import msgspec
 from router.decision import CANCELLED, Hop
 from router.priority import NORMAL, Priority
 from router.refusals import Refusal
+from router.value import value
+from router.waiting import WaitReason
 from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.core.queue.entry import Claim, HistoryNote, Key
 from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey
+from smtp_edge.core.queue.wait import PUT_OFF
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.sinks.api import RouteRequest
+from smtp_edge.sinks.api import RouteRequest, Unreachable
 from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
 
 
@@ -47,12 +49,48 @@ QueueKey = tuple[str, Turn, Priority]
 """Identifies a queue in memory: its class id, its kind (ordinary mail, retries, or mail not yet due), its priority."""
 Precedence = tuple[Turn, Priority, int]
 """The key by which the queues in memory are sorted for their turns at a next hop. The lowest is served first."""
-DEFERRING = re.compile(r"4(?!21)\d\d ")
-"""Matches a 4yz reply other than 421, which means that a host has deferred the message itself and not the session."""
+Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
+"""What restricts the next hop of a delivery, apart from its class. Equal constraints get the same route.
+
+The items are the relays that it has visited, the hops that it avoids for now, the hops that have refused it, and the
+hop that may already have it.
+"""
 AVOID_FIRST_S = 1.0
 AVOID_MAX_S = 60.0
 _ROUND = attrgetter("round")
 ABANDONED = AttemptResult(CANCELLED, reason="abandoned")
+
+
+class Patience(enum.Enum):
+    """For how long blocked mail stays in memory while its queue makes no progress."""
+
+    SHORT = enum.auto()
+    """It is soon moved to disk, so that one dead destination cannot fill the memory that others need."""
+    WHILE_ROOM = enum.auto()
+    """It stays while waiting mail fills less than half of the memory."""
+    UNLIMITED = enum.auto()
+
+
+@value
+class Blocked:
+    """A chooser's answer that a delivery cannot be sent now, which says how it waits in its line."""
+
+    words: str = ""
+    """Why it waits. They are shown to operators, and stored if the delivery is moved to disk."""
+    whole_class: bool = False
+    """True if the answer applies to all mail of the queue that has the same constraints."""
+    patience: Patience = Patience.SHORT
+    ends_cut_through: bool = False
+    """True if the wait will outlast cut-through, so that a new message is stored without delaying its client."""
+    in_line: bool = False
+    """True if the mail waits only for its turn at a next hop that is taking other mail."""
+    is_woken: bool = False
+    """True if the queue is served when its turn comes, so that a pass over all queues may leave it out."""
+    stays_on_disk: WaitReason | None = None
+    """A delivery that was moved to disk for this reason goes back there at once."""
+
+
+NOT_BLOCKED = Blocked()
 
 
 @dataclass(slots=True, eq=False)
@@ -133,12 +171,12 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     def __post_init__(self) -> None:
         delivery = self.claim.delivery
         self.key = delivery.queue_id, delivery.copy
-        self.deferred = delivery.attempts > 0 and DEFERRING.match(delivery.last_reply) is not None
+        self.deferred = delivery.attempts > 0 and delivery.wait.reason in PUT_OFF
         self.retry = self.deferred and not self.early and delivery.priority is not Priority.HIGH
         turn = Turn.EARLY if self.early else Turn.RETRY if self.retry else _FIRST
         self.queue_key = delivery.class_id, turn, delivery.priority
         self.lane_key = delivery.class_id, delivery.priority, delivery.lane
-        tried = delivery.attempts or delivery.last_reply or delivery.in_doubt_hop
+        tried = delivery.attempts or delivery.wait.reason or delivery.in_doubt_hop
         self.fresh = not (tried or self.early or delivery.class_id in OWN_CLASSES)
 
     def promote(self) -> None:
@@ -209,7 +247,14 @@ class ClassQueue:
     """True if the queue or the available hops changed during the search for hops, which must then be repeated."""
     yields: bool = False
     """True while this queue of retries is paused in favour of other mail (see `RetryTurns`)."""
-    held_because: str = ""
+    blocked: Blocked = NOT_BLOCKED
+    """The last answer for which a delivery of this queue has had to wait."""
+    scans: int = 0
+    """The number of searches for hops that have begun."""
+    position: int = 0
+    """During a search for hops, the number of deliveries at the front that cannot be sent."""
+    answers: dict[Constraints, Blocked | Unreachable] = field(default_factory=dict)
+    """During a search for hops, the answers that apply to all mail with the same constraints."""
     served: int = 0
     """A number that is higher the more recently the queue has started an attempt, or was created."""
     turn_over: bool = False
@@ -477,4 +522,4 @@ def explain_standing(waiting: WaitingDelivery, queue: ClassQueue | None, now: fl
         return QueuePosition("resting", reason, since_s)
     before = queue.waiting.index(waiting) if waiting in queue.waiting else 0
     behind = f", {before} before it" if before else ""
-    return QueuePosition("waiting", f"{queue.held_because or 'waits for its turn'}{behind}", since_s)
+    return QueuePosition("waiting", f"{queue.blocked.words or 'waits for its turn'}{behind}", since_s)

@@ -114,7 +114,7 @@ class Configuration:
 
     def update(self, table: RouteTable, *, hostname: str, queue: QueueSettings, reporting: Reporting) -> None:
         """Replace the routes and settings."""
-        self.classifier = Classifier(table, hostname)
+        self.classifier = Classifier(table, hostname, reporting.reporter.node_id)
         self.selectors = RouteSelectors(table.rules)
         self.hostname, self.queue, self.reporting = hostname, queue, reporting
         self.lifetime = timedelta(seconds=queue.lifetime_s)

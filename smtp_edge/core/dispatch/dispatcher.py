@@ -6,7 +6,7 @@
                                   └───────┴── a slot or a link changed ────┘
 
 A draining relay also hands over deliveries that are not due (`submit_early`). They wait in queues of their own, and
-only peers may take them. Those that no peer takes go back to disk with their time, attempts and last reply unchanged.
+only peers may take them. Those that no peer takes go back to disk with their time, attempts and record unchanged.
 
 What is in memory may be lost at any time: the store still holds every delivery, and the restarted node claims it again.
 """
@@ -156,8 +156,8 @@ class Dispatcher:
             if waiting.claim.delivery.in_doubt_hop.startswith(PEER):
                 waiting.prefer_until = self._active.doubt(waiting.key, waiting.since + hold_s)
             self._active.enter(waiting)
-            if hooks.hold and (reason := hooks.find_hold(waiting.claim.entry)):
-                self._committer.hold(waiting, reason)
+            if hooks.hold and (holds := hooks.find_holds(waiting.claim.entry)):
+                self._committer.hold(waiting, holds)
                 continue
             try:
                 plan = self._check_class(waiting.claim) if self._check_class and not waiting.early else None
@@ -193,7 +193,7 @@ class Dispatcher:
 
     def check_holds(self) -> None:
         """Ask the hook `hold` again about the deliveries that wait in memory. Running attempts continue."""
-        self._admit(self.take_out(lambda claim: bool(self._context.hooks.find_hold(claim.entry))))
+        self._admit(self.take_out(lambda claim: bool(self._context.hooks.find_holds(claim.entry))))
 
     def take_back(self, taken: Iterable[WaitingDelivery]) -> None:
         """Put deliveries that were removed with `take_out` back into their queues in memory."""

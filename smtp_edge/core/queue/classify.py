@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 
-from router.policy import NO_SENDER, DestinationClass, RouteTable, Submission
+from router.policy import ANY_WAY, NO_SENDER, DestinationClass, RoutePolicy, RouteTable, Submission
 from router.priority import Priority
 from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
@@ -28,11 +28,12 @@ Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
 class Classifier:
     """Assigns recipients to destination classes according to one route table.
 
-    `hostname` is the domain of recipients that have none (postmaster).
+    `hostname` is the domain of recipients that have none (postmaster). `node_id` tells this relay's own mail from
+    that of others.
     """
 
-    def __init__(self, table: RouteTable, hostname: str) -> None:
-        self.table, self._hostname = table, hostname.lower()
+    def __init__(self, table: RouteTable, hostname: str, node_id: str = "") -> None:
+        self.table, self._hostname, self._node_id = table, hostname.lower(), node_id
 
     def classify(
         self, recipient: Recipient, size_bytes: int, submission: Submission = NO_SENDER
@@ -58,14 +59,19 @@ class Classifier:
         return {class_id: (found, tuple(members)) for class_id, (found, members) in groups.items()}
 
     def plan(self, claim: Claim) -> Reclassification | None:
-        """Return the change of class or priority that the current routes require for a stored delivery, or None."""
+        """Return the change of class, priority or policy that the current routes require for a delivery, or None."""
         if claim.delivery.class_id in OWN_CLASSES:  # its recipients are routed when that class has been handled
             return None
         if claim.entry.has_events:  # they must never leave by a route for mail
             return None
         regrouping = self.regroup(claim)
-        wanted = {(part.class_id, part.priority) for part in regrouping.groups}
-        return None if wanted == {(claim.delivery.class_id, claim.delivery.priority)} else regrouping
+        wanted, delivery = {(it.class_id, it.priority, it.policy) for it in regrouping.groups}, claim.delivery
+        return None if wanted == {(delivery.class_id, delivery.priority, delivery.policy)} else regrouping
+
+    def group_chosen(self, class_id: str, recipients: Sequence[Recipient]) -> Groups | None:
+        """Return recipients as one group in the class that an operator chose, or None if there is no such class."""
+        found = self.table.find_class(class_id) if class_id else None
+        return {class_id: (found, tuple(recipients))} if found is not None else None
 
     def find_selected(self, claim: Claim) -> tuple[str, ...]:
         """Return the routes of a delivery's recipients that the message has selected by its listener or header."""
@@ -77,11 +83,16 @@ class Classifier:
         return tuple({rule.name: None for rule in rules if rule is not None and rule.name in submission.selected})
 
     def regroup(self, claim: Claim) -> Reclassification:
-        """Divide the recipients of a stored delivery into the classes that they have now."""
+        """Divide the recipients of a stored delivery into the classes that they have now.
+
+        The policy that a message got from another relay's routes stays in force beside that of the routes here.
+        """
         delivery = claim.delivery
         entry = claim.entry
         size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
-        groups = self.group(delivery.recipients, size_bytes, entry.submission)
+        groups = self.group_chosen(delivery.wait.chosen_class, delivery.recipients)
+        groups = groups or self.group(delivery.recipients, size_bytes, entry.submission)
+        carried = ANY_WAY if entry.origin.startswith(self._node_id) else delivery.policy
         token, whole = delivery.transfer_token, len(groups) == 1
         parts = tuple(
             ClassGroup(
@@ -89,6 +100,7 @@ class Classifier:
                 members,
                 token if whole else split_token(token, members),
                 choose_priority(found, delivery.priority),
+                choose_policy(found, carried),
             )
             for class_id, (found, members) in groups.items()
         )
@@ -99,7 +111,9 @@ def plan_split(claim: Claim, parts: Sequence[tuple[Recipient, ...]]) -> Reclassi
     """Return the change that divides a stored delivery into several of the same class, with these recipients."""
     delivery = claim.delivery
     groups = tuple(
-        ClassGroup(delivery.class_id, part, split_token(delivery.transfer_token, part), delivery.priority)
+        ClassGroup(
+            delivery.class_id, part, split_token(delivery.transfer_token, part), delivery.priority, delivery.policy
+        )
         for part in parts
     )
     return Reclassification(delivery.queue_id, delivery.copy, claim.token, delivery.recipients, groups)
@@ -108,6 +122,13 @@ def plan_split(claim: Claim, parts: Sequence[tuple[Recipient, ...]]) -> Reclassi
 def choose_priority(found: DestinationClass | None, earlier: Priority) -> Priority:
     """Return the priority that the route of a class sets, or else the `earlier` priority of the mail."""
     return earlier if found is None or found.priority is None else found.priority
+
+
+def choose_policy(found: DestinationClass | None, carried: RoutePolicy = ANY_WAY) -> RoutePolicy:
+    """Return the policy that allows only what both the route of a class and the policy `carried` by the mail allow."""
+    if found is None:
+        return carried
+    return found.policy if carried in (ANY_WAY, found.policy) else found.policy.combine(carried)
 
 
 def _name(found: DestinationClass | None, domain: str) -> str:

@@ -16,10 +16,11 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
-from router.policy import Submission
+from router.policy import ANY_WAY, RoutePolicy, Submission
 from router.priority import NORMAL, Priority
 from router.value import value
-from smtp_edge.envelope import Envelope, MailData, Recipient, own_sender
+from smtp_edge.core.queue.wait import NO_WAIT, Wait
+from smtp_edge.envelope import Envelope, MailData, Original, Recipient, own_sender
 from smtp_edge.reply import Reply
 
 utc_now: Callable[[], datetime] = partial(datetime.now, UTC)
@@ -33,8 +34,6 @@ EVENTS_BODY_TYPE = "delivery events"
 A release without delivery events cannot decode this value. It therefore sets such an entry aside as damaged, whereas
 it would ignore a new key and send the events to a smart host as mail.
 """
-FROM_OLD_COPY = "taken over from a copy that may be out of date"
-"""The last reply of a delivery that is held because its former owner may have sent or removed it."""
 
 
 class DeliveryState(enum.StrEnum):
@@ -90,6 +89,14 @@ class QueueEntry:
     """The `submitter` of a message that came from a peer or was expanded. Peers of earlier releases do not send it."""
     has_events: bool = False
     """True if the entry is not mail, but holds delivery events for the HTTP endpoint (`features.events`)."""
+    original: Original | None = None
+    """The client's sender, recipients and id, if the message has others now. See `as_given`."""
+
+    @property
+    def as_given(self) -> Original:
+        """The sender, recipients and id of the message as its client knows them."""
+        original = self.original or Original.of(self.envelope)
+        return replace(original, key=original.key or self.origin or self.queue_id)
 
     @property
     def submitter(self) -> str:
@@ -123,7 +130,7 @@ class QueuedDelivery:
     attempts: int = 0
     next_attempt_at: datetime | None = None
     last_hop: str = ""
-    last_reply: str = ""
+    wait: Wait = NO_WAIT
     in_doubt_hop: str = ""
     """The id of a next hop that may have the message, because the connection was lost after the final dot."""
     delay_notified: bool = False
@@ -138,6 +145,8 @@ class QueuedDelivery:
 
     It is 0 for bounces, and for mail that an earlier release has stored.
     """
+    policy: RoutePolicy = ANY_WAY
+    """The tags and the encryption that the route demands. It goes wherever the delivery goes."""
 
     def but(self, **changes: object) -> QueuedDelivery:
         """Return a copy with the given fields changed."""
@@ -166,6 +175,11 @@ class Claim:
     token: int
     """A number that rises with each claim of the delivery, so that the store can ignore the outcome of an older claim.
     """
+
+    @property
+    def key(self) -> Key:
+        """The queue id of the message, and the number of the delivery within it."""
+        return self.delivery.queue_id, self.delivery.copy
 
 
 FRESH_TOKEN = 1
@@ -225,12 +239,15 @@ class Settlement:
     copy: int
     token: int
     state: DeliveryState
-    """The new state. QUEUED releases the claim unchanged, and the delivery is deferred again if it is not yet due."""
+    """The new state. QUEUED only releases the claim, and the delivery is deferred again if it is not yet due."""
     recipients: tuple[Recipient, ...] | None = None
     """The recipients that remain after others were delivered or have failed. None means that all remain."""
     next_attempt_at: datetime | None = None
     hop: str = ""
     reply: str = ""
+    """What reports say of this outcome. It is stored only if the delivery ends."""
+    wait: Wait | None = None
+    """The new record of a delivery that does not end. None keeps the stored one."""
     attempted: bool = True
     """True if the claim counts as an attempt. Waiting for an unreachable destination does not count."""
     in_doubt_hop: str = ""
@@ -241,10 +258,33 @@ class Settlement:
     """Bounces and other delivery status notifications, which are stored in the same commit."""
     class_id: str = ""
     """The new class of the delivery, or an empty string to keep the class."""
+    policy: RoutePolicy = ANY_WAY
+    """The policy of the new class."""
     fates: tuple[RecipientFate, ...] = ()
     """What became of each recipient, if they did not all get the same reply. The store does not read this."""
     delivered: bool = False
     """True if the next hop is a mail store, such as an LMTP server. The store does not read this."""
+
+
+def plan_state(claim: Claim, state: DeliveryState, note: HistoryNote, wait: Wait | None = None) -> Settlement:
+    """Return the settlement that gives a delivery another state without an attempt, and keeps all else that it has.
+
+    If the record `wait` has a hold, the state is HELD unless the delivery ends.
+    """
+    delivery = claim.delivery
+    wait = wait or delivery.wait
+    return Settlement(
+        delivery.queue_id,
+        delivery.copy,
+        claim.token,
+        DeliveryState.HELD if wait.holds and not state.final else state,
+        reply=wait.summary,
+        wait=wait,
+        attempted=False,
+        in_doubt_hop=delivery.in_doubt_hop,
+        delay_notified=delivery.delay_notified,
+        notes=(note,),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +306,7 @@ class ClassGroup:
     recipients: tuple[Recipient, ...]
     transfer_token: str
     priority: Priority = NORMAL
+    policy: RoutePolicy = ANY_WAY
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from typing import Any
 from router.addresses import canonical_address, canonical_domain, split_address
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, Claim, DeliveryState, Key, to_us
+from smtp_edge.core.queue.wait import Hold
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 NULL_SENDER = "<>"
@@ -48,8 +49,8 @@ class Selection:
     """Values of the Message-ID field, with their angle brackets."""
     in_doubt_hop: str = ""
     """Selects mail that this next hop may have accepted without its reply arriving."""
-    last_reply: str = ""
-    """Selects deliveries with exactly this last reply, which for held mail may be the reason why it is held."""
+    hold: Hold | None = None
+    """Selects deliveries that have a hold with this holder and name."""
     only_mail: bool = False
     """Leaves out the entries with delivery events."""
     end_id: str = END
@@ -99,9 +100,9 @@ class Selection:
         if self.class_ids:
             parts.append(_one_of("d.class_id", self.class_ids))
             values += self.class_ids
-        if self.last_reply:
-            parts.append("d.last_reply = ?")
-            values.append(self.last_reply)
+        if self.hold is not None:
+            parts.append("instr(d.holds, ?) > 0")
+            values.append(_encode_hold_key(self.hold))
         if self.only_mail:
             mark = "SELECT instr(document, ?) FROM entry WHERE queue_id = d.queue_id"
             parts.append(f"(d.class_id != ? OR ({mark}) = 0)")  # the class spares reading most entries
@@ -201,3 +202,8 @@ class Damaged:
     class_id: str
     received_at: datetime
     reason: str
+
+
+def _encode_hold_key(hold: Hold) -> str:
+    """Return the text that the column `holds` contains if it has a hold with this holder and name."""
+    return json.dumps([hold.holder, hold.name], separators=(",", ":"))[:-1] + ","

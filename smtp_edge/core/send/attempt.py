@@ -93,6 +93,10 @@ class DeliveryJob:
     """Whether every exit of the route, including those that are down, is known to be unable to take the message."""
 
 
+class SoftenedRefusal(Reply):
+    """A host's 5yz reply that is treated as 4yz, because the connection had to do with weaker TLS or with none."""
+
+
 @value
 class AttemptResult:
     """The result of an attempt to deliver a message. Refusals and lost connections are results, not exceptions."""
@@ -130,6 +134,8 @@ class AttemptResult:
     """Whether this node generated the SMTP replies in this result itself, instead of receiving them from a server."""
     held: tuple[tuple[Recipient, str], ...] = ()
     """Recipients whose mail is now held for the operator, and why."""
+    sink_failed: bool = False
+    """Whether the `deliver` sink raised an exception or did not answer in time."""
     converted: str = ""
     """How the message was converted for this hop. Empty if it was sent unchanged."""
     unable: bool = False

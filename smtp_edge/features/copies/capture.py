@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection as AnyConnection
-from smtp_edge.core.queue.sql.insert import DELIVERY_COLUMNS, ENTRY_COLUMNS, NOTE_COLUMNS
-from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, FINAL_STATES
+from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS
+from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DELIVERY_NAMES, FINAL_STATES
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 
 STARTS_MAX = 256
@@ -60,7 +60,7 @@ def _as_json(table: str, columns: str) -> str:
     return f"json_object({pairs})"
 
 
-_DELIVERIES = f"d.queue_id || ' ' || d.copy || ' ' || {_as_json('d', DELIVERY_COLUMNS)}"
+_DELIVERIES = f"d.queue_id || ' ' || d.copy || ' ' || {_as_json('d', DELIVERY_NAMES)}"
 _NOTES = f"n.queue_id || ' ' || {_as_json('n', NOTE_COLUMNS)}"
 
 

@@ -13,14 +13,16 @@ from pathlib import Path
 from typing import Protocol
 
 from gossip.linkstate import NodeId
+from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.entry import FROM_OLD_COPY, Claim, DeliveryState, HistoryNote
-from smtp_edge.core.queue.sql.moved import TAKEN_OVER
-from smtp_edge.core.queue.sql.rows import CORRUPT, FINAL_STATES
+from smtp_edge.core.queue.entry import Claim, HistoryNote
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.core.queue.sql.transfer import Message
+from smtp_edge.core.queue.sql.wait_rows import add_hold
+from smtp_edge.core.queue.wait import FROM_OLD_COPY
+from smtp_edge.core.queue.wait_text import GONE
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.cluster import Cluster, ask_transfers, connect_all
 from smtp_edge.features.copies.feed import CopySource, Feed
@@ -135,7 +137,7 @@ class SecondCopies:
 
     async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
         """End the messages that another relay has taken over, except those that have come back here since."""
-        note = HistoryNote(self._clock(), "moved", detail=f"{TAKEN_OVER}{relay}")
+        note = HistoryNote(self._clock(), "moved", detail=f"{GONE[WaitReason.TAKEN_OVER]}{relay}")
         items, lost = list(adoptions.items()), set[str]()
         async with self._handover:
             try:
@@ -211,6 +213,4 @@ class SecondCopies:
 
 def _hold(message: Message) -> Message:
     """Return a message with all its open deliveries held."""
-    held = {"state": DeliveryState.HELD.value, "due_at": None, "last_reply": FROM_OLD_COPY}
-    deliveries = [item if item["state"] in (*FINAL_STATES, CORRUPT) else item | held for item in message["delivery"]]
-    return {**message, "delivery": deliveries}
+    return {**message, "delivery": [add_hold(item, FROM_OLD_COPY) for item in message["delivery"]]}

@@ -21,7 +21,6 @@ from smtp_edge.base.smtp.missing_fields import find_message_id
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.sections.events import CLIENT, DOMAIN, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter, is_report
-from smtp_edge.core.dispatch.refusal_note import remove_note
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
@@ -63,9 +62,9 @@ def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
     """
     delivery, to_peer = claim.delivery, settlement.hop.startswith(f"{PEER}:")
     exit_name = "" if to_peer else settlement.hop.removeprefix("host:")
-    whole = RecipientFate(settlement.state, remove_note(settlement.reply), delivery.recipients)
-    # A delivery that is passed from one exit to the next has a last reply before it has ever been deferred.
-    has_waited = delivery.attempts or (delivery.last_reply and delivery.next_attempt_at)
+    whole = RecipientFate(settlement.state, settlement.reply, delivery.recipients)
+    # A delivery that is passed from one exit to the next has a reason to wait before it has ever been deferred.
+    has_waited = delivery.attempts or (delivery.wait.reason and delivery.next_attempt_at)
     for fate in settlement.fates or (whole,):
         kind: EventType
         recipients: Iterable[Recipient] = fate.recipients

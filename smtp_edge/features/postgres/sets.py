@@ -18,19 +18,18 @@ from smtp_edge.core.queue.sql.changes import RecordHistory
 from smtp_edge.core.queue.sql.connection import Result
 from smtp_edge.core.queue.sql.group_commit import Job, JobResult
 from smtp_edge.core.queue.sql.insert import (
-    DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
     NOTE_COLUMNS,
 )
-from smtp_edge.core.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
-from smtp_edge.core.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
+from smtp_edge.core.queue.sql.rows import CLAIMED, DELIVERY_NAMES, DELIVERY_TYPES, FINAL_STATES, Row, to_json
+from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, Puts, PutSet, find_puts
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.features.postgres.connection import PostgresConnection
 
 CHUNK_BYTES = 256 * 1024
 """Large mail data is stored in rows of this size, so that neither side needs memory for all of it."""
-NUMBERS = ("at", "attempts", "copy", "token", "size_bytes", "priority", "lane")
-"""The integer columns, apart from the times whose names end in `_at`."""
+TYPES = {"at": int, "size_bytes": int, **DELIVERY_TYPES}
+"""The types of columns. Others are text, apart from the times whose names end in `_at`."""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 
@@ -38,14 +37,14 @@ def _select(columns: str, rows: str) -> str:
     """Build a query that returns the rows of the JSON parameter `rows` with the given columns."""
 
     def type_of(name: str) -> str:
-        return "bool" if name == "delay_notified" else "int8" if name in NUMBERS or name.endswith("_at") else "text"
+        return "int8" if name.endswith("_at") else {bool: "bool", int: "int8"}.get(TYPES.get(name, str), "text")
 
     fields = (f"(r->>{index})::{type_of(name)} AS {name}" for index, name in enumerate(columns.split(", ")))
     return f"SELECT {', '.join(fields)} FROM jsonb_array_elements(%({rows})s) r"
 
 
 _ENTRIES = f"INSERT INTO entry ({ENTRY_COLUMNS}) {_select(ENTRY_COLUMNS, 'entries')}"
-_DELIVERIES = f"INSERT INTO delivery ({DELIVERY_COLUMNS}) {_select(DELIVERY_COLUMNS, 'deliveries')}"
+_DELIVERIES = f"INSERT INTO delivery ({DELIVERY_NAMES}) {_select(DELIVERY_NAMES, 'deliveries')}"
 _NOTES = f"INSERT INTO note ({NOTE_COLUMNS}) {_select(NOTE_COLUMNS, 'notes')}"
 _RECORD = f"""WITH e AS (
   INSERT INTO entry ({history.ENTRY_COLUMNS}) {_select(history.ENTRY_COLUMNS, "entries")}
@@ -56,9 +55,7 @@ _RECORD = f"""WITH e AS (
 _PUT = f"""WITH e AS ({_ENTRIES}), d AS ({_DELIVERIES}) INSERT INTO body
  SELECT r->>0, (r->>1)::int8, substr(%(contents)b, (r->>2)::int, (r->>3)::int)
  FROM jsonb_array_elements(%(bodies)s) r"""
-_SETTLE = f"""UPDATE delivery d SET state = s.state, claimed_by = '', due_at = s.due_at, in_doubt_hop = s.in_doubt_hop,
-  delay_notified = s.delay_notified, last_reply = s.last_reply, attempts = d.attempts + s.attempts,
-  last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)
+_SETTLE = f"""UPDATE delivery d SET {SET_END}
  FROM ({_select(END_COLUMNS, "ends")}) s
  WHERE d.ctid = (SELECT ctid FROM delivery WHERE queue_id = s.queue_id AND copy = s.copy)
   AND (d.token = s.token AND d.claimed_by = %(by)s AND d.state = '{CLAIMED}') IS TRUE

@@ -48,6 +48,7 @@ from smtp_edge.core.queue.sql.peer_offers import PeerOffers
 from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA_VERSION, CorruptRow
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import upgrade_queue
 from smtp_edge.features.postgres.connection import (
     Connector,
     PostgresConnection,
@@ -454,10 +455,11 @@ def _create_tables(connection: PostgresConnection, name: str) -> None:
 
 def _complete_tables(connection: PostgresConnection) -> None:
     """Add the columns and indexes of `ADDITIONS`, and the `FINDING_TABLES`, unless the queue has them."""
-    if not connection.execute(
-        "SELECT 1 FROM pg_attribute WHERE attrelid = 'delivery'::regclass AND attname = 'lane'"
-    ).fetchone():
-        connection.execute(ADDITIONS.replace("INTEGER", "BIGINT"))
+    has_column = "SELECT 1 FROM pg_attribute WHERE attrelid = 'delivery'::regclass AND attname = ?"
+    for column, statements in ADDITIONS.items():
+        if not connection.execute(has_column, (column,)).fetchone():
+            connection.execute(statements.replace("INTEGER", "BIGINT"))
+    upgrade_queue(connection)
     if connection.execute("SELECT to_regclass('search_index')").fetchone()[0] is None:
         connection.execute(FINDING_TABLES.replace("INTEGER", "BIGINT").replace(" TEXT", ' TEXT COLLATE "C"'))
         uncompressed = ", ".join(f"ALTER {column} SET STORAGE EXTERNAL" for column in Field)

@@ -23,7 +23,6 @@ from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody
 from smtp_edge.core.queue.sql.insert import (
-    DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
     NOTE_COLUMNS,
     accept_key,
@@ -33,6 +32,8 @@ from smtp_edge.core.queue.sql.maintain import forget
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
     DEFERRED,
+    DELIVERY_DEFAULTS,
+    DELIVERY_NAMES,
     HELD,
     QUEUED,
     SCHEMA_VERSION,
@@ -42,6 +43,8 @@ from smtp_edge.core.queue.sql.rows import (
 )
 from smtp_edge.core.queue.sql.settle import finish_if_done
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import upgrade_messages, upgrade_queue
+from smtp_edge.core.queue.wait_text import ADD_RESTORE_HOLD
 from smtp_edge.features.postgres.connection import PostgresConnection, find_lock_key, quote
 from smtp_edge.features.postgres.lease import register
 
@@ -97,6 +100,7 @@ class TakeOver(Change[TakenOver]):
         self._move(cursor, source, list(sizes))
         for class_id, received_us, state in cursor:
             totals.add(class_id, received_us, "", state)
+        upgrade_messages(connection, list(sizes))
         totals.entries += len(sizes)
         totals.bytes_stored += sum(sizes.values())
         for key, relay in _find_transferred(cursor, doubts, dead[0]).items():
@@ -119,7 +123,8 @@ class TakeOver(Change[TakenOver]):
             "claimed_by": "''",
         }
         delivery |= {  # the table of an earlier release lacks these columns
-            name: f"coalesce((to_jsonb(deliveries) ->> '{name}')::int8, 0)" for name in ("priority", "lane")
+            name: f"coalesce((to_jsonb(deliveries) ->> '{name}')::{'text' if default == '' else 'int8'}, {default!r})"
+            for name, default in DELIVERY_DEFAULTS.items()
         }
         cursor.execute(
             f"""WITH entries AS (DELETE FROM {source}.entry WHERE queue_id = ANY(%(ids)s) RETURNING *),
@@ -133,7 +138,7 @@ class TakeOver(Change[TakenOver]):
                 FROM entries),
             d AS (INSERT INTO _smtpmesh.takeover AS t SELECT %(owner)s, %(heir)s, count(*) FROM entries
                 ON CONFLICT (name, heir) DO UPDATE SET messages = t.messages + excluded.messages)
-            {_insert("delivery", DELIVERY_COLUMNS, "deliveries", **delivery)} RETURNING class_id, received_at, state""",
+            {_insert("delivery", DELIVERY_NAMES, "deliveries", **delivery)} RETURNING class_id, received_at, state""",
             {
                 "ids": queue_ids,
                 "at": to_us(self.at),
@@ -262,7 +267,8 @@ class HoldStopped(Change[int]):
         connection.execute(f"UPDATE {schema}.writer SET ended_by = ? WHERE ended_by = ''", (self.name,))
         return connection.execute(
             f"""WITH held AS (UPDATE {schema}.delivery SET state = '{HELD}', token = token + 1, claimed_by = '',
-                due_at = NULL WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}') RETURNING queue_id)
+                due_at = NULL, {ADD_RESTORE_HOLD}
+                WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}', '{HELD}') RETURNING queue_id)
             INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
             (to_us(self.note.at), self.note.event, self.note.detail),
         ).rowcount
@@ -288,6 +294,7 @@ def regain(connection: PostgresConnection, incarnation: str, name: str) -> Remai
     claimed = connection.execute(
         f"SELECT queue_id, copy FROM delivery WHERE state = '{CLAIMED}' AND claimed_by = ?", (incarnation,)
     ).fetchall()
+    upgrade_queue(connection)  # another relay may have held the mail
     totals = sql_read.count_everything(connection)
     register(connection, name)
     connection.execute("COMMIT")

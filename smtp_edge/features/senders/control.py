@@ -21,10 +21,12 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.queue.entry import Key
 from smtp_edge.core.queue.queue_ids import encode_base62
+from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.features.senders.exchange import OLD, REFUSES_STOPS, START_WAIT_S, Exchange
 from smtp_edge.features.senders.gate import Gate
-from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED, HeldMail, MailCounts
+from smtp_edge.features.senders.held_mail import HeldMail, MailCounts
 from smtp_edge.features.senders.journal import Journal
 from smtp_edge.features.senders.ledger import Answer, Demand, Ledger, name_limit
 from smtp_edge.features.senders.stops import Stop, StopError, Stops
@@ -56,7 +58,7 @@ class SenderResult:
     missing: Sequence[str] = ()
     """Lines that name the nodes which have not carried out the order, with the reason."""
     still_held: int = 0
-    """The number of deliveries that are not released, because a stop that is still in force covers them."""
+    """The number of deliveries that stay in the queue, because they have another hold or a stop covers them."""
 
 
 class SenderControl:
@@ -205,21 +207,20 @@ class SenderControl:
     ) -> SenderResult:
         """Release the mail of a sender that a limit holds at this node, or remove that and what a stop holds.
 
-        Mail of a stopped sender is not released. Raises StopError or StoreError.
+        Mail that somebody else holds too stays in the queue. Raises StopError or StoreError.
         """
-        name, releases = _parse(text), action is OrderAction.RELEASE
-        counts, wanted = await self._count_here(), set(expand_name(name))
-        held = {ABOVE_LIMIT.format(it): count for it, count in counts.above_limit.items() if it in wanted}
-        still_held = sum([await self.held.count_stopped(because) for because in held]) if releases else 0
-        if not releases:
-            held |= {STOPPED.format(it): counts.stopped[it] for it in _find_overlapping(name, counts.stopped)}
-        if dry_run:
-            changed = max(0, sum(held.values()) - still_held)
-            return SenderResult(name, bool(changed), changed, still_held=still_held)
-        changed = sum([await self.held.change(action, because, by, reason, skip_stopped=releases) for because in held])
-        await self._store.confirm_changes()
-        self._report(await self.held.count())
-        return SenderResult(name, bool(changed), changed, still_held=still_held)
+        name, counts = _parse(text), await self._count_here()
+        holds = [Hold(Holder.LIMIT, it) for it in expand_name(name) if it in counts.above_limit]
+        if action is OrderAction.REMOVE:
+            holds += [Hold(Holder.STOP, it) for it in _find_overlapping(name, counts.stopped)]
+        changed, still_held = set[Key](), set[Key]()
+        for hold in holds:
+            left, stay = await self.held.change(action, hold, by, reason, dry_run=dry_run)
+            changed, still_held = changed | left, still_held | stay
+        if not dry_run:
+            await self._store.confirm_changes()
+            self._report(await self.held.count())
+        return SenderResult(name, bool(changed), len(changed), still_held=len(still_held - changed))
 
     async def count(self, waiting_of: str = "", resuming: Sequence[str] = ()) -> tuple[MailCounts, list[str]]:
         """Count the held mail of all nodes, and name the nodes that gave no answer. Raises StoreError."""
@@ -253,7 +254,7 @@ class SenderControl:
     def _connect(self) -> None:
         """Have messages checked only while there is a limit or a stop, so that other nodes pay nothing."""
         self._hooks.admit.attach(self.gate, when=bool(self.gate.rules or self.stops.names))
-        self._hooks.hold.attach(self.held.find_reason, when=bool(self.stops.names))
+        self._hooks.hold.attach(self.held.find_hold, when=bool(self.stops.names))
         # The former owner of mail that is taken over may have missed a stop, or its end.
         self._hooks.adopted.attach(self._review_soon, when=bool(self.stops.orders))
         self._counters.senders_stopped = len(self.stops.active)

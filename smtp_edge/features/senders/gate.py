@@ -18,9 +18,9 @@ from router.policy import Submission
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.networks import ClientKeys
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
+from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.features.senders.exchange import Exchange
-from smtp_edge.features.senders.held_mail import ABOVE_LIMIT, STOPPED
 from smtp_edge.features.senders.ledger import Answer, Demand, Ledger, name_limit
 from smtp_edge.features.senders.stops import Stops
 from smtp_edge.reply import Reply
@@ -105,10 +105,10 @@ class Gate:
             return None
         return self._refuse(above[0], above[1].key[1], above[0].section.action)
 
-    def check(self, message: ReceivedMessage) -> Awaitable[Reply | str] | None:
+    def check(self, message: ReceivedMessage) -> Awaitable[Reply | Hold | None] | None:
         """Count a message and return None if it may pass at once.
 
-        Otherwise the result gives the refusal, the reason to hold the message, or "" if it may pass after all.
+        Otherwise the result gives the refusal, a hold, or None if it may pass after all.
         """
         client, envelope = message.client, message.envelope
         if client.peer_id:
@@ -117,7 +117,7 @@ class Gate:
             address, user = client.address, client.user
         sender = identify(user, envelope.sender, address)
         if self._stops.names and (name := self._stops.names.find(sender)):
-            return _give(STOPPED.format(name))
+            return _give(Hold(Holder.STOP, name))
         if client.peer_id:
             return None
         recipients = len(envelope.recipients) - len(message.refused)
@@ -171,9 +171,9 @@ class Gate:
                 wanted.append((rule, Demand((name, key), rule.limit.cost(recipients), rule.limit.count)))
         return wanted
 
-    async def _decide(self, wanted: Sequence[tuple[Rule, Demand]]) -> Reply | str:
+    async def _decide(self, wanted: Sequence[tuple[Rule, Demand]]) -> Reply | Hold | None:
         if await self.take([demand for _, demand in wanted]) is Answer.TAKEN:
-            return ""
+            return None
         above = self._find_above(wanted)
         if above is None:
             return UNDECIDED
@@ -183,7 +183,7 @@ class Gate:
             room = Demand((HELD + name, key), min(cost, count_max), HELD_TIMES * count_max)
             if await self.take([room]) is Answer.TAKEN:
                 self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
-                return ABOVE_LIMIT.format(f"{rule.section.by}:{key}")
+                return Hold(Holder.LIMIT, f"{rule.section.by}:{key}")
             action = "defer"
         return self._refuse(rule, key, action)
 
@@ -198,5 +198,5 @@ class Gate:
         return Reply(550, text, "5.7.1") if action == "refuse" else Reply(450, f"{text}, try again later", "4.7.1")
 
 
-async def _give(reason: str) -> str:
-    return reason
+async def _give(hold: Hold) -> Hold:
+    return hold

@@ -1,13 +1,12 @@
 """Holds the queued mail of stopped senders, and releases, removes and counts what stops and limits have held.
 
-A held delivery has its reason in place of a last reply, and the reason names the sender. That is how `sender resume`
-tells its own mail from what an operator or a sink has held, also after a restart or a takeover.
+The hold of a stop or a limit names the sender. That is how `sender resume` tells its own mail from what an operator or
+a sink has held, also after a restart or a takeover.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass, field
@@ -15,15 +14,13 @@ from dataclasses import dataclass, field
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify
 from smtp_edge.control.queue_commands import PAGE, QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, QueueEntry
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.features.senders.stops import Stops
 
-STOPPED, ABOVE_LIMIT = "the sender {} is stopped", "the sender {} was above its limit"
-"""The reasons for which mail is held. They are stored in the queue, so they must not change."""
 WAITING = Selection(states=(DeliveryState.QUEUED, DeliveryState.DEFERRED, DeliveryState.CLAIMED))
-_STOPPED, _ABOVE_LIMIT = re.compile(STOPPED.format("(.+)")), re.compile(ABOVE_LIMIT.format("(.+)"))
 
 
 @dataclass(slots=True)
@@ -56,33 +53,30 @@ class HeldMail:
         self._store, self._commands, self._stops = store, commands, stops
         self._changing = asyncio.Lock()
 
-    def find_reason(self, entry: QueueEntry) -> str:
-        """Return why a message must be held, or an empty string if its sender is not stopped."""
+    def find_hold(self, entry: QueueEntry) -> Hold | None:
+        """Return the hold that a message must get because its sender is stopped, or None."""
         name = self._stops.names.find(identify_entry(entry)) if self._stops.names else ""
-        return name and STOPPED.format(name)
+        return Hold(Holder.STOP, name) if name else None
 
     async def count(self, waiting_of: str = "", resuming: Collection[str] = ()) -> MailCounts:
         """Count the held mail, the other mail of the sender `waiting_of`, and what only the stops `resuming` hold."""
         counts = MailCounts()
-        for reason, count in (await self._store.count_held()).items():
-            for pattern, counter in ((_STOPPED, counts.stopped), (_ABOVE_LIMIT, counts.above_limit)):
-                if found := pattern.fullmatch(reason):
-                    counter[found[1]] = count
+        for holds, count in (await self._store.count_held()).items():
+            for hold in holds:
+                if hold.is_of_sender:
+                    (counts.stopped if hold.holder is Holder.STOP else counts.above_limit)[hold.name] += count
         if waiting_of:
             names = SenderNames([waiting_of])
             async for page in self._read(WAITING):
                 counts.waiting += sum(bool(names.find(identify_entry(claim.entry))) for claim in page)
-        for name in counts.stopped.keys() & resuming:
-            counts.freed += max(0, counts.stopped[name] - await self.count_stopped(STOPPED.format(name), resuming))
+        ending = [Hold(Holder.STOP, name) for name in resuming if name in counts.stopped]
+        others = SenderNames(order.name for order in self._stops.active if order.name not in resuming)
+        for hold in ending:
+            async for page in self._read(_select_held(hold)):
+                # A delivery with several of the holds that end is counted for the first of them.
+                own = [claim for claim in page if claim.delivery.wait.holds[0] == hold]
+                counts.freed += sum(_is_freed(claim, ending, others) for claim in own)
         return counts
-
-    async def count_stopped(self, held_because: str, resuming: Collection[str] = ()) -> int:
-        """Count the deliveries that are held for one reason and that a stop other than `resuming` also covers."""
-        names, count = SenderNames(order.name for order in self._stops.active if order.name not in resuming), 0
-        if names:
-            async for page in self._read(_select_held(held_because)):
-                count += sum(bool(names.find(identify_entry(claim.entry))) for claim in page)
-        return count
 
     async def hold_stopped(self) -> int:
         """Hold the waiting mail of all stopped senders. Return the number of deliveries that were under way."""
@@ -94,8 +88,8 @@ class HeldMail:
                     if name := self._stops.names.find(identify_entry(claim.entry)):
                         by_name.setdefault(name, []).append(claim)
                 for name, claims in by_name.items():
-                    reason = STOPPED.format(name)
-                    order = QueueOrder(OrderAction.HOLD, WAITING, self._stops.orders[name].by, reason, reply=reason)
+                    hold = Hold(Holder.STOP, name)
+                    order = QueueOrder(OrderAction.HOLD, WAITING, self._stops.orders[name].by, str(hold), hold=hold)
                     under_way += (await self._commands.apply(order, claims)).under_way
         return under_way
 
@@ -104,22 +98,27 @@ class HeldMail:
         for name in (await self.count()).stopped:
             order = self._stops.orders.get(name)
             if order is not None and not order.stopped:
-                await self.change(OrderAction.RELEASE, STOPPED.format(name), order.by, f"{name} is resumed")
+                await self.change(OrderAction.RELEASE, Hold(Holder.STOP, name), order.by, f"{name} is resumed")
 
     async def change(
-        self, action: OrderAction, held_because: str, by: str, reason: str, *, skip_stopped: bool = False
-    ) -> int:
-        """Release or remove the deliveries that are held for one reason, and return their number.
+        self, action: OrderAction, hold: Hold, by: str, reason: str, *, dry_run: bool = False
+    ) -> tuple[set[Key], set[Key]]:
+        """Release one hold, or remove the deliveries that have it. Return those that have left, and those that stay.
 
-        Without `skip_stopped`, the dispatcher holds released mail of a stopped sender again, in the name of that stop.
+        Mail that somebody else holds too is not removed. Mail of a stopped sender keeps the hold of a limit.
         """
-        selection = _select_held(held_because)
-        order, count = QueueOrder(action, selection, by, reason, reply=""), 0
+        order, left, stay = QueueOrder(action, _select_held(hold), by, reason, hold=hold), set[Key](), set[Key]()
         async with self._changing:
-            async for page in self._read(selection):
-                if claims := [claim for claim in page if not (skip_stopped and self.find_reason(claim.entry))]:
-                    count += len((await self._commands.apply(order, claims)).changed)
-        return count
+            async for page in self._read(order.selection):
+                if action is OrderAction.REMOVE:
+                    todo = free = [claim for claim in page if all(it.is_of_sender for it in claim.delivery.wait.holds)]
+                else:
+                    todo = [claim for claim in page if hold.holder is Holder.STOP or not self.find_hold(claim.entry)]
+                    free = [claim for claim in todo if _is_freed(claim, [hold], self._stops.names)]
+                keys = {claim.key for claim in free}
+                stay |= {claim.key for claim in page} - keys
+                left |= keys if dry_run or not todo else keys & set((await self._commands.apply(order, todo)).changed)
+        return left, stay
 
     async def _read(self, selection: Selection) -> AsyncIterator[Sequence[Claim]]:
         after: SearchPosition | None = FIRST
@@ -130,5 +129,11 @@ class HeldMail:
             after = page.after
 
 
-def _select_held(held_because: str) -> Selection:
-    return Selection(states=(DeliveryState.HELD,), last_reply=held_because)
+def _select_held(hold: Hold) -> Selection:
+    return Selection(states=(DeliveryState.HELD,), hold=hold)
+
+
+def _is_freed(claim: Claim, ending: Collection[Hold], stopped: SenderNames) -> bool:
+    """Return True if a delivery can be sent once these holds have ended, while the senders `stopped` remain so."""
+    others = any(hold not in ending for hold in claim.delivery.wait.holds)
+    return not (others or (stopped and stopped.find(identify_entry(claim.entry))))

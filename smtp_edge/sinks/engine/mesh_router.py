@@ -10,9 +10,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from router.decision import EXITS_REFUSE, OVER_QUOTA, Candidate, CandidateVerdict, Hop, RouteQuery
+from router.decision import OVER_QUOTA, Candidate, CandidateVerdict, Hop, RouteQuery
 from router.reading import About
 from router.refusals import TRIAL_FIRST_S
+from router.waiting import WaitReason, find_reason
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable
 
 if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start faster without networkx
@@ -65,7 +66,7 @@ class MeshRouter(Sink):
             return _route_to(hop.id), min(count, engine.burst(hop, rule, now)) if count > 1 and not by_sender else 1
         if engine.is_too_large(delivery.class_id):
             return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS), 1
-        if rule.startswith(EXITS_REFUSE):  # it waits on disk, where it blocks no other mail
+        if find_reason(rule) is WaitReason.EXITS_REFUSE:  # it waits on disk, where it blocks no other mail
             return Unreachable(rule, retry_in_s=TRIAL_FIRST_S), 1
         return _hold(rule, whole_class=not by_sender and (rule is not OVER_QUOTA or len(delivery.recipients) == 1)), 1
 

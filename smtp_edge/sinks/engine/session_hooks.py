@@ -17,16 +17,17 @@ reply, so a 451 cannot cause duplicates.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 import structlog
 
+from smtp_edge.base.smtp.address import build_orcpt
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import MailDataLost, SpoolWriter
-from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Recipient
+from smtp_edge.envelope import Client, Envelope, Original, ReceivedMessage, Recipient
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Goodbye, Reply
 from smtp_edge.sinks.api import Accept, Discard, Disconnect, Quarantine, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSession, HandlerSink
@@ -74,6 +75,8 @@ class Screening:
     dropped: set[Recipient] = field(default_factory=set)
     refused: dict[Recipient, tuple[Binding, Reply]] = field(default_factory=dict)
     held: dict[Recipient, str] = field(default_factory=dict)
+    original: Original | None = None
+    """The client's envelope, once a sink has changed it."""
     answer: Reply | None = None
     """The reply of a sink that answered TempFail, which applies to the whole message. None if no sink did."""
 
@@ -345,6 +348,24 @@ async def _ask_one(work: Screening, binding: Binding, sink: Sink, recipients: tu
     return verdict
 
 
+def _find_successors(before: Sequence[Recipient], after: Sequence[Recipient]) -> dict[str, list[str]]:
+    """Return for each address that one sink has removed the addresses that it has put in its place.
+
+    A sink does not say which is which. The new recipients' ORCPT tells, or else their order if their number is the
+    same.
+    """
+    known, left = set(before), set(after)
+    gone, new = [item for item in before if item not in left], [item for item in after if item not in known]
+    by_orcpt: dict[str, list[str]] = {}
+    for item in new:
+        by_orcpt.setdefault(item.orcpt, []).append(item.address)
+    return {
+        item.address: by_orcpt.get(item.orcpt or build_orcpt(item.address))
+        or ([new[index].address] if len(new) == len(gone) else by_orcpt.get("", []))
+        for index, item in enumerate(gone)
+    }
+
+
 def _take_edits(work: Screening, binding: Binding, seen: Message) -> None:
     assert seen.editing is not None
     if seen.editing is not work.editing:
@@ -353,8 +374,12 @@ def _take_edits(work: Screening, binding: Binding, seen: Message) -> None:
     if broken and not work.told:
         log.warning("sink.breaks_signature", sink=binding.name, fields=broken)
         work.told = True
-    before = work.envelope.recipients
+    earlier, before = work.envelope, work.envelope.recipients
     work.fields, work.envelope, work.editing = seen.fields, seen.readdress(work.envelope), seen.editing
+    if work.envelope != earlier:
+        work.original = (work.original or Original.of(earlier)).follow(
+            _find_successors(before, work.envelope.recipients)
+        )
     if work.held:  # a recipient must not leave the quarantine by getting another address
         for gone in work.held.keys() & (set(before) - set(work.envelope.recipients)):
             work.held = dict.fromkeys(set(work.envelope.recipients) - set(before), work.held[gone]) | work.held
@@ -401,6 +426,7 @@ async def _conclude(work: Screening, begin_file: Callable[[], SpoolWriter]) -> R
         work.message,
         envelope=narrowed(envelope, kept),
         data=data,
+        original=work.original,
         held=tuple((item, held[item]) for item in kept if item in held),
         refused=tuple((item, work.refused[item][1]) for item in kept if known and item in work.refused),
     )

@@ -49,7 +49,7 @@ BUGS: dict[str, Sequence[Patch]] = {
         Patch(
             transfer.AddMessages._make_room,
             "is_older or _was_given_up(connection, queue_id)",
-            f"{_LAST_NOTE}.startswith((EXPORTED, TAKEN_OVER))",
+            f"{_LAST_NOTE}.startswith(('exported to ', 'taken over by '))",
         )
     ],
     # After a takeover of an empty queue, the keeper never takes over again.

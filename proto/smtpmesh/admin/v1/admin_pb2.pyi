@@ -2118,6 +2118,7 @@ class ChangeQueueResponse(_message.Message):
     AFTER_COPY_FIELD_NUMBER: _builtins.int
     OTHER_ROUTE_FIELD_NUMBER: _builtins.int
     OTHER_RECIPIENTS_FIELD_NUMBER: _builtins.int
+    STILL_HELD_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     changed: _builtins.int
     under_way: _builtins.int
@@ -2133,6 +2134,8 @@ class ChangeQueueResponse(_message.Message):
     """not moved: the other node would have given them another route"""
     other_recipients: _builtins.int
     """recipients that the selection does not name, but that share a changed delivery"""
+    still_held: _builtins.int
+    """changed: one hold was released, but they have another"""
     @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of what was changed"""
@@ -2150,10 +2153,11 @@ class ChangeQueueResponse(_message.Message):
         after_copy: _builtins.int = ...,
         other_route: _builtins.int = ...,
         other_recipients: _builtins.int = ...,
+        still_held: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "queue_ids", b"queue_ids", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "queue_ids", b"queue_ids", "still_held", b"still_held", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

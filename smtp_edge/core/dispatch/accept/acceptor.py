@@ -11,36 +11,32 @@ import asyncio
 import heapq
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
-from datetime import datetime, timedelta
-from typing import TypedDict
 
 import structlog
 
 from router.policy import NO_SENDER, DestinationClass, Submission
-from router.priority import NORMAL, Priority
-from smtp_edge.base.smtp.missing_fields import build_missing
-from smtp_edge.base.smtp.received import build_received
+from router.priority import NORMAL
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
-from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES, REFUSED
+from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES
+from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.expand.originator import Originator, group
-from smtp_edge.core.dispatch.refusal_note import receive_note
-from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes, split_token
+from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, read_record
+from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes
 from smtp_edge.core.queue.entry import (
     IS_CLAIMED,
     Claim,
     DeliveryState,
     NewEntry,
-    QueuedDelivery,
-    QueueEntry,
     Settlement,
     Stored,
 )
 from smtp_edge.core.queue.fair_share import find_lane
-from smtp_edge.envelope import NOT_FORWARDED, Client, ReceivedMessage, Recipient, Transfer
+from smtp_edge.core.queue.wait import Hold
+from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkFailure
@@ -55,8 +51,6 @@ The message's own classes come first, and then the others with the most mail.
 DRAINED = Reply(451, "this relay is being drained", "4.3.2")
 LARGEST_KEPT_S = 0.2
 TOLD_KEPT_S = 0.01
-AGE_MAX_S = 60 * 86400
-"""Largest age that is believed from a peer (XAGE). More comes from a wrong clock, and would expire the mail at once."""
 
 
 class QueueAcceptor:
@@ -160,7 +154,10 @@ class QueueAcceptor:
 
     def _receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
         submission = self._read_submission(message)
-        classifier, groups = self._configuration.classifier, self._group(message, submission)
+        record = read_record(message.transfer) if message.transfer and message.transfer.record else NO_RECORD
+        classifier = self._configuration.classifier
+        chosen = record.chosen_class and classifier.group_chosen(record.chosen_class, message.envelope.recipients)
+        groups = chosen or self._group(message, submission)
         refusal = self._check_size(message, groups)
         if refusal is None and message.transfer is None and MARK in message.data.header:
             refusal = self._returned.check(message, groups)
@@ -172,10 +169,10 @@ class QueueAcceptor:
             if (verdict := admission.check(message)) is not None:
                 verdicts.append(verdict)  # noqa: PERF401  (a comprehension is a call, also for an empty hook)
         if verdicts:
-            self._answer_later(self._keep_after(verdicts, message, groups, submission, classifier), on_reply)
+            self._answer_later(self._keep_after(verdicts, message, groups, submission, record, classifier), on_reply)
             return
         at_once = self._may_be_claimed(message, groups)
-        new = self._build(message, groups, submission, claimed=at_once)
+        new = self._build(message, groups, submission, record, claimed=at_once)
         cut_through = None
         if at_once and self._may_pass(new, message):
             cut_through = self._store.begin(new, _token(message.transfer))
@@ -213,25 +210,22 @@ class QueueAcceptor:
 
     async def _keep_after(
         self,
-        verdicts: Sequence[Awaitable[Reply | str]],
+        verdicts: Sequence[Awaitable[Reply | Hold | None]],
         message: ReceivedMessage,
         groups: Groups,
         submission: Submission,
+        record: Record,
         classifier: Classifier,
     ) -> Reply:
         """Wait for the verdicts of the hook `admit`, and then refuse, hold or store the message."""
-        for reason in await asyncio.gather(*verdicts):
-            if isinstance(reason, Reply):
-                return await self._give_up(message, reason)
-            if not reason:
-                continue
-            # Recipients that a sink has quarantined keep that reason, so that they are not released with the rest.
-            held = dict.fromkeys(message.envelope.recipients, reason) | dict(message.held)
-            message = replace(message, held=tuple(held.items()))
-        at_once = self._may_be_claimed(message, groups)
-        return await self._keep(
-            message, self._build(message, groups, submission, claimed=at_once), classifier, claim=at_once
-        )
+        holds = []
+        for verdict in await asyncio.gather(*verdicts):
+            if isinstance(verdict, Reply):
+                return await self._give_up(message, verdict)
+            holds += [verdict] if verdict is not None else []
+        at_once = not holds and self._may_be_claimed(message, groups)
+        new = self._build(message, groups, submission, record, claimed=at_once, holds=holds)
+        return await self._keep(message, new, classifier, claim=at_once)
 
     async def _keep(self, message: ReceivedMessage, new: NewEntry, classifier: Classifier, *, claim: bool) -> Reply:
         """Store a message, hand it to the dispatcher, and return the reply for its client."""
@@ -251,7 +245,7 @@ class QueueAcceptor:
             log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
             return self._reply(message, new, "already have it as", stored.duplicate_of)
         self._context.counters.accepted += 1
-        if message.held and self._context.hooks.settling:
+        if not claim and self._context.hooks.settling:
             await self._report_held(new)
         self._take_over(new, stored.claims, submitted=message.transfer is None)
         return self._reply(message, new, "queued as", new.entry.queue_id)
@@ -262,7 +256,7 @@ class QueueAcceptor:
         try:
             for item in [item for item in new.deliveries if item.state is DeliveryState.HELD]:
                 claim = Claim(new.entry, item.but(state=DeliveryState.QUEUED), 0)
-                held = Settlement(item.queue_id, item.copy, 0, item.state, reply=item.last_reply)
+                held = Settlement(item.queue_id, item.copy, 0, item.state, reply=item.wait.summary)
                 for report in context.hooks.complete(claim, held, context.clock()).reports:
                     await self._put(report, "", claim=False)
         except StoreError as error:
@@ -282,7 +276,10 @@ class QueueAcceptor:
         """Return True if the message is neither held nor deferred, and there is room for it in memory."""
         if message.held or (message.transfer is not None and message.transfer.due_s):
             return False
-        lane, priority = find_lane(message.envelope.sender, message.client.user), _priority(message.transfer)
+        lane, priority = (
+            find_lane(message.envelope.sender, message.client.user),
+            message.transfer.priority if message.transfer else NORMAL,
+        )
         return self._dispatcher.has_room(
             [(class_id, choose_priority(found, priority), lane) for class_id, (found, _) in groups.items()]
         )
@@ -356,7 +353,16 @@ class QueueAcceptor:
             return Reply(451, "no exit here takes a message of this size", "4.3.4")
         return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
 
-    def _build(self, message: ReceivedMessage, groups: Groups, submission: Submission, *, claimed: bool) -> NewEntry:
+    def _build(
+        self,
+        message: ReceivedMessage,
+        groups: Groups,
+        submission: Submission,
+        record: Record,
+        *,
+        claimed: bool,
+        holds: Sequence[Hold] = (),
+    ) -> NewEntry:
         """Build the queue entry of a message. With `claimed`, its deliveries start in the claimed state."""
         at = self._context.clock()
         return build_entry(
@@ -369,6 +375,8 @@ class QueueAcceptor:
             hostname=self._configuration.hostname,
             lifetime=self._configuration.lifetime,
             fresh=IS_CLAIMED if claimed else DeliveryState.QUEUED,
+            record=record,
+            holds=holds,
         )
 
     def _read_submission(self, message: ReceivedMessage) -> Submission:
@@ -457,153 +465,5 @@ def _explain(error: BaseException) -> Reply:
     return LOCAL_ERROR
 
 
-def _priority(transfer: Transfer | None) -> Priority:
-    return transfer.priority if transfer is not None else NORMAL
-
-
 def _token(transfer: Transfer | None) -> str:
     return transfer.token if transfer is not None else ""
-
-
-def build_entry(
-    message: ReceivedMessage,
-    groups: Groups,
-    submission: Submission,
-    *,
-    queue_id: str,
-    at: datetime,
-    node_id: str,
-    hostname: str,
-    lifetime: timedelta,
-    fresh: DeliveryState,
-) -> NewEntry:
-    """Build the queue entry of a received message, with one delivery for each class of its recipients.
-
-    `fresh` is the state of the deliveries that can be attempted now.
-    """
-    transfer, client, recipients = message.transfer, message.client, message.envelope.recipients
-    received = build_received(
-        client,
-        hostname=hostname,
-        queue_id=queue_id,
-        at=at,
-        recipients=recipients,
-        tls=client.tls,
-        anonymous=message.anonymous,
-    )
-    if not message.traced:
-        received = b""
-    if message.completed:
-        received += build_missing(message.data.header, queue_id=queue_id, hostname=hostname, at=at)
-    if transfer is None:
-        origin, received_at = f"{node_id}/{queue_id}", at
-        base = f"{origin}/0"
-    else:
-        base = transfer.token
-        origin = base.rpartition("/")[0]
-        received_at = at - timedelta(seconds=min(transfer.age_s, AGE_MAX_S)) if transfer.age_s else at
-    entry = QueueEntry(
-        queue_id,
-        received_at,
-        received_at + lifetime,
-        message.envelope,
-        message.data,
-        transfer.trace if transfer is not None else (),
-        origin,
-        received,
-        _describe(client),
-        client.user,
-        submission.stranger,
-        submission.selected,
-        first_client=transfer.submitter if transfer is not None else "",
-    )
-    tried = transfer is not None and (
-        transfer.attempts or transfer.due_s or transfer.delay_notified or transfer.refusal
-    )
-    if len(groups) == 1 and not (tried or message.held or message.refused):  # nearly always
-        ((class_id, (found, members)),) = groups.items()
-        priority, lane = choose_priority(found, _priority(transfer)), find_lane(submission.sender, submission.user)
-        delivery = QueuedDelivery(
-            queue_id, 0, class_id, members, fresh, transfer_token=base, priority=priority, lane=lane
-        )
-        return NewEntry(entry, (delivery,))
-    return NewEntry(entry, _build_deliveries(message, groups, entry, base, fresh, at))
-
-
-def _build_deliveries(
-    message: ReceivedMessage, groups: Groups, entry: QueueEntry, base: str, fresh: DeliveryState, at: datetime
-) -> tuple[QueuedDelivery, ...]:
-    """Build the deliveries of a message that is split, held or deferred.
-
-    `base` is the message's transfer token, from which those of the deliveries are derived.
-    """
-    queue_id, deliveries = entry.queue_id, list[QueuedDelivery]()
-    state = _state_of(message.transfer, fresh, at, entry.expires_at)
-    parts = _part_held(groups, dict(message.held)) if message.held else _parts(groups)
-    for class_id, recipients, reason in parts:
-        deliveries.append(
-            QueuedDelivery(
-                queue_id,
-                len(deliveries),
-                class_id,
-                recipients,
-                transfer_token=base if len(parts) == 1 else split_token(base, recipients),
-                priority=choose_priority(groups[class_id][0], _priority(message.transfer)),
-                lane=find_lane(entry.envelope.sender, entry.user),
-                **(_State(state=DeliveryState.HELD, last_reply=reason) if reason else state),
-            )
-        )
-    for reply in dict.fromkeys([reply for _, reply in message.refused]):
-        members = tuple(item for item, said in message.refused if said == reply)
-        token, told = split_token(base, members), f"{reply.status} {reply.text}"
-        deliveries.append(
-            QueuedDelivery(queue_id, len(deliveries), REFUSED, members, fresh, last_reply=told, transfer_token=token)
-        )
-    return tuple(deliveries)
-
-
-Part = tuple[str, tuple[Recipient, ...], str]
-"""Recipients that become one delivery, as (destination class id, recipients, reason why they are held or empty)."""
-
-
-def _parts(groups: Groups) -> list[Part]:
-    return [(class_id, recipients, "") for class_id, (_, recipients) in groups.items()]
-
-
-def _part_held(groups: Groups, held: Mapping[Recipient, str]) -> list[Part]:
-    """Split recipients into deliveries by destination class.
-
-    Quarantined recipients get separate deliveries, one for each class and reason.
-    """
-    found: dict[tuple[str, str], list[Recipient]] = {}
-    for class_id, (_, recipients) in groups.items():
-        for recipient in recipients:
-            found.setdefault((class_id, held.get(recipient, "")), []).append(recipient)
-    return [(class_id, tuple(recipients), reason) for (class_id, reason), recipients in found.items()]
-
-
-class _State(TypedDict, total=False):
-    """The initial fields of a new delivery that was deferred at the previous relay, or that is quarantined here."""
-
-    state: DeliveryState
-    last_reply: str
-    attempts: int
-    next_attempt_at: datetime
-    delay_notified: bool
-
-
-def _describe(client: Client) -> str:
-    forwarded = str(client.forwarded) if client.forwarded is not NOT_FORWARDED else ""
-    return " ".join(filter(None, (client.address, client.helo, client.user or client.peer_id, forwarded)))
-
-
-def _state_of(transfer: Transfer | None, fresh: DeliveryState, at: datetime, expires_at: datetime) -> _State:
-    if transfer is None:
-        return _State(state=fresh)
-    found = _State(state=fresh, attempts=transfer.attempts, delay_notified=transfer.delay_notified)
-    if transfer.refusal:
-        found["last_reply"] = receive_note(transfer.refusal, at)
-    if transfer.due_s:
-        found["state"] = DeliveryState.DEFERRED
-        found["next_attempt_at"] = min(expires_at, at + timedelta(seconds=transfer.due_s))
-    return found

@@ -21,9 +21,11 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from router.addresses import canonical_address
+from router.waiting import WaitReason
 from smtp_edge.base.smtp.address import build_orcpt
 from smtp_edge.core.dispatch.dsn import Reporter, build_dsn, wants_report
 from smtp_edge.core.dispatch.expand.originator import Originator
+from smtp_edge.core.dispatch.settle.faults import plan_failure_hold
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
@@ -33,8 +35,10 @@ from smtp_edge.core.queue.entry import (
     RecipientResult,
     Reclassification,
     Settlement,
+    plan_state,
 )
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.envelope import Client, Envelope, MailData, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message
@@ -48,8 +52,6 @@ RECIPIENTS_MAX = 1_000_000
 """Most recipients of one message after expansion."""
 YIELD_EVERY = 200
 """While a mailing list is expanded, other tasks get to run after each batch of this many members."""
-FAILURES_MAX = 10
-"""The message is held for the operator when this many attempts have failed in a sink."""
 
 
 @dataclass(slots=True)
@@ -79,6 +81,8 @@ class ExpansionResult:
     """The recipients that are replaced, each with the configured sink that replaces it."""
     relisted: list[Recipient] = field(default_factory=list)
     """The original recipients that were mailing lists or list commands. They count as delivered for success DSNs."""
+    successors: dict[str, list[str]] = field(default_factory=dict)
+    """For each address of the delivery, the addresses to which it has led."""
 
 
 class Expander:
@@ -87,10 +91,13 @@ class Expander:
     def __init__(self, chain: SinkChain, claim: Claim, content: Content) -> None:
         self._chain, self._claim, self._content = chain, claim, content
         self.found = ExpansionResult([ExpandedPart(None, False, "", content.header.fields)])
+        self._successors: list[str] = []
+        """The addresses to which the recipient that is being expanded has led so far."""
 
     async def run(self) -> ExpansionResult:
         """Expand all recipients of the delivery. Raises SinkFailure."""
         for recipient in self._claim.delivery.recipients:
+            self._successors = self.found.successors.setdefault(recipient.address, [])
             await self._resolve(recipient, self.found.parts[0], (), top=recipient)
         return self.found
 
@@ -101,6 +108,7 @@ class Expander:
         answer = None if name in way else await self._ask(recipient, part)
         if answer is None:
             part.add(recipient)
+            self._successors.append(recipient.address)
         else:
             binding, expansion, seen = answer
             if top is not None:
@@ -169,7 +177,7 @@ async def _build(
     expanded: ExpansionResult, claim: Claim, content: Content, chain: SinkChain, originator: Originator, at: datetime
 ) -> tuple[NewEntry, ...]:
     """Build the entries that replace the expanded delivery. Raises StoreError, MailDataLost or SinkFailure."""
-    entries = []
+    entries, original = [], claim.entry.as_given.follow(expanded.successors)
     for part in expanded.parts:
         if part.recipients:
             envelope, fields = _address(claim.entry.envelope, part), part.fields
@@ -177,7 +185,7 @@ async def _build(
                 data = await _copy(content, fields, originator)
             else:
                 data = await edit_originated(chain, envelope, content, fields, originator.context.spool.begin)
-            entries.append(originator.follow(claim.entry, envelope, data, at, claim.delivery.priority))
+            entries.append(originator.follow(claim, envelope, data, at, original.narrow(envelope.recipients)))
     for name, mail in expanded.also:
         if mail.recipients:
             entries.append(await originator.make(mail, chain, at, f"sink {name}"))
@@ -239,17 +247,9 @@ def reached(expanded: ExpansionResult) -> list[RecipientResult]:
 
 
 def postpone(claim: Claim, reason: str, policy: RetryPolicy, at: datetime, rng: random.Random) -> Settlement:
-    """Defer a delivery whose sink has failed, or hold it for the operator after `FAILURES_MAX` failures."""
-    delivery = claim.delivery
-    attempts = delivery.attempts + 1
-    held = attempts >= FAILURES_MAX
-    return Settlement(
-        delivery.queue_id,
-        delivery.copy,
-        claim.token,
-        DeliveryState.HELD if held else DeliveryState.DEFERRED,
-        next_attempt_at=None if held else policy.next_attempt_at(attempts, at, rng),
-        reply=f"{reason}, in {attempts} attempts" if held else reason,
-        delay_notified=delivery.delay_notified,
-        notes=(HistoryNote(at, "held" if held else "attempt", detail=reason),),
-    )
+    """Defer a delivery whose sink has failed, or hold it for the operator after `SINK_FAILURES_MAX` failures."""
+    attempts, wait = claim.delivery.attempts + 1, claim.delivery.wait.renew(WaitReason.ATTEMPT_FAILED, reason)
+    if attempts >= SINK_FAILURES_MAX:
+        return replace(plan_failure_hold(claim, wait, reason, attempts, at), attempted=True)
+    deferral = plan_state(claim, DeliveryState.DEFERRED, HistoryNote(at, "attempt", detail=reason), wait)
+    return replace(deferral, attempted=True, next_attempt_at=policy.next_attempt_at(attempts, at, rng))

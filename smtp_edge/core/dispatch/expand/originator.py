@@ -20,10 +20,10 @@ from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import forwarded
-from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes, split_token
-from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.classify import Classifier, Groups, choose_policy, choose_priority, routed_bytes, split_token
+from smtp_edge.core.queue.entry import Claim, NewEntry, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.fair_share import find_lane
-from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Recipient
+from smtp_edge.envelope import HEADER_KEPT_MAX, BodyType, Envelope, MailData, Original, Recipient
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkChain
 from smtp_edge.sinks.engine.originated import edit_inline
@@ -75,13 +75,12 @@ class Originator:
         groups = group(self.context.configuration.classifier, chain, envelope, data, entry.submission)
         return NewEntry(entry, tuple(self._deliveries(entry, groups)))
 
-    def follow(
-        self, entry: QueueEntry, envelope: Envelope, data: MailData, at: datetime, priority: Priority
-    ) -> NewEntry:
+    def follow(self, claim: Claim, envelope: Envelope, data: MailData, at: datetime, original: Original) -> NewEntry:
         """Build the entry that sends a queued message on to expanded recipients.
 
-        It keeps the age and the Received field, and `priority` unless its route sets another.
+        It keeps the age and the Received field, and the priority unless its route sets another.
         """
+        entry, priority = claim.entry, claim.delivery.priority
         new = self._entry(envelope, data, at, entry.received_at, f"{forwarded.EXPANSION} {entry.queue_id}")
         stranger = entry.stranger and envelope.sender == entry.envelope.sender  # a list sends under its own address
         new = replace(
@@ -92,6 +91,7 @@ class Originator:
             stranger=stranger,
             selected=entry.selected,
             first_client=entry.submitter,
+            original=original,
         )
         size_bytes = routed_bytes(data.size_bytes, from_peer=False)
         groups = self.context.configuration.classifier.group(envelope.recipients, size_bytes, new.submission)
@@ -121,8 +121,9 @@ class Originator:
         base, lane = f"{entry.origin}/0", find_lane(entry.envelope.sender, entry.user)
         for copy, (class_id, part) in enumerate(parts):
             token = base if len(parts) == 1 else split_token(base, part)
-            chosen = choose_priority(groups[class_id][0], priority)
-            yield QueuedDelivery(entry.queue_id, copy, class_id, part, transfer_token=token, priority=chosen, lane=lane)
+            found = groups[class_id][0]
+            delivery = QueuedDelivery(entry.queue_id, copy, class_id, part, transfer_token=token, lane=lane)
+            yield delivery.but(priority=choose_priority(found, priority), policy=choose_policy(found))
 
 
 def _build_data(content: bytes) -> MailData:

@@ -39,7 +39,6 @@ from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, S
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
-from smtp_edge.core.dispatch.refusal_note import read_note
 from smtp_edge.core.queue.entry import QueuedDelivery
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.sinks.api import LinkOutcome
@@ -286,7 +285,7 @@ class RoutingShell:
     def _note_trials(self, deliveries: Sequence[WaitingDelivery], hop: Hop, class_id: str) -> None:
         """Count the deliveries that a held exit has not refused before as its trials."""
         for waiting in deliveries:
-            note = read_note(waiting.claim.delivery.last_reply)
+            note = waiting.claim.delivery.wait.refusal
             if note is None or hop.id not in note.refused_by:
                 changes = self._engine.begin_trial(hop, class_id, waiting.claim.entry.envelope.sender, self._now())
                 if changes.links_changed:  # `act` must not run while the scheduler is starting attempts

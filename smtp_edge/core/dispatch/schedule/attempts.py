@@ -8,7 +8,6 @@ attempts that end at about the same time are handled together (`runtime.end_of_t
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -28,12 +27,12 @@ from smtp_edge.base.runtime.end_of_turn import Batch
 from smtp_edge.base.smtp.missing_fields import find_message_id
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.refusal_note import build_refusal, pass_on_note
+from smtp_edge.core.dispatch.refusals import build_refusal
 from smtp_edge.core.dispatch.schedule.retry_lanes import RetryLanes
 from smtp_edge.core.dispatch.schedule.sink_delivery import deliver
+from smtp_edge.core.dispatch.transfer import build_transfer
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget, OnResult
-from smtp_edge.envelope import Transfer
 
 log = structlog.get_logger()
 
@@ -215,7 +214,9 @@ class Attempts:
         envelope, transfer = entry.envelope, None
         if target.hop.kind is PEER:
             store.note_offer(delivery.queue_id, delivery.copy, target.hop.id)
-            transfer = self._transfer(waiting, self._context.clock())
+            context = self._context
+            classifier, at = context.configuration.classifier, context.clock()
+            transfer = build_transfer(waiting.claim, context.node_id, classifier, at, early=waiting.early)
         if envelope.recipients != delivery.recipients:
             envelope = replace(envelope, recipients=delivery.recipients)
         last_resort = target.hop.kind is MX or target.hop.id in waiting.avoid
@@ -232,25 +233,6 @@ class Attempts:
             no_able_exit=last_resort
             and target.hop.id in waiting.unable
             and not self._context.has_untried_exit(waiting),
-        )
-
-    def _transfer(self, waiting: WaitingDelivery, at: datetime) -> Transfer:
-        entry, delivery = waiting.claim.entry, waiting.claim.delivery
-        age_s = int((at - entry.received_at).total_seconds()) if at > entry.received_at else 0
-        due_at = delivery.next_attempt_at
-        due_s = math.ceil((due_at - at).total_seconds()) if due_at is not None and due_at > at else 0
-        return Transfer(
-            delivery.transfer_token,
-            (*entry.trace, self._context.node_id),
-            age_s,
-            delivery.attempts,
-            due_s,
-            delivery.delay_notified,
-            entry.stranger,
-            delivery.priority,
-            self._context.configuration.classifier.find_selected(waiting.claim) if entry.selected else (),
-            pass_on_note(delivery.last_reply, early=waiting.early) if delivery.last_reply else "",
-            entry.submitter,
         )
 
 

@@ -4,21 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from router.choice.forwarding import EVERY_WAY_BACK, TOO_MANY_HOPS
 from router.decision import HopKind
 from router.priority import WORDS
-from smtp_edge.core.dispatch.class_queues import WaitingDelivery
-from smtp_edge.core.dispatch.refusal_note import read_note
-from smtp_edge.core.dispatch.wait_reasons import MAY_RETURN, WAITS_FOR_EXIT
+from router.waiting import WaitReason
+from smtp_edge.core.dispatch.class_queues import Constraints, WaitingDelivery
 from smtp_edge.core.send.attempt import DeliveryTarget
-from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Unreachable
-
-Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
-"""What restricts the next hop of a delivery, apart from its class. Equal constraints get the same route.
-
-The items are the relays that it has visited, the hops that it avoids for now, the hops that have refused it, and the
-hop that may already have it.
-"""
+from smtp_edge.sinks.api import Route, RouteRequest
 
 
 def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
@@ -31,8 +22,8 @@ def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
     claim = waiting.claim
     if waiting.fresh:
         return claim.entry.trace, (), (), ""
-    again = claim.delivery.last_reply.startswith((EVERY_WAY_BACK, TOO_MANY_HOPS, WAITS_FOR_EXIT))
-    again = again or MAY_RETURN in claim.delivery.last_reply
+    wait = claim.delivery.wait
+    again = wait.may_return or wait.needs_exit or wait.reason in (WaitReason.EVERY_WAY_BACK, WaitReason.TOO_MANY_HOPS)
     avoid = tuple([hop for hop, (until, _) in waiting.avoid.items() if now < until])
     return () if again else claim.entry.trace, avoid, (*waiting.refused_by, *waiting.unable), waiting.hop_in_doubt(now)
 
@@ -41,7 +32,7 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteReq
     """Build the request with which the route sinks (plugins) are asked for the next hop of a delivery."""
     entry, delivery = waiting.claim.entry, waiting.claim.delivery
     trace, avoid, refused_by, prefer = constraints
-    note = read_note(delivery.last_reply) if delivery.last_reply else None
+    note = delivery.wait.refusal
     return RouteRequest(
         queue_id=delivery.queue_id,
         sender=entry.envelope.sender,
@@ -60,18 +51,6 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteReq
         stay_at=note.stay_at if note else "",
         priority=WORDS[delivery.priority],
     )
-
-
-def answer_refusal(waiting: WaitingDelivery) -> Unreachable:
-    """Return the routing result that bounces a delivery whose recipients a sink refused while accepting others."""
-    status, _, text = waiting.claim.delivery.last_reply.partition(" ")
-    return Unreachable(text, for_good=True, status=status)
-
-
-def answer_order(waiting: WaitingDelivery, now: float) -> Route | Unreachable:
-    """Return the route of a delivery that the operator moves to a hop. Route sinks are not asked about it."""
-    until, _ = waiting.avoid.get(waiting.only, (0.0, 0.0))
-    return Route((NextHop(waiting.only),)) if until <= now else Unreachable(f"{waiting.only} failed")
 
 
 def choose_free(

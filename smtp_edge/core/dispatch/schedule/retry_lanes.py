@@ -15,14 +15,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from router.decision import OutcomeKind
-from smtp_edge.core.dispatch.class_queues import ClassQueue
+from smtp_edge.core.dispatch.class_queues import Blocked, ClassQueue, Patience
 from smtp_edge.core.dispatch.tasks import Tasks
 from smtp_edge.core.send.attempt import AttemptResult
 
 WIDTH_MAX = 64
 """The limit on simultaneous retries at a host is removed once successful retries have raised it beyond this."""
 TURN_S = 0.1
-YIELDS = "a host has deferred it: other mail comes first"
+YIELDS = Blocked("a host has deferred it: other mail comes first", patience=Patience.UNLIMITED)
 HOPS_MAX = 10_000
 """Most hosts for which a limit on simultaneous retries is tracked. The table is cleared when full."""
 
@@ -90,7 +90,7 @@ class RetryTurns:
         """Pause a queue of retries, and put it at the end of the rotation. Does nothing if it is paused already."""
         if queue.yields:
             return
-        queue.yields, queue.held_because = True, YIELDS
+        queue.yields, queue.blocked = True, YIELDS
         self._waiting.append(queue)
         if not self._running:
             self._running = True

@@ -20,8 +20,8 @@ import structlog
 
 from router.decision import OutcomeKind
 from router.reading import About, Reading, Stage
-from smtp_edge.core.dispatch.wait_reasons import add_sink_failures, read_sink_failures
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
@@ -33,8 +33,6 @@ from smtp_edge.sinks.message.message import Content
 
 log = structlog.get_logger()
 
-FAILURES_MAX = 10
-"""The message is held for the operator when the sink has failed in this many attempts in a row."""
 ABSENT = "no such sink is bound to deliver"
 LEFT_OUT = Reply(451, "the rule of the sink leaves this recipient out", "4.3.5")
 
@@ -130,16 +128,17 @@ def _spread(
 
 
 def _failed(binding: Binding, claim: Claim, failure: SinkFailure) -> AttemptResult:
-    """Count a failure of the sink, and return the result that defers or holds the delivery."""
-    count = read_sink_failures(claim.delivery.last_reply) + 1
-    timed_out, last = isinstance(failure, SinkTimeout), count >= FAILURES_MAX
-    reason = f"{failure}, in {count} attempts" if last else add_sink_failures(str(failure), count, FAILURES_MAX)
+    """Return the result that defers a delivery after its sink has failed, or holds it if that happened too often."""
+    count = claim.delivery.wait.sink_failures + 1
+    timed_out, last = isinstance(failure, SinkTimeout), count >= SINK_FAILURES_MAX
+    reason = f"{failure}, in {count} attempts" if last else str(failure)
     return AttemptResult(
         OutcomeKind.IN_DOUBT if timed_out else OutcomeKind.MESSAGE_REFUSED,
         reply=Reply(451, reason, "4.3.0"),
         reason=reason,
         remote=binding.name,
         own_reply=True,
+        sink_failed=True,
         held=tuple((recipient, reason) for recipient in claim.delivery.recipients) if last else (),
         reading=None if timed_out or last else Reading(About.UNKNOWN, Stage.MAIL),
     )

@@ -16,25 +16,21 @@ from datetime import timedelta
 
 import structlog
 
-from router.choice.direct import ADDRESS_BLOCKED
-from router.choice.forwarding import NO_PATH
-from router.decision import EXITS_REFUSE, OVER_QUOTA, PEER
+from router.decision import PEER
+from router.waiting import WaitReason, find_reason
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import ActiveSet, Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import complete_bounces, is_report
 from smtp_edge.core.dispatch.fetch import ClaimFetcher
-from smtp_edge.core.dispatch.refusal_note import remove_note
 from smtp_edge.core.dispatch.settle.faults import (
-    count_routing_failure,
-    keep_routing_failures,
+    count_route_failure,
     plan_fault,
     summarise_error,
 )
 from smtp_edge.core.dispatch.settle.settlement import UNTOLD, plan_parking
-from smtp_edge.core.dispatch.wait_reasons import allow_return
-from smtp_edge.core.queue.classify import Classifier, choose_priority
+from smtp_edge.core.queue.classify import Classifier, choose_policy, choose_priority
 from smtp_edge.core.queue.entry import (
     IS_RELAYED,
     DeliveryState,
@@ -43,8 +39,10 @@ from smtp_edge.core.queue.entry import (
     RecipientFate,
     Reclassification,
     Settlement,
+    plan_state,
 )
 from smtp_edge.core.queue.retry_schedule import LOOKS_PER_S
+from smtp_edge.core.queue.wait import ALSO, Hold
 from smtp_edge.sinks.api import DeliveryOutcome, Unreachable
 from smtp_edge.sinks.engine.chain import BUSY_RETRY_S, RoutingBusy, RoutingFailed, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.originated import edit_inline
@@ -63,6 +61,11 @@ RETRY_S = 2.0
 """Pause before a write that the store has refused is repeated."""
 REFUSALS_MAX = 5
 """After a healthy store has refused a write this many times in a row, the write is treated as a bug and given up."""
+RETURN_FIRST_S = 300.0
+"""The age from which mail that exits refuse may return to a relay. It doubles with each transfer of the message.
+
+So mail is never stuck at the wrong relay, and yet gains only about ten Received fields in five days.
+"""
 FAULT_SHOWN_S = 900.0
 """How long `smtpmesh health` warns of a failure of our own code or of a sink."""
 
@@ -121,20 +124,11 @@ class ClaimCommitter:
         """
         self.run_for(waiting, self.write(waiting, _plan_unchanged(waiting)))
 
-    def hold(self, waiting: WaitingDelivery, reason: str) -> None:
-        """Hold a delivery for the operator without attempting it."""
-        delivery = waiting.claim.delivery
-        settlement = Settlement(
-            *waiting.key,
-            waiting.claim.token,
-            DeliveryState.HELD,
-            reply=reason,
-            attempted=False,
-            in_doubt_hop=delivery.in_doubt_hop,
-            delay_notified=delivery.delay_notified,
-            notes=(HistoryNote(self._context.clock(), "held", detail=f"because {reason}"),),
-        )
-        self.run_for(waiting, self.write(waiting, settlement))
+    def hold(self, waiting: WaitingDelivery, holds: Sequence[Hold]) -> None:
+        """Hold a delivery without attempting it."""
+        note = HistoryNote(self._context.clock(), "held", detail=f"because {ALSO.join(map(str, holds))}")
+        wait = waiting.claim.delivery.wait.hold(holds)
+        self.run_for(waiting, self.write(waiting, plan_state(waiting.claim, DeliveryState.HELD, note, wait)))
 
     def drop(self, waiting: WaitingDelivery) -> None:
         """Forget a delivery that another relay has taken over."""
@@ -202,7 +196,7 @@ class ClaimCommitter:
         classifier = classifier or context.configuration.classifier
         if settlement.reports:
             edited = await _edit_reports(settlement.reports, context.configuration.sinks)
-            settlement = replace(settlement, reports=tuple(_prioritise(new, classifier) for new in edited))
+            settlement = replace(settlement, reports=tuple(_apply_route(new, classifier) for new in edited))
         notes = settlement.notes
         untold = len(notes) > 1 and UNTOLD in [note.event for note in notes]  # it follows the note of the attempt
         if untold and not settlement.state.final and (await context.store.summary()).held >= REPORTS_HELD_MAX:
@@ -235,15 +229,16 @@ class ClaimCommitter:
         context, claim = self._context, waiting.claim
         classifier, reporting, at = context.configuration.classifier, context.configuration.reporting, context.clock()
         pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
-        if answer.reason in (NO_PATH, OVER_QUOTA):  # its class is woken when a hop is up again, or has room
+        reason, may_return = find_reason(answer.reason), False
+        if reason in (WaitReason.NO_PATH, WaitReason.OVER_QUOTA):  # its class is woken when a hop is up, or has room
             if classifier.table.find_class(claim.delivery.class_id) is None and (plan := classifier.plan(claim)):
                 return replace(plan, notes=tuple(waiting.notes))  # it was classified by another relay's routes
             age_s = (at - claim.entry.received_at).total_seconds()
             pause_s = reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
-        elif answer.reason.startswith((EXITS_REFUSE, ADDRESS_BLOCKED)):  # spread out, so that one is soon due as a test
-            age_s = (at - claim.entry.received_at).total_seconds()
-            if answer.reason != ADDRESS_BLOCKED:  # such mail must not go round the relays
-                answer = replace(answer, reason=allow_return(answer.reason, age_s, len(claim.entry.trace)))
+        elif reason in (WaitReason.EXITS_REFUSE, WaitReason.ADDRESS_BLOCKED):  # spread out: one is soon due as a test
+            age_s, transfers = (at - claim.entry.received_at).total_seconds(), len(claim.entry.trace)
+            is_old = transfers > 0 and age_s / RETURN_FIRST_S >= 2**transfers
+            may_return = is_old and reason is WaitReason.EXITS_REFUSE  # mail of a blocked address must not go round
             spread_s = max(2 * age_s, context.store.entries_count / LOOKS_PER_S)
             pause_s += context.rng.random() * min(spread_s, reporting.policy.max_s)
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
@@ -257,14 +252,17 @@ class ClaimCommitter:
             reporting=reporting,
             at=at,
         )
-        if isinstance(answer, RoutingBusy):
+        if isinstance(answer, RoutingFailed):
+            self.warn(waiting, answer.reason)
+            return count_route_failure(claim, parking, reporting.policy, at)
+        route_failures = 0
+        if isinstance(answer, RoutingBusy):  # the sink was not asked, so its run of failures goes on
             text = f"mail waits because {answer.reason} with route questions that it has not answered"
             context.problems.report("route sink busy", text, critical=False, lasts_s=2 * BUSY_RETRY_S)
-            return keep_routing_failures(claim, parking)
-        if not isinstance(answer, RoutingFailed):
-            return parking
-        self.warn(waiting, answer.reason)
-        return count_routing_failure(claim, parking, reporting.policy, at)
+            route_failures = claim.delivery.wait.route_failures
+        return replace(
+            parking, wait=parking.wait and replace(parking.wait, may_return=may_return, route_failures=route_failures)
+        )
 
     async def _commit(self, waiting: WaitingDelivery, ending: Settlement | Reclassification, insist: bool) -> bool:
         """Write to the store, and repeat that while the disk refuses. Returns False if the node stops first."""
@@ -362,19 +360,19 @@ def _may_wait(settlement: Settlement) -> bool:
 def _describe_outcomes(waiting: WaitingDelivery, settlement: Settlement) -> list[DeliveryOutcome]:
     """Build what the `outcome` sinks are told: one result for each group of recipients with the same fate."""
     entry, recipients = waiting.claim.entry, settlement.recipients or waiting.claim.delivery.recipients
-    fates = settlement.fates or (RecipientFate(settlement.state, remove_note(settlement.reply), recipients),)
+    fates = settlement.fates or (RecipientFate(settlement.state, settlement.reply, recipients),)
     common = settlement.queue_id, entry.origin, entry.envelope.sender, settlement.hop
     return [DeliveryOutcome(*common, fate.state.value, fate.reply, fate.recipients) for fate in fates]
 
 
-def _prioritise(new: NewEntry, classifier: Classifier) -> NewEntry:
-    """Give a delivery status notification the priority of its route. Other entries are returned unchanged."""
+def _apply_route(new: NewEntry, classifier: Classifier) -> NewEntry:
+    """Give a delivery status notification the priority and policy of its route. Other entries stay unchanged."""
     if not is_report(new.entry):
         return new
-    deliveries = (
-        item.but(priority=choose_priority(classifier.classify(item.recipients[0], 0), item.priority))
-        for item in new.deliveries
-    )
+    deliveries = []
+    for item in new.deliveries:
+        found = classifier.classify(item.recipients[0], 0)
+        deliveries.append(item.but(priority=choose_priority(found, item.priority), policy=choose_policy(found)))
     return replace(new, deliveries=tuple(deliveries))
 
 

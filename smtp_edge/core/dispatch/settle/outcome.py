@@ -20,16 +20,17 @@ from smtp_edge.base.runtime.breadcrumbs import call_for
 from smtp_edge.base.storage.spool import MailDataLost
 from smtp_edge.core.dispatch.class_queues import Attempt, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.refusal_note import RefusalNote, add_note, build_refusal, mark_reply, read_note
+from smtp_edge.core.dispatch.refusals import HOPS_MAX, build_refusal, mark_reply, shorten
 from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
 from smtp_edge.core.dispatch.settle.settlement import (
     MEMORY_ATTEMPTS_MAX,
     keep_schedule,
     note_of_attempt,
     plan_settlement,
+    record_attempt,
 )
-from smtp_edge.core.dispatch.wait_reasons import WAITS_FOR_EXIT
 from smtp_edge.core.queue.entry import DeliveryState, Settlement
+from smtp_edge.core.queue.wait import RefusalNote
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.sinks.api import Unreachable
 
@@ -153,7 +154,7 @@ class Outcomes:
                 or (hop.kind is MX and result.kind in REFUSING and blames_address(it))
             }
         if hop.kind is MX:
-            note = read_note(waiting.claim.delivery.last_reply)
+            note = waiting.claim.delivery.wait.refusal
             since = note.since if note is not None and hop.id in note.refused_by else None
             age_s = (context.clock() - since).total_seconds() if since is not None else 0.0
             moves = may_move and any(map(blames_address, readings)) and context.observer.has_alternative(waiting, hop)
@@ -206,8 +207,9 @@ class Outcomes:
         if Step.THROTTLE not in chosen:
             waiting.note_refusal(hop, context.now())
             if not result.own_reply:  # the next refusal, or a deferral without an attempt, builds on this note
-                last_reply = add_note(str(result.reply), self._build_note(attempt, steps))
-                waiting.claim = replace(waiting.claim, delivery=delivery.but(last_reply=last_reply))
+                wait = record_attempt(waiting.claim, result, result.reply)
+                wait = replace(wait, refusal=self._build_note(attempt, steps))
+                waiting.claim = replace(waiting.claim, delivery=delivery.but(wait=wait))
         self._requeue(waiting)
         return True
 
@@ -222,22 +224,23 @@ class Outcomes:
 
         Being throttled does not count as an attempt, unless that is also why the delivery was last deferred.
         """
-        reply = f"{WAITS_FOR_EXIT}: {settlement.reply}" if awaits_exit else settlement.reply
-        settlement = replace(settlement, reply=add_note(reply, self._build_note(attempt, steps)))
+        assert settlement.wait is not None
+        wait = replace(settlement.wait, refusal=self._build_note(attempt, steps), needs_exit=awaits_exit)
+        settlement = replace(settlement, reply=wait.summary, wait=wait)
         if set(steps.values()) == {Step.THROTTLE}:
-            before = read_note(attempt.waiting.claim.delivery.last_reply)
+            before = attempt.waiting.claim.delivery.wait.refusal
             return replace(settlement, attempted=before is not None and before.reading.about in ABOUT_A_LIMIT)
         return settlement
 
     def _build_note(self, attempt: Attempt, steps: Steps) -> RefusalNote | None:
         """Return the delivery's note on its refusals, updated with this attempt."""
         claim, hop, result, refusal = attempt.waiting.claim, attempt.hop, attempt.result, attempt.refusal
-        before = read_note(claim.delivery.last_reply)
+        before = claim.delivery.wait.refusal
         if result.reading is None or result.own_reply or (not steps and before is not None and before.since):
             return before
         waits = (it for it in result.readings if it is not None and steps.get(it) is not Step.BOUNCE)
         reading = next(waits, result.reading)
-        note = replace(before, reading=reading) if before is not None else RefusalNote(reading)
+        note = replace(before, reading=shorten(reading)) if before is not None else RefusalNote(shorten(reading))
         if steps and Step.THROTTLE not in steps.values():
             stays = Step.STAY in steps.values()
             of_content = any(it.about is About.CONTENT and step is Step.STAY for it, step in steps.items())
@@ -247,12 +250,13 @@ class Outcomes:
             evidence = self._context.observer.weigh(hop, claim.delivery.class_id, refusal)
             note = replace(
                 note,
-                refused_by=tuple(dict.fromkeys((*note.refused_by, hop.id))),
+                refused_by=tuple(dict.fromkeys((*note.refused_by, hop.id)))[-HOPS_MAX:],
                 since=note.since or self._context.clock() - timedelta(seconds=evidence.age_s),
-                in_run=evidence.takes_nothing or evidence.held,
+                in_run=(in_run := evidence.takes_nothing or evidence.held),
+                reply=refusal.reply if in_run else "",
             )
         elif hop.kind is MX and reading.permanent and blames_address(reading) and hop.id not in note.refused_by:
-            note = replace(note, refused_by=(*note.refused_by, hop.id), since=self._context.clock())
+            note = replace(note, refused_by=(*note.refused_by, hop.id)[-HOPS_MAX:], since=self._context.clock())
         return note
 
 
@@ -261,7 +265,7 @@ def _find_content_mark(attempt: Attempt) -> str:
 
     If the exit repeats that reply, only its new reading counts, because the operator may have corrected the old one.
     """
-    note = read_note(attempt.waiting.claim.delivery.last_reply)
+    note = attempt.waiting.claim.delivery.wait.refusal
     if note is None or note.stay_at != attempt.hop.id or note.content_mark == mark_reply(str(attempt.result.reply)):
         return ""
     return note.content_mark

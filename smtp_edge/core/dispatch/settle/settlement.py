@@ -19,9 +19,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from router.decision import ACCEPTED, PEER, Hop, HopKind, OutcomeKind
+from router.waiting import WaitReason, find_reason
 from smtp_edge.core.dispatch.dsn import Reporting, build_dsn, is_report
-from smtp_edge.core.dispatch.refusal_note import remove_note
-from smtp_edge.core.dispatch.wait_reasons import carry_over
 from smtp_edge.core.queue.entry import (
     IS_RELAYED,
     Claim,
@@ -33,7 +32,8 @@ from smtp_edge.core.queue.entry import (
     RecipientResult,
     Settlement,
 )
-from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.core.queue.wait import Hold, Holder, Wait
+from smtp_edge.core.send.attempt import AttemptResult, SoftenedRefusal
 from smtp_edge.envelope import NOTIFY_DEFAULT, Recipient
 from smtp_edge.reply import Reply
 
@@ -119,8 +119,11 @@ def plan_settlement(
         told += [RecipientResult(who, RecipientAction.DELAYED, last, author) for who, last in last_of.items()]
     reports, report_notes = _report(claim, told, reporting, at)
     last = next(filter(None, last_of.values()), None) if remaining else result.reply
-    reply = _held_because(result) if state is DeliveryState.HELD else str(last or result.reason or "no reply")
-    state, reply = _hold_untold_report(claim, state, reply, report_notes)
+    wait = record_attempt(claim, result, last)
+    if state is DeliveryState.HELD:
+        holder = Holder.FAILURES if result.sink_failed else Holder.SINK
+        wait = replace(wait, sink_failures=0).hold([Hold(holder, words=_held_because(result))])
+    state, wait = _hold_untold_report(claim, state, wait, report_notes)
     fates = _list_fates(result, relayed, refused, last_of, state)
     return Settlement(
         queue_id=claim.delivery.queue_id,
@@ -130,7 +133,8 @@ def plan_settlement(
         recipients=left,
         next_attempt_at=next_at,
         hop=hop.id,
-        reply=reply,
+        reply=wait.summary,
+        wait=wait,
         in_doubt_hop="" if state.final else _hop_in_doubt(claim, hop, result),
         delay_notified=claim.delivery.delay_notified or delayed,
         notes=(
@@ -143,6 +147,19 @@ def plan_settlement(
         fates=fates,
         delivered=result.delivered,
     )
+
+
+def record_attempt(claim: Claim, result: AttemptResult, reply: Reply | None) -> Wait:
+    """Return a delivery's record after an attempt. `reply` is the one because of which its recipients remain."""
+    before, reason = claim.delivery.wait, WaitReason.ATTEMPT_FAILED
+    if result.sink_failed:
+        return replace(before.renew(WaitReason.SINK_FAILED, str(reply)), sink_failures=before.sink_failures + 1)
+    if isinstance(reply, SoftenedRefusal):
+        reason = WaitReason.TLS_REFUSED
+    elif reply is not None and reply.transient and reply.code != 421:
+        refuses_event = claim.entry.has_events and reply.status == "4.2.0"
+        reason = WaitReason.ENDPOINT_REFUSED if refuses_event else WaitReason.DEFERRED
+    return before.renew(reason, str(reply or result.reason or "no reply"))
 
 
 def _find_last_replies(
@@ -203,15 +220,15 @@ def _all_is_said(claim: Claim, hop: Hop, result: AttemptResult) -> bool:
 
 
 def _hold_untold_report(
-    claim: Claim, state: DeliveryState, reply: str, notes: Sequence[HistoryNote]
-) -> tuple[DeliveryState, str]:
-    """Return the state and reply to store, replacing a failure with HELD if the failed message is itself a bounce.
+    claim: Claim, state: DeliveryState, wait: Wait, notes: Sequence[HistoryNote]
+) -> tuple[DeliveryState, Wait]:
+    """Return the state and record to store, replacing a failure with HELD if the failed message is itself a bounce.
 
     Nobody can be told of such a failure, so the operator has to see it.
     """
     if state.final and is_report(claim.entry) and UNTOLD in [note.event for note in notes]:
-        return DeliveryState.HELD, f"{REPORT_REFUSED}: {reply}"
-    return state, reply
+        return DeliveryState.HELD, wait.hold([Hold(Holder.UNTOLD, words=f"{REPORT_REFUSED}: {wait.reply}")])
+    return state, wait
 
 
 def _held_because(result: AttemptResult) -> str:
@@ -242,8 +259,9 @@ def plan_parking(
     """Plan to defer a delivery that has no next hop, or to expire it if its lifetime is over.
 
     If `for_good` is not empty, the delivery bounces with that enhanced status code instead. If that is a code of
-    success, the delivery ends without a bounce.
+    success, the delivery ends without a bounce. `reason` is the router's `Obstacle`, or other words.
     """
+    before, cause, reason = claim.delivery.wait, find_reason(reason), str(reason)
     claim = replace(claim, entry=claim.entry.with_lifetime(reporting.policy.lifetime_s))
     state, action, delayed = DeliveryState.DEFERRED, RecipientAction.FAILED, False
     if for_good.startswith("2"):
@@ -260,7 +278,7 @@ def plan_parking(
     if for_good:
         state, reply = DeliveryState.FAILED, Reply(550, reason, for_good)
     elif at >= claim.entry.expires_at:
-        state, reply = DeliveryState.EXPIRED, _lifetime_over(remove_note(claim.delivery.last_reply) or reason)
+        state, reply = DeliveryState.EXPIRED, _lifetime_over(before.summary or reason)
     else:
         reply, action = Reply(451, reason, "4.4.1"), RecipientAction.DELAYED
         delayed = _delay_due(claim, reporting, at)
@@ -270,24 +288,28 @@ def plan_parking(
         told = [RecipientResult(recipient, action, reply) for recipient in claim.delivery.recipients]
         reports, report_notes = _report(claim, told, reporting, at)
     event = "held" if state is DeliveryState.DEFERRED else state.value
-    state, reason = _hold_untold_report(claim, state, reason, report_notes)
+    wait = Wait(cause, reason)
+    if state is DeliveryState.DEFERRED:  # without an attempt, what the last one has shown still holds
+        wait = replace(before.renew(cause, reason), needs_exit=before.needs_exit, sink_failures=before.sink_failures)
+    state, wait = _hold_untold_report(claim, state, wait, report_notes)
     return Settlement(
         queue_id=claim.delivery.queue_id,
         copy=claim.delivery.copy,
         token=claim.token,
         state=state,
         next_attempt_at=next_attempt_at if state is DeliveryState.DEFERRED else None,
-        reply=carry_over(claim.delivery.last_reply, reason) if state is DeliveryState.DEFERRED else reason,
+        reply=wait.summary,
+        wait=wait,
         attempted=False,
         in_doubt_hop=claim.delivery.in_doubt_hop,
         delay_notified=claim.delivery.delay_notified or delayed,
-        notes=(*notes, HistoryNote(at, event, reply=reason), *report_notes),
+        notes=(*notes, HistoryNote(at, event, reply=wait.summary if wait.holds else reason), *report_notes),
         reports=reports,
     )
 
 
 def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
-    """Return the settlement with the delivery's old retry time, attempt count and last reply, if it is a deferral.
+    """Return the settlement with the delivery's old retry time, attempt count and record, if it is a deferral.
 
     This is for mail that was offered to a peer before it was due: that failure must not count as an attempt.
     """
@@ -295,7 +317,12 @@ def keep_schedule(claim: Claim, settlement: Settlement) -> Settlement:
         return settlement
     delivery = claim.delivery
     return replace(
-        settlement, next_attempt_at=delivery.next_attempt_at, attempted=False, hop="", reply=delivery.last_reply
+        settlement,
+        next_attempt_at=delivery.next_attempt_at,
+        attempted=False,
+        hop="",
+        reply=delivery.wait.summary,
+        wait=delivery.wait,
     )
 
 

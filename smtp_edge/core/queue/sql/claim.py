@@ -22,15 +22,16 @@ from smtp_edge.core.queue.sql.rows import (
     GIVEN_BACK,
     QUEUED,
     CorruptRow,
+    DeliveryRow,
     FindFile,
     Row,
     clean_text,
-    decode_delivery,
     decode_entry,
     match_keys,
     split_rows,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import decode_delivery
 
 log = structlog.get_logger()
 
@@ -51,8 +52,7 @@ def claim(
     for part in split_rows(keys):
         condition, values = match_keys(part)
         rows = connection.execute(
-            f"SELECT {DELIVERY_COLUMNS}, d.token, d.received_at FROM delivery d WHERE {condition}"
-            f" AND d.state IN ('{QUEUED}', '{DEFERRED}')",
+            f"SELECT {DELIVERY_COLUMNS} FROM delivery d WHERE {condition} AND d.state IN ('{QUEUED}', '{DEFERRED}')",
             values,
         )
         found |= {(row[0], row[1]): row for row in rows}
@@ -71,7 +71,7 @@ def claim_early(
     """Claim deferred deliveries of a class that are not yet due, soonest first, from the position `after` on."""
     mark = (to_us(after.due_at), after.queue_id, after.copy) if after is not None else (0, "", 0)
     rows = connection.execute(
-        f"SELECT {DELIVERY_COLUMNS}, d.token, d.received_at FROM delivery d WHERE d.state = '{DEFERRED}'"
+        f"SELECT {DELIVERY_COLUMNS} FROM delivery d WHERE d.state = '{DEFERRED}'"
         " AND d.class_id = ? AND d.due_at > ? AND (d.due_at, d.queue_id, d.copy) > (?, ?, ?)"
         " ORDER BY d.due_at, d.queue_id, d.copy LIMIT ?",
         (class_id, to_us(at), *mark, limit),
@@ -88,17 +88,17 @@ def _claim_rows(
     for part in split_rows(rows):
         entries.load({row[0] for row in part})
         keys: list[Key] = []
-        for *columns, token, received_us in part:
-            queue_id, copy, class_id, _, before = columns[:5]
+        for columns in part:
+            row = DeliveryRow(*columns)
             try:
-                delivery = decode_delivery(columns).but(state=DeliveryState.CLAIMED)
-                entry = entries.decode(queue_id)
+                delivery = decode_delivery(row).but(state=DeliveryState.CLAIMED)
+                entry = entries.decode(row.queue_id)
             except CorruptRow as error:
-                set_aside(connection, totals, queue_id, copy, str(error))
+                set_aside(connection, totals, row.queue_id, row.copy, str(error))
                 continue
-            keys.append((queue_id, copy))
-            totals.add(class_id, received_us, before, CLAIMED)
-            claims.append(Claim(as_sent(entry, delivery), delivery, token + 1))
+            keys.append((row.queue_id, row.copy))
+            totals.add(row.class_id, row.received_at, row.state, CLAIMED)
+            claims.append(Claim(as_sent(entry, delivery), delivery, row.token + 1))
         if keys:
             condition, values = match_keys(keys)
             connection.execute(

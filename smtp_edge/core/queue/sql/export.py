@@ -17,13 +17,14 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, Any
 
+from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.core.queue.entry import HistoryNote
 from smtp_edge.core.queue.queue_ids import RUN_BITS
-from smtp_edge.core.queue.sql.moved import EXPORTED
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions
+from smtp_edge.core.queue.wait_text import GONE
 
 HEAD = {"format": "smtpmesh queue", "version": 1}
 PAGE_COUNT = 50
@@ -37,9 +38,9 @@ async def export_mail(store: DatabaseStore, path: Path, at: datetime) -> int:
         file.flush()
         await asyncio.to_thread(os.fsync, file.fileno())
         await asyncio.to_thread(sync_directory, path.parent)
-    note = HistoryNote(at, "removed", detail=f"{EXPORTED}{path}")
+    note = HistoryNote(at, "removed", detail=f"{GONE[WaitReason.EXPORTED]}{path}")
     for start in range(0, len(written), STEP_COUNT_MAX):
-        await store.give_up(dict(written[start : start + STEP_COUNT_MAX]), note)
+        await store.give_up(dict(written[start : start + STEP_COUNT_MAX]), note, WaitReason.EXPORTED)
     return len(written)
 
 

@@ -22,13 +22,14 @@ from smtp_edge.core.queue.sql.insert import (
 )
 from smtp_edge.core.queue.sql.rows import RELAYED, Row, clean_text, encode_entry, encode_recipients
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import ANSWERED
 
 ENTRY_COLUMNS = "queue_id, origin, accept_key, stored_at, finished_at, received_at, expires_at, size_bytes, document"
 DELIVERY_COLUMNS = (
     "queue_id, class_id, received_at, token, attempts, last_hop, last_reply, delay_notified, transfer_token,"
     " recipients, priority"
 )
-FIXED_COLUMNS, FIXED_VALUES = "copy, state, claimed_by, in_doubt_hop", f"0, '{RELAYED}', '', ''"
+FIXED_COLUMNS, FIXED_VALUES = "copy, state, claimed_by, in_doubt_hop, reason", f"0, '{RELAYED}', '', '', '{ANSWERED}'"
 """The columns of a delivery that have the same value for every cut-through message, and those values."""
 _INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
 _INSERT_DELIVERY = (

@@ -12,6 +12,7 @@ from functools import reduce
 from operator import iadd
 from typing import NamedTuple
 
+from router.policy import ANY_WAY
 from smtp_edge.core.queue.entry import (
     FRESH_TOKEN,
     HistoryNote,
@@ -26,15 +27,19 @@ from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
+    DELIVERY_NAMES,
     ROWS_TOGETHER,
     Row,
     clean_text,
     encode_body,
     encode_entry,
+    encode_policy,
     encode_recipients,
     split_rows,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import NO_COLUMNS, encode_wait
+from smtp_edge.core.queue.wait import NO_WAIT
 from smtp_edge.envelope import Recipient
 
 NOTE_CHARACTERS_MAX = 1000
@@ -142,10 +147,6 @@ def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:
 ENTRY_COLUMNS = (
     "queue_id, origin, accept_key, stored_at, received_at, expires_at, finished_at, size_bytes, spool, document"
 )
-DELIVERY_COLUMNS = (
-    "queue_id, copy, class_id, received_at, state, token, claimed_by, attempts, due_at, last_hop, last_reply,"
-    " in_doubt_hop, delay_notified, transfer_token, recipients, priority, lane"
-)
 NOTE_COLUMNS = "queue_id, at, event, hop, reply, detail"
 
 
@@ -156,7 +157,7 @@ def insert_into(table: str, columns: str) -> str:
 
 INSERT_ENTRY = insert_into("entry", ENTRY_COLUMNS)
 INSERT_BODY = insert_into("body", "queue_id, header_bytes, content")
-INSERT_DELIVERY = insert_into("delivery", DELIVERY_COLUMNS)
+INSERT_DELIVERY = insert_into("delivery", DELIVERY_NAMES)
 INSERT_NOTE = insert_into("note", NOTE_COLUMNS)
 
 
@@ -177,6 +178,8 @@ def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int) -> Ro
 
 
 def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, token: int, claimed_by: str) -> Row:
+    """Return the values of a `DeliveryRow`."""
+    text, *wait = NO_COLUMNS if delivery.wait is NO_WAIT else encode_wait(delivery.wait)
     return (
         delivery.queue_id,
         delivery.copy,
@@ -188,13 +191,15 @@ def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, 
         delivery.attempts,
         to_us(delivery.next_attempt_at) if delivery.next_attempt_at else None,
         delivery.last_hop,
-        clean_text(delivery.last_reply),
+        text,
         delivery.in_doubt_hop,
         delivery.delay_notified,
         clean_text(delivery.transfer_token),
         encode_recipients(delivery.recipients),
         int(delivery.priority),
         delivery.lane,
+        "" if delivery.policy is ANY_WAY else encode_policy(delivery.policy),
+        *wait,
     )
 
 

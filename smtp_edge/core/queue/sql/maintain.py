@@ -21,11 +21,13 @@ from smtp_edge.core.queue.sql.rows import (
     CorruptRow,
     clean_text,
     decode_recipients,
+    encode_policy,
     encode_recipients,
     split_rows,
 )
 from smtp_edge.core.queue.sql.settle import finish_if_done, settle
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import WAIT_NAMES
 
 
 def apply(
@@ -95,7 +97,7 @@ def _change_damaged(
 
 # -- changed routes ----------------------------------------------------------------------------------------------------
 
-PART_COLUMNS = "received_at, attempts, last_hop, last_reply, delay_notified, lane"
+PART_COLUMNS = ", ".join(("received_at", "attempts", "last_hop", "delay_notified", "lane", *WAIT_NAMES))
 """The columns that each new delivery inherits from the original when a delivery is split."""
 
 
@@ -146,11 +148,13 @@ def _holds(recipients: str, item: Reclassification) -> bool:
 def _change(connection: Connection, item: Reclassification, after: str) -> None:
     group, parted = item.groups[0], len(item.groups) > 1
     connection.execute(
-        "UPDATE delivery SET class_id = ?, priority = ?, recipients = ?, transfer_token = ?, state = ?, due_at = NULL,"
-        " claimed_by = '', in_doubt_hop = CASE WHEN ? THEN '' ELSE in_doubt_hop END WHERE queue_id = ? AND copy = ?",
+        "UPDATE delivery SET class_id = ?, priority = ?, policy = ?, recipients = ?, transfer_token = ?, state = ?,"
+        " due_at = NULL, claimed_by = '', in_doubt_hop = CASE WHEN ? THEN '' ELSE in_doubt_hop END"
+        " WHERE queue_id = ? AND copy = ?",
         (
             group.class_id,
             int(group.priority),
+            encode_policy(group.policy),
             encode_recipients(group.recipients),
             clean_text(group.transfer_token),
             after,
@@ -165,9 +169,9 @@ def _add_parts(connection: Connection, item: Reclassification, after: str) -> No
     for group in item.groups[1:]:
         connection.execute(
             f"INSERT INTO delivery (queue_id, copy, class_id, state, token, claimed_by, in_doubt_hop,"
-            f" priority, transfer_token, recipients, {PART_COLUMNS})"
+            f" priority, policy, transfer_token, recipients, {PART_COLUMNS})"
             " SELECT queue_id, (SELECT max(copy) + 1 FROM delivery WHERE queue_id = :queue_id), :class_id, :state, 0,"
-            f" '', '', :priority, :token, :recipients, {PART_COLUMNS} FROM delivery"
+            f" '', '', :priority, :policy, :token, :recipients, {PART_COLUMNS} FROM delivery"
             " WHERE queue_id = :queue_id AND copy = :copy",
             {
                 "queue_id": item.queue_id,
@@ -175,6 +179,7 @@ def _add_parts(connection: Connection, item: Reclassification, after: str) -> No
                 "class_id": group.class_id,
                 "state": after,
                 "priority": int(group.priority),
+                "policy": encode_policy(group.policy),
                 "token": clean_text(group.transfer_token),
                 "recipients": encode_recipients(group.recipients),
             },

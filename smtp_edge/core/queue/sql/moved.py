@@ -1,7 +1,7 @@
 """SQL that keeps mail which has moved to another queue out of the totals of relayed, failed and expired mail.
 
 When a message is taken over or exported, its open deliveries are stored as `failed`, which earlier releases can read,
-and their last reply says where the message went. The other queue gets the whole message, also the deliveries that had
+and their reason says how the message went. The other queue gets the whole message, also the deliveries that had
 ended before. So all deliveries of the message count as `MOVED` here, and the cluster counts each outcome once.
 """
 
@@ -9,13 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from router.waiting import WaitReason
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.totals import MOVED, TotalsChange, TotalsChanges
+from smtp_edge.core.queue.wait_text import HAS_GONE
 
-EXPORTED, TAKEN_OVER = "exported to ", "taken over by "
-"""Prefixes of `last_reply` for deliveries that ended here because they were exported or taken over."""
+_REASONS = f"reason IN ('{WaitReason.EXPORTED}', '{WaitReason.TAKEN_OVER}')"
+HAS_MOVED = f"state = '{DeliveryState.FAILED}' AND ({_REASONS} OR ((reason = '' OR wait != '') AND ({HAS_GONE})))"
+"""An SQL condition for the deliveries that ended here because they were exported or taken over."""
 
 
 def count_moved(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str] | None, sign: int = 1) -> None:
@@ -26,7 +29,7 @@ def count_moved(connection: Connection, totals: TotalsChanges, queue_ids: Sequen
     among = "" if queue_ids is None else f" AND queue_id IN ({', '.join('?' * len(queue_ids))})"
     rows = connection.execute(
         "SELECT state, count(*) FROM delivery WHERE class_id != ? AND queue_id IN (SELECT queue_id FROM delivery"
-        f" WHERE state = '{DeliveryState.FAILED}' AND (last_reply LIKE ? OR last_reply LIKE ?){among}) GROUP BY state",
-        (EVENTS_CLASS, f"{EXPORTED}%", f"{TAKEN_OVER}%", *(queue_ids or ())),
+        f" WHERE {HAS_MOVED}{among}) GROUP BY state",
+        (EVENTS_CLASS, *(queue_ids or ())),
     ).fetchall()
     totals.deliveries += [TotalsChange("", 0, state, MOVED, sign * count) for state, count in rows]

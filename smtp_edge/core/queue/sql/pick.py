@@ -12,7 +12,6 @@ searched for those that only lacked a next hop, `PASSED_MAX` at a time.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from smtp_edge.core.queue.entry import Key, to_us
 from smtp_edge.core.queue.fair_share import FairShare, GroupKey
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.rows import DEFERRED, QUEUED
+from smtp_edge.core.queue.wait import PUT_OFF
 
 CLASSES_MAX = 1000
 """Most destination classes of one priority that a search examines. The next search continues after them."""
@@ -35,8 +35,6 @@ AFTER_DIRECT = f"{DIRECT_PREFIX[:-1]};"
 """A text that sorts directly after all class ids of direct delivery, because `;` follows `:`."""
 PASSED_MAX = 1000
 """Most due deliveries of a class that one search reads to find those that were deferred for lack of a next hop."""
-PUT_OFF = re.compile(r"4(?!21)\d\d ")
-"""Matches the last reply of a message that a host has deferred. 421 is excluded, because it concerns the session."""
 DUE_MAX = 200
 """If at most this many deferred deliveries are due, they are read at once, and not class by class.
 
@@ -206,15 +204,15 @@ class _Search:
     def _read_without_way(self, group: GroupKey) -> list[Candidate]:
         """Return due deliveries that were deferred for lack of a next hop, and not by a host's reply."""
         rows = self.connection.execute(
-            "SELECT due_at, queue_id, copy, priority, lane, attempts, last_reply FROM delivery"
+            "SELECT due_at, queue_id, copy, priority, lane, attempts, reason FROM delivery"
             f" WHERE state = '{DEFERRED}' AND class_id = ? AND due_at <= ? AND (due_at, queue_id, copy) > (?, ?, ?)"
             " ORDER BY due_at, queue_id, copy LIMIT ?",
             (group[0], self.now_us, *self.marks.passed.pop(group, (0, "", 0)), PASSED_MAX),
         ).fetchall()
         found = [
             Candidate(lane, due_us, queue_id, copy, False)
-            for due_us, queue_id, copy, priority, lane, attempts, reply in rows
-            if priority == group[1] and not (attempts and PUT_OFF.match(reply))
+            for due_us, queue_id, copy, priority, lane, attempts, reason in rows
+            if priority == group[1] and not (attempts and reason in PUT_OFF)
         ][: self.limit]
         if len(rows) == PASSED_MAX:
             self.marks.passed[group] = found[-1][1:4] if len(found) == self.limit else tuple(rows[-1][:3])

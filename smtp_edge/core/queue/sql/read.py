@@ -22,14 +22,15 @@ from smtp_edge.core.queue.sql.rows import (
     ENTRY_WIDTH,
     UNCLAIMED,
     CorruptRow,
+    DeliveryRow,
     FindFile,
     Row,
     decode_body,
-    decode_delivery,
     decode_entry,
     from_us,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChange, TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import decode_delivery
 from smtp_edge.envelope import MailData
 
 
@@ -82,7 +83,7 @@ def _decode_claims(rows: Iterable[Row], find_file: FindFile) -> Iterator[Claim]:
     for row in rows:
         try:
             entry = decode_entry(row[:ENTRY_WIDTH], None, find_file)
-            delivery = decode_delivery(row[ENTRY_WIDTH:])
+            delivery = decode_delivery(DeliveryRow(*row[ENTRY_WIDTH:]))
             yield Claim(as_sent(entry, delivery), delivery, 0)
         except CorruptRow:  # counted and logged when it is claimed
             continue
@@ -123,7 +124,7 @@ def history(connection: Connection, name: str, find_file: FindFile) -> MessageHi
         received = HistoryNote(from_us(row[-1]), "received", detail=entry.client)
         return MessageHistory(
             entry,
-            tuple(decode_delivery(columns) for columns in deliveries),
+            tuple(decode_delivery(DeliveryRow(*columns)) for columns in deliveries),
             (received, *(HistoryNote(from_us(at), *words) for at, *words in notes)),
         )
     except CorruptRow as error:

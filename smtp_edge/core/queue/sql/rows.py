@@ -2,7 +2,8 @@
 
     entry      one per message, kept until its history is pruned; `finished_at` is NULL while it is undelivered
     body       its mail data (only the header if the data is spooled), removed when all its deliveries are final
-    delivery   one per destination class; `token` is the fencing token, `claimed_by` the process that claimed it
+    delivery   one per destination class; `token` is the fencing token, `claimed_by` the process that claimed it;
+               `wait_rows.py` describes the columns that say why it waits
     note       lines of history
 
 Times are microseconds since 1970. Fields that are only read together (envelope, trace, Received) are one JSON document,
@@ -19,11 +20,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from router.priority import Priority
+from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.missing_fields import find_message_id
-from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueuedDelivery, QueueEntry
-from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
+from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry
+from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Original, Recipient
 
 SCHEMA_VERSION = 2
 PAGE_BYTES = 8192
@@ -67,7 +68,8 @@ CREATE TABLE note (
 );
 CREATE INDEX note_queue_id ON note (queue_id);
 """
-ADDITIONS = """
+ADDITIONS = {
+    "lane": """
 ALTER TABLE delivery ADD COLUMN priority INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE delivery ADD COLUMN lane INTEGER NOT NULL DEFAULT 0;
 DROP INDEX IF EXISTS delivery_class_queued;
@@ -75,20 +77,62 @@ CREATE INDEX delivery_lane_queued ON delivery (priority, class_id, lane, receive
     WHERE state = 'queued';
 CREATE INDEX delivery_lane_due ON delivery (priority, class_id, lane, due_at, queue_id, copy) WHERE state = 'deferred';
 CREATE INDEX delivery_held ON delivery (queue_id) WHERE state = 'held'
-"""
-"""The statements that complete `SCHEMA`. They run when a queue without the column `lane` is opened.
+""",
+    "checksum": """
+ALTER TABLE delivery ADD COLUMN policy TEXT NOT NULL DEFAULT '';
+ALTER TABLE delivery ADD COLUMN reason TEXT NOT NULL DEFAULT '';
+ALTER TABLE delivery ADD COLUMN stuck TEXT NOT NULL DEFAULT '';
+ALTER TABLE delivery ADD COLUMN holds TEXT NOT NULL DEFAULT '';
+ALTER TABLE delivery ADD COLUMN wait TEXT NOT NULL DEFAULT '';
+ALTER TABLE delivery ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0
+""",
+}
+"""The statements that complete `SCHEMA`. Each group runs when a queue without the column in its key is opened.
 
 They need no new schema version, because earlier releases can still use the tables. In PostgreSQL a new version would
 keep relays of those releases from taking over this relay's mail.
 """
 
+
+class DeliveryRow(msgspec.Struct, gc=False):
+    """The columns of the table `delivery` in their order. Statements take their lists of columns from here.
+
+    Those with a default are missing in the tables, copies and export files of earlier releases.
+    """
+
+    queue_id: str
+    copy: int
+    class_id: str
+    received_at: int
+    state: str
+    token: int
+    claimed_by: str
+    attempts: int
+    due_at: int | None
+    last_hop: str
+    last_reply: str
+    in_doubt_hop: str
+    delay_notified: bool
+    transfer_token: str
+    recipients: str
+    priority: int = 0
+    lane: int = 0
+    policy: str = ""
+    reason: str = ""
+    stuck: str = ""
+    holds: str = ""
+    wait: str = ""
+    checksum: int = 0
+
+
+_DELIVERY_FIELDS = msgspec.structs.fields(DeliveryRow)
+DELIVERY_TYPES = {field.name: field.type for field in _DELIVERY_FIELDS}
+DELIVERY_DEFAULTS = {field.name: field.default for field in _DELIVERY_FIELDS if not field.required}
+DELIVERY_NAMES = ", ".join(DELIVERY_TYPES)
 ENTRY_COLUMNS = "e.queue_id, e.origin, e.received_at, e.expires_at, e.size_bytes, e.spool, e.document"
 BODY_COLUMNS = "b.header_bytes, b.content"
-DELIVERY_COLUMNS = (
-    "d.queue_id, d.copy, d.class_id, d.recipients, d.state, d.attempts, d.due_at, d.last_hop, d.last_reply, "
-    "d.in_doubt_hop, d.delay_notified, d.transfer_token, d.priority, d.lane"
-)
-ENTRY_WIDTH, BODY_WIDTH, DELIVERY_WIDTH = 7, 2, 14
+DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY_TYPES)
+ENTRY_WIDTH, BODY_WIDTH, DELIVERY_WIDTH = 7, 2, len(DELIVERY_TYPES)
 _NOT_DUE = "CASE WHEN due_at > :at THEN"
 GIVEN_BACK = f"state = {_NOT_DUE} '{DEFERRED}' ELSE '{QUEUED}' END, due_at = {_NOT_DUE} due_at END"
 """SQL assignments that undo a claim. A delivery that was claimed before its time is deferred again."""
@@ -170,6 +214,7 @@ class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     message_id: str
     subject: str = ""
     first_client: str = ""
+    original: Original | None = None
 
 
 def encode_entry(entry: QueueEntry) -> str:
@@ -195,8 +240,14 @@ def encode_entry(entry: QueueEntry) -> str:
             find_message_id(entry.received_field + entry.data.header),
             entry.subject,
             entry.first_client,
+            entry.original,
         )
     )
+
+
+def encode_policy(policy: RoutePolicy) -> str:
+    """Encode the column `policy`, which is empty for a route that demands nothing."""
+    return "" if policy == ANY_WAY else to_json(policy)
 
 
 def encode_recipients(recipients: Sequence[Recipient]) -> str:
@@ -253,6 +304,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             selected=tuple(map(_text, fields.get("selected", ()))),
             first_client=_text(fields.get("first_client", "")),
             has_events=has_events,
+            original=msgspec.convert(fields["original"], Original) if "original" in fields else None,
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error
@@ -275,30 +327,6 @@ def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: Find
     if actual_bytes != size_bytes:
         raise CorruptRow(f"spool file {spooled} has {actual_bytes} bytes instead of {size_bytes}")
     return MailData(size_bytes, path=path, header=content)
-
-
-def decode_delivery(row: Row) -> QueuedDelivery:
-    """Decode a delivery from its row. Raises CorruptRow."""
-    queue_id, copy, class_id, recipients, state, attempts, due_at, hop, reply, doubt, notified, token = row[:12]
-    try:
-        return QueuedDelivery(
-            queue_id=queue_id,
-            copy=copy,
-            class_id=class_id,
-            recipients=_unpack_recipients(json.loads(recipients)),
-            state=DeliveryState(state),
-            attempts=attempts,
-            next_attempt_at=None if due_at is None else from_us(due_at),
-            last_hop=hop,
-            last_reply=reply,
-            in_doubt_hop=doubt,
-            delay_notified=bool(notified),
-            transfer_token=token,
-            priority=Priority(row[12]),
-            lane=row[13],
-        )
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise CorruptRow(f"delivery {queue_id}/{copy}: {describe_error(error)}") from error
 
 
 def _pack_recipients(recipients: Sequence[Recipient]) -> _Packed:

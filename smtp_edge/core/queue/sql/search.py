@@ -6,6 +6,7 @@ import contextlib
 import json
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime
 from itertools import compress
@@ -13,7 +14,7 @@ from operator import not_
 from typing import Any, NamedTuple
 
 from smtp_edge.core.queue.age_histogram import AgeHistogram, ShapeBy
-from smtp_edge.core.queue.entry import Claim, DeliveryState, as_sent, to_us
+from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, as_sent, to_us
 from smtp_edge.core.queue.selection import NULL_SENDER, Damaged, SearchPage, SearchPosition, SelectedPage, Selection
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_columns
@@ -29,11 +30,13 @@ from smtp_edge.core.queue.sql.rows import (
     ENTRY_WIDTH,
     HELD,
     CorruptRow,
+    DeliveryRow,
     FindFile,
-    decode_delivery,
     decode_entry,
     from_us,
 )
+from smtp_edge.core.queue.sql.wait_rows import decode_delivery, decode_holds
+from smtp_edge.core.queue.wait import Hold, Stuck
 from smtp_edge.envelope import own_sender
 
 PAGE_ROWS = 2000
@@ -65,19 +68,17 @@ def find(
     body = f", {BODY_COLUMNS}" if with_data else ""
     join = "LEFT JOIN body b USING (queue_id)" if with_data else ""
     rows = connection.execute(
-        f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS}, d.token{body}"
+        f"SELECT {ENTRY_COLUMNS}, {DELIVERY_COLUMNS}{body}"
         f" FROM delivery d JOIN entry e USING (queue_id) {join}"
         f" WHERE {window.condition} AND {where} ORDER BY d.queue_id, d.copy LIMIT ?",
         (*window.values, *values, limit),
     ).fetchall()
     found: list[Claim] = []
     for row in rows:
-        columns, token, data = row[ENTRY_WIDTH:][:DELIVERY_WIDTH], row[ENTRY_WIDTH + DELIVERY_WIDTH], None
-        if with_data:
-            data = row[-BODY_WIDTH:]
+        columns, data = DeliveryRow(*row[ENTRY_WIDTH:][:DELIVERY_WIDTH]), row[-BODY_WIDTH:] if with_data else None
         try:
             entry, delivery = decode_entry(row[:ENTRY_WIDTH], data, find_file), decode_delivery(columns)
-            claim = Claim(as_sent(entry, delivery), delivery, token)
+            claim = Claim(as_sent(entry, delivery), delivery, columns.token)
         except CorruptRow:
             continue
         if selection.matches(claim.entry.envelope.sender, [item.address for item in delivery.recipients]):
@@ -145,18 +146,30 @@ def _find_window(connection: Connection, selection: Selection, after: SearchPosi
     return _Window(condition, values, last and SearchPosition(last[0], _LAST_COPY))
 
 
-def count_by_reply(connection: Connection, patterns: Sequence[str], *, held: bool) -> tuple[int, str]:
-    """Count the waiting (or `held`) deliveries whose last reply matches a pattern, and describe one of them."""
-    states = (HELD,) if held else (DEFERRED, CLAIMED)
-    like = " OR ".join("last_reply LIKE ?" for _ in patterns)
+def count_stuck(connection: Connection) -> dict[Stuck, tuple[int, QueuedDelivery]]:
+    """Count the deliveries that are stuck in each way, and return the oldest of them as an example."""
     parts = (  # one for each state, so that its index is used and finished deliveries are not read
-        f"SELECT queue_id, last_reply FROM delivery WHERE state = '{state}' AND ({like})" for state in states
+        f"SELECT queue_id, stuck FROM delivery WHERE state = '{state}' AND stuck != ''"
+        for state in (HELD, DEFERRED, CLAIMED)
     )
-    ((count, example),) = connection.execute(
-        f"SELECT count(*), min(queue_id || ': ' || last_reply) FROM ({' UNION ALL '.join(parts)}) AS found",
-        [*patterns] * len(states),
-    ).fetchall()
-    return count, example or ""
+    query = f"SELECT stuck, count(*), min(queue_id) FROM ({' UNION ALL '.join(parts)}) AS found GROUP BY stuck"
+    found = {}
+    for stuck, count, queue_id in connection.execute(query).fetchall():
+        example = f"SELECT {DELIVERY_COLUMNS} FROM delivery d WHERE queue_id = ? AND stuck = ? LIMIT 1"
+        for row in connection.execute(example, (queue_id, stuck)).fetchall():  # it may have ended meanwhile
+            with contextlib.suppress(CorruptRow, ValueError):
+                found[Stuck(stuck)] = count, decode_delivery(DeliveryRow(*row))
+    return found
+
+
+def count_held(connection: Connection) -> Counter[tuple[Hold, ...]]:
+    """Count the held deliveries by their holds."""
+    counts = Counter[tuple[Hold, ...]]()
+    rows = connection.execute(f"SELECT holds, count(*) FROM delivery WHERE state = '{HELD}' GROUP BY holds").fetchall()
+    for holds, count in rows:
+        with contextlib.suppress(ValueError, TypeError):  # `find` omits corrupt rows too
+            counts[decode_holds(holds)] += count
+    return counts
 
 
 def find_damaged(connection: Connection, limit: int) -> tuple[Damaged, ...]:

@@ -15,20 +15,25 @@ from smtp_edge.core.queue.sql.changes import Put, Settle
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.group_commit import Job, JobResult
 from smtp_edge.core.queue.sql.insert import (
-    NOTE_CHARACTERS_MAX,
     accept_key,
     build_delivery_row,
     build_entry_row,
     build_note_row,
     find_transfers,
 )
-from smtp_edge.core.queue.sql.rows import CLAIMED, Row, clean_text, encode_body
+from smtp_edge.core.queue.sql.rows import CLAIMED, Row, encode_body
 from smtp_edge.core.queue.sql.settle import log_stale
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import WAIT_NAMES, encode_outcome
 
 SMALL_BYTES = 256 * 1024
 """Larger messages are left out of bulk inserts, because the database copies all their mail data at once."""
-END_COLUMNS = "queue_id, copy, token, state, in_doubt_hop, delay_notified, last_reply, last_hop, attempts, due_at"
+_REPLACED = ("state", "due_at", "in_doubt_hop", "delay_notified", *WAIT_NAMES)
+END_COLUMNS = ", ".join(("queue_id", "copy", "token", "last_hop", "attempts", *_REPLACED))
+SET_END = ", ".join(f"{name} = s.{name}" for name in _REPLACED) + (
+    ", claimed_by = '', attempts = d.attempts + s.attempts, last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)"
+)
+"""The SQL assignments that apply a row `s` with `END_COLUMNS` to a delivery `d`."""
 Done = dict[Job[Any], JobResult]
 Puts = dict[Job[Any], Put]
 
@@ -126,7 +131,7 @@ class EndSet:
 
 
 def _is_plain(end: Settlement) -> bool:
-    ends = end.state.final or end.state is DeliveryState.DEFERRED
+    ends = end.state.final or (end.state is DeliveryState.DEFERRED and end.wait is not None)
     return ends and not end.reports and not end.class_id and end.recipients is None
 
 
@@ -136,11 +141,11 @@ def _build_end_row(end: Settlement, at_us: int) -> Row:
         end.queue_id,
         end.copy,
         end.token,
-        end.state,
-        end.in_doubt_hop,
-        end.delay_notified,
-        clean_text(end.reply)[:NOTE_CHARACTERS_MAX],
         end.hop,
         int(end.attempted),
+        end.state,
         due_us if end.state is DeliveryState.DEFERRED else None,
+        end.in_doubt_hop,
+        end.delay_notified,
+        *(encode_outcome(end) or ()),
     )

@@ -13,17 +13,18 @@ import structlog
 
 from smtp_edge.core.queue.entry import DeliveryState, Settlement, to_us
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.insert import NOTE_CHARACTERS_MAX, add_note, insert
+from smtp_edge.core.queue.sql.insert import add_note, insert
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
     DEFERRED,
     FINAL_STATES,
     GIVEN_BACK,
     QUEUED,
-    clean_text,
+    encode_policy,
     encode_recipients,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import SET_WAIT, WAIT_NAMES, encode_outcome
 
 log = structlog.get_logger()
 
@@ -46,12 +47,15 @@ def settle(
     if row is None:
         log_stale(settlement)
         return
+    key = settlement.queue_id, settlement.copy
     if settlement.state is DeliveryState.QUEUED:
         after = DEFERRED if row[2] is not None and row[2] > to_us(at) else QUEUED
         connection.execute(
             f"UPDATE delivery SET {GIVEN_BACK}, claimed_by = '' WHERE queue_id = :queue_id AND copy = :copy",
             {"at": to_us(at), "queue_id": settlement.queue_id, "copy": settlement.copy},
         )
+        if wait := encode_outcome(settlement):
+            connection.execute(f"UPDATE delivery SET {SET_WAIT} WHERE queue_id = ? AND copy = ?", (*wait, *key))
     else:
         after = settlement.state.value
         _end_claim(connection, settlement, at)
@@ -80,8 +84,8 @@ def _move(
 ) -> None:
     """Change the class of a claimed delivery."""
     connection.execute(
-        "UPDATE delivery SET class_id = ? WHERE queue_id = ? AND copy = ?",
-        (settlement.class_id, settlement.queue_id, settlement.copy),
+        "UPDATE delivery SET class_id = ?, policy = ? WHERE queue_id = ? AND copy = ?",
+        (settlement.class_id, encode_policy(settlement.policy), settlement.queue_id, settlement.copy),
     )
     totals.add(class_id, received_us, CLAIMED, "")
     totals.add(settlement.class_id, received_us, "", CLAIMED)
@@ -97,8 +101,9 @@ def _end_claim(connection: Connection, settlement: Settlement, at: datetime) -> 
         "due_at": to_us(due_at) if due_at is not None and not settlement.state.final else None,
         "in_doubt_hop": settlement.in_doubt_hop,
         "delay_notified": settlement.delay_notified,
-        "last_reply": clean_text(settlement.reply)[:NOTE_CHARACTERS_MAX],
     }
+    if wait := encode_outcome(settlement):
+        columns.update(zip(WAIT_NAMES, wait, strict=True))
     if settlement.hop:
         columns["last_hop"] = settlement.hop
     if settlement.recipients is not None:

@@ -22,6 +22,7 @@ from typing import TypeVar
 
 import structlog
 
+from router.waiting import WaitReason
 from smtp_edge.base.smtp.subject import find_subject
 from smtp_edge.base.storage.errors import StoreDoubt, StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import SPOOL, write_whole
@@ -39,6 +40,7 @@ from smtp_edge.core.queue.entry import (
     MessageHistory,
     NewEntry,
     OperatorDecision,
+    QueuedDelivery,
     QueueSummary,
     Reclassification,
     RestoredMail,
@@ -68,6 +70,7 @@ from smtp_edge.core.queue.sql.transfer import (
     read_messages,
 )
 from smtp_edge.core.queue.tally import Tally
+from smtp_edge.core.queue.wait import Hold, Stuck
 from smtp_edge.envelope import MailData
 
 log = structlog.get_logger()
@@ -535,13 +538,15 @@ class DatabaseStore:
             await self._sync_file(data.path)
         return data
 
-    async def give_up(self, adoptions: Mapping[str, int], note: HistoryNote) -> frozenset[str]:
+    async def give_up(
+        self, adoptions: Mapping[str, int], note: HistoryNote, reason: WaitReason = WaitReason.TAKEN_OVER
+    ) -> frozenset[str]:
         """End the waiting messages that another queue has taken over or imported, and return their ids.
 
         `adoptions` has each message's count of takeovers there. A message stays unless that is higher than its count
         here.
         """
-        return await self._commit(GiveUp(adoptions, note))
+        return await self._commit(GiveUp(adoptions, note, reason))
 
     async def hold_stopped_relays(self, note: HistoryNote) -> int:
         """Hold the mail of the relays that share this database and are not running. Return the number of deliveries."""
@@ -602,13 +607,9 @@ class DatabaseStore:
         """
         return await self._ask(partial(sql_search.list_selected, selection=selection, after=after))
 
-    async def count_by_reply(self, patterns: Sequence[str], *, held: bool = False) -> tuple[int, str]:
-        """Count the deferred and claimed deliveries whose last reply matches one of these patterns for SQL's LIKE.
-
-        Also return one of them as `QUEUE_ID: REPLY`, or an empty string if there is none. With `held`, the held
-        deliveries are counted instead.
-        """
-        return await self._ask(lambda connection: sql_search.count_by_reply(connection, patterns, held=held))
+    async def count_stuck(self) -> dict[Stuck, tuple[int, QueuedDelivery]]:
+        """Count the deliveries that are stuck in each way, and return the oldest of them as an example."""
+        return await self._ask(sql_search.count_stuck)
 
     async def damaged(self, limit: int) -> tuple[Damaged, ...]:
         """Return the deliveries that cannot be read, oldest first."""
@@ -643,10 +644,9 @@ class DatabaseStore:
         await self.summary()  # waits for the count after a start
         return self._totals.count_unfinished(only_mail=only_mail)
 
-    async def count_held(self) -> dict[str, int]:
-        """Count the held deliveries by their last reply, which may be the reason why they are held."""
-        query = "SELECT last_reply, count(*) FROM delivery WHERE state = 'held' GROUP BY last_reply"
-        return await self._ask(lambda connection: {row[0]: row[1] for row in connection.execute(query).fetchall()})
+    async def count_held(self) -> Mapping[tuple[Hold, ...], int]:
+        """Count the held deliveries by their holds."""
+        return await self._ask(sql_search.count_held)
 
     async def summary(self) -> QueueSummary:
         """Return the totals of the queue. After a start, this waits until the rows have been counted."""

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, TypeAlias
 
 from router.priority import WEIGHTS
+from router.waiting import WaitReason
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody, set_adoptions
 from smtp_edge.core.queue.sql.insert import (
-    DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
     NOTE_COLUMNS,
     accept_key,
@@ -29,9 +29,11 @@ from smtp_edge.core.queue.sql.insert import (
     insert_into,
 )
 from smtp_edge.core.queue.sql.maintain import forget
-from smtp_edge.core.queue.sql.moved import EXPORTED, TAKEN_OVER, count_moved
+from smtp_edge.core.queue.sql.moved import HAS_MOVED, count_moved
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
+    DELIVERY_DEFAULTS,
+    DELIVERY_NAMES,
     FINAL_STATES,
     QUEUED,
     CorruptRow,
@@ -43,6 +45,7 @@ from smtp_edge.core.queue.sql.rows import (
 )
 from smtp_edge.core.queue.sql.settle import finish_if_done
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import SET_WAIT, encode_ending, upgrade_messages
 from smtp_edge.envelope import MailData
 
 Message: TypeAlias = "dict[str, Any]"
@@ -65,7 +68,7 @@ def _read_message(connection: Connection, row: Sequence[Any], find_file: FindFil
     spool = entry.pop("spool")
     message: Message = {"entry": entry, "header_bytes": header_bytes}
     message["data"] = base64.b64encode(content if spool is None else find_file(spool).read_bytes()).decode()
-    for name, columns_text, order in (("delivery", DELIVERY_COLUMNS, "copy"), ("note", NOTE_COLUMNS, "at, rowid")):
+    for name, columns_text, order in (("delivery", DELIVERY_NAMES, "copy"), ("note", NOTE_COLUMNS, "at, rowid")):
         rows = connection.execute(
             f"SELECT {columns_text} FROM {name} WHERE queue_id = ? ORDER BY {order}", (entry["queue_id"],)
         )
@@ -138,15 +141,17 @@ class AddMessages(Change[frozenset[str]]):
                     text = f"was received before as {there}"
                     notes.append(build_note_row(queue_id, HistoryNote(self.note.at, "relayed", detail=text)))
                     over.append(queue_id)
-                deliveries.append([delivery[name] for name in DELIVERY_COLUMNS.split(", ")])
+                deliveries.append([delivery[name] for name in DELIVERY_NAMES.split(", ")])
                 totals.add(delivery["class_id"], delivery["received_at"], "", delivery["state"])
         insert_all(connection, insert_into("entry", ENTRY_COLUMNS), entries)
         insert_all(connection, "INSERT INTO body VALUES (?, ?, ?)", bodies)
-        insert_all(connection, insert_into("delivery", DELIVERY_COLUMNS), deliveries)
+        insert_all(connection, insert_into("delivery", DELIVERY_NAMES), deliveries)
         insert_all(connection, insert_into("note", NOTE_COLUMNS), notes)
+        stored = [message["entry"]["queue_id"] for message, _ in new]
+        upgrade_messages(connection, stored)
         for queue_id in over:
             finish_if_done(connection, totals, queue_id, self.note.at)
-        return frozenset(message["entry"]["queue_id"] for message, _ in new)
+        return frozenset(stored)
 
     def _make_room(self, connection: Connection, totals: TotalsChanges) -> list[tuple[Message, MailData]]:
         """Return the messages that have to be stored, after dealing with existing entries that have the same ids.
@@ -179,20 +184,17 @@ def _select(connection: Connection, columns_from_table: str, queue_ids: Sequence
 
 
 def _give_back(delivery: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the row of a delivery from another queue, with any claim released.
-
-    Rows of earlier releases have no priority and no lane.
-    """
+    """Return the row of a delivery from another queue, with any claim released and all columns present."""
     state = QUEUED if delivery["state"] == CLAIMED else delivery["state"]
     notified = bool(delivery["delay_notified"])
     priority = delivery.get("priority")
     turns = {"priority": priority if priority in WEIGHTS else 0, "lane": max(0, delivery.get("lane", 0))}
-    return {**delivery, **turns, "state": state, "claimed_by": "", "delay_notified": notified}
+    return {**DELIVERY_DEFAULTS, **delivery, **turns, "state": state, "claimed_by": "", "delay_notified": notified}
 
 
 def _was_given_up(connection: Connection, queue_id: str) -> bool:
-    replies = connection.execute("SELECT last_reply FROM delivery WHERE queue_id = ?", (queue_id,)).fetchall()
-    return any(reply.startswith((EXPORTED, TAKEN_OVER)) for (reply,) in replies)
+    query = f"SELECT 1 FROM delivery WHERE queue_id = ? AND {HAS_MOVED}"
+    return connection.execute(query, (queue_id,)).fetchone() is not None
 
 
 def list_transfers(message: Mapping[str, Any]) -> dict[str, int]:
@@ -243,6 +245,7 @@ class GiveUp(Change[frozenset[str]]):
     adoptions: Mapping[str, int]
     """For each queue id, the count of takeovers and imports that the message has in the other queue."""
     note: HistoryNote
+    reason: WaitReason = WaitReason.TAKEN_OVER
 
     def apply(self, connection: Connection, totals: TotalsChanges) -> frozenset[str]:
         rows = _select(connection, "queue_id, document, finished_at FROM entry", list(self.adoptions))
@@ -259,8 +262,8 @@ class GiveUp(Change[frozenset[str]]):
                 totals.add(class_id, received_us, state, DeliveryState.FAILED.value)
             connection.execute(
                 f"UPDATE delivery SET state = '{DeliveryState.FAILED}', token = token + 1, claimed_by = '',"
-                f" due_at = NULL, last_reply = ? WHERE {condition}",
-                (self.note.detail, queue_id),
+                f" due_at = NULL, {SET_WAIT} WHERE {condition}",
+                (*encode_ending(self.reason, self.note.detail), queue_id),
             )
             add_note(connection, queue_id, self.note)
             finish_if_done(connection, totals, queue_id, self.note.at)

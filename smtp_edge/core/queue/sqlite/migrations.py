@@ -13,6 +13,7 @@ from sqlite3 import Connection
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
 from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.wait_rows import upgrade_queue
 
 STEPS: Mapping[int, str] = {
     1: """
@@ -38,8 +39,10 @@ def migrate(connection: Connection, place: str) -> int:
         _run(connection, STEPS[schema])
     if not found:
         _run(connection, SCHEMA)
-    if not connection.execute("SELECT 1 FROM pragma_table_info('delivery') WHERE name = 'lane'").fetchone():
-        _run(connection, ADDITIONS)
+    for column, statements in ADDITIONS.items():
+        if not connection.execute("SELECT 1 FROM pragma_table_info('delivery') WHERE name = ?", (column,)).fetchone():
+            _run(connection, statements)
+    upgrade_queue(connection)
     _run(connection, FINDING_TABLES)
     if found != SCHEMA_VERSION:
         connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")

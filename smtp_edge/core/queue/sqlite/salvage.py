@@ -19,36 +19,34 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import astuple
+
 from smtp_edge.base.storage.spool import SPOOL
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery, QueueEntry, to_us
-from smtp_edge.core.queue.sql.insert import add_note
+from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, add_note, build_delivery_row
 from smtp_edge.core.queue.sql.rows import (
     CORRUPT,
+    DELIVERY_DEFAULTS,
+    DELIVERY_TYPES,
     FINAL_STATES,
+    HELD,
     QUEUED,
     CorruptRow,
+    DeliveryRow,
     decode_body,
-    decode_delivery,
     decode_entry,
     decode_recipients,
-    encode_recipients,
 )
+from smtp_edge.core.queue.sql.wait_rows import decode_delivery
 from smtp_edge.core.queue.sqlite.damaged_read import find_gap, is_whole, read_deliveries, read_ends, read_rows
 from smtp_edge.core.queue.sqlite.migrations import migrate
+from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtp_edge.envelope import Recipient
 
 LOST = "lost"
 """The name of the folder in which a repair saves mail data whose envelope could not be recovered."""
 HELD_REASON = "its deliveries could not be read when the queue was repaired: some of these may have the message already"
 NO_DATA = "its mail data could not be read when the queue was repaired"
-ENTRY_ALL = "queue_id, origin, accept_key, stored_at, received_at, expires_at, finished_at, size_bytes, spool, document"
-DELIVERY_ALL = (
-    "queue_id, copy, class_id, received_at, state, token, claimed_by, attempts, due_at, last_hop, last_reply,"
-    " in_doubt_hop, delay_notified, transfer_token, recipients"
-)
-"""The columns of a delivery that all releases have. `priority` and `lane` follow them."""
-STATE, TOKEN, CLAIMED_BY, DUE_AT, REPLY = 4, 5, 6, 8, 10
-"""Positions in `DELIVERY_ALL`."""
 
 
 @dataclass(slots=True)
@@ -110,7 +108,7 @@ class Salvage:
     ) -> None:
         self._old, self._new, self._spool, self._folder = old, new, spool, folder
         self._report, self._class_of, self._at = report, class_of, at
-        self._delivery_columns = f"{DELIVERY_ALL}, {'priority, lane' if _has_lanes(old) else '0, 0'}"
+        self._delivery_columns = ", ".join(_select_column(old, name) for name in DELIVERY_TYPES)
         self._gap = find_gap(old)
         """The first and last queue id between which deliveries may be missing, or None."""
 
@@ -119,7 +117,7 @@ class Salvage:
         migrate(self._new, "the new database")
         bodies = {row[1]: row[0] for row in read_rows(self._old, "body", "queue_id")}
         known = set()
-        for row in read_rows(self._old, "entry", ENTRY_ALL):
+        for row in read_rows(self._old, "entry", ENTRY_COLUMNS):
             if row[1] not in known:
                 known.add(row[1])
                 self._take(row[1:], bodies.pop(row[1], None))
@@ -174,13 +172,13 @@ class Salvage:
         complete = self._gap is None or not self._gap[0] <= entry.queue_id <= self._gap[1]
         for row in rows:
             try:
-                delivery = _decode(row)
+                delivery, released = _decode(row), _release(DeliveryRow(*row), whole=whole)
             except (CorruptRow, ValueError, TypeError):
                 self._report.problems.append(f"a delivery of {entry.queue_id} cannot be read")
                 complete = False
                 continue
             covered |= {recipient.address for recipient in delivery.recipients}
-            self._insert("delivery", _rest(row, whole=whole))
+            self._insert("delivery", released)
         missing = [who for who in entry.envelope.recipients if who.address not in covered]
         if missing and not complete:  # if complete, they were delivered and removed from their delivery
             self._hold(entry, rows, missing, whole=whole)
@@ -202,11 +200,10 @@ class Salvage:
         copy = max((row[1] for row in rows if isinstance(row[1], int)), default=-1)
         for class_id, members in groups.items():
             copy += 1
-            state, reason = (DeliveryState.HELD.value, HELD_REASON) if whole else (CORRUPT, NO_DATA)
+            wait = Wait(holds=(Hold(Holder.RESTORE, words=HELD_REASON),)) if whole else Wait(reply=NO_DATA)
             token = f"{entry.origin}/salvaged{copy}"
-            received_us, packed = to_us(entry.received_at), encode_recipients(members)
-            row = entry.queue_id, copy, class_id, received_us, state, 1, "", 0, None, "", reason, "", 0, token, packed
-            self._insert("delivery", (*row, 0, 0))
+            delivery = QueuedDelivery(entry.queue_id, copy, class_id, tuple(members), wait=wait, transfer_token=token)
+            self._insert("delivery", build_delivery_row(entry, delivery, HELD if whole else CORRUPT, 1, ""))
         if whole:
             self._report.held.append(f"{_name(entry)} to {', '.join(recipient.address for recipient in missing)}")
             add_note(self._new, entry.queue_id, HistoryNote(self._at, "held", detail=f"by repair: {HELD_REASON}"))
@@ -251,21 +248,20 @@ class Salvage:
         return True
 
 
-def _has_lanes(old: sqlite3.Connection) -> bool:
+def _select_column(old: sqlite3.Connection, name: str) -> str:
+    """Return SQL for a column of `delivery`, which is its default if the table is that of an earlier release."""
     try:
-        old.execute("SELECT priority, lane FROM delivery LIMIT 0")
+        old.execute(f"SELECT {name} FROM delivery LIMIT 0")
     except sqlite3.Error:
-        return False
-    return True
+        return repr(DELIVERY_DEFAULTS[name]) if name in DELIVERY_DEFAULTS else name
+    return name
 
 
-def _decode(row: Sequence[Any]) -> QueuedDelivery:
-    """Decode a delivery from the columns `DELIVERY_ALL`. Raises CorruptRow, ValueError or TypeError."""
-    state = QUEUED if row[STATE] == CORRUPT else row[STATE]
-    columns = [row[index] for index in (0, 1, 2, 14, 4, 7, 8, 9, 10, 11, 12, 13, 15, 16)]  # as in DELIVERY_COLUMNS
-    columns[4] = state
-    int(row[TOKEN])
-    return decode_delivery(columns)
+def _decode(columns: Sequence[Any]) -> QueuedDelivery:
+    """Decode a delivery, also one that is marked as corrupt. Raises CorruptRow."""
+    row = DeliveryRow(*columns)
+    row.state = QUEUED if row.state == CORRUPT else row.state
+    return decode_delivery(row)
 
 
 def _read_addresses(packed: Any) -> set[str]:
@@ -275,13 +271,12 @@ def _read_addresses(packed: Any) -> set[str]:
         return set()
 
 
-def _rest(row: Sequence[Any], *, whole: bool) -> list[Any]:
+def _release(row: DeliveryRow, *, whole: bool) -> Sequence[Any]:
     """Return the row of a delivery without its claim, and marked as corrupt unless its mail data is `whole`."""
-    values = list(row)
-    values[TOKEN], values[CLAIMED_BY] = row[TOKEN] + 1, ""
-    if not whole and row[STATE] not in FINAL_STATES:
-        values[STATE], values[DUE_AT], values[REPLY] = CORRUPT, None, NO_DATA
-    return values
+    row.token, row.claimed_by = row.token + 1, ""
+    if not whole and row.state not in FINAL_STATES:
+        row.state, row.due_at, row.last_reply = CORRUPT, None, NO_DATA
+    return astuple(row)
 
 
 def _name(entry: QueueEntry) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 from smtp_edge.core.queue.sql.group_commit import Job
 from smtp_edge.core.queue.sql.insert import INSERT_BODY, INSERT_DELIVERY, INSERT_ENTRY, INSERT_NOTE, insert_all
 from smtp_edge.core.queue.sql.rows import CLAIMED, FINAL_STATES, Row, to_json
-from smtp_edge.core.queue.sql.sets import END_COLUMNS, Done, EndSet, Puts, PutSet, find_puts
+from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, Puts, PutSet, find_puts
 
 VERSION_MIN = (3, 38)
 """The first SQLite that always has JSON and `->>`. With an older one, changes are made one by one."""
@@ -31,9 +31,7 @@ _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
 
 _FIND_CURRENT = f"""SELECT json_group_array(json_array(d.queue_id, d.copy, d.class_id, d.received_at))
  FROM {_ENDS} CROSS JOIN delivery d WHERE {_IS_CURRENT}"""
-_SETTLE = f"""UPDATE delivery AS d SET state = s.state, claimed_by = '', due_at = s.due_at,
-  in_doubt_hop = s.in_doubt_hop, delay_notified = s.delay_notified, last_reply = s.last_reply,
-  attempts = d.attempts + s.attempts, last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)
+_SETTLE = f"""UPDATE delivery AS d SET {SET_END}
  FROM {_ENDS} WHERE {_IS_CURRENT}"""
 _FIND_FINISHED = f"""SELECT json_group_array(json_array(queue_id, size_bytes, spool)) FROM entry e
  WHERE queue_id {_LISTED} AND finished_at IS NULL AND (SELECT 1 FROM delivery

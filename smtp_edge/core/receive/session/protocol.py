@@ -25,6 +25,7 @@ from smtp_edge.base.smtp.missing_fields import has_empty_id, remove_empty_id
 from smtp_edge.base.smtp.peer_extension import (
     KEYWORD,
     PRIORITY,
+    RECORD,
     REFUSAL,
     STATE,
     STRANGER,
@@ -209,7 +210,7 @@ class ProtocolState:
         words += self.sink_keywords()
         if options.mesh:
             stream = build_offer(options.mail_data.inline_bytes_max)
-            words.append(f"{KEYWORD} {STATE} {STRANGER} {PRIORITY} {REFUSAL} {SUBMITTER} {stream}")
+            words.append(f"{KEYWORD} {STATE} {STRANGER} {PRIORITY} {REFUSAL} {SUBMITTER} {RECORD} {stream}")
         return words
 
     def _limits_keyword(self) -> str:

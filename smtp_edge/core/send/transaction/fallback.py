@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import re
 
+from smtp_edge.core.send.attempt import SoftenedRefusal
 from smtp_edge.core.send.connection.connector import Fallback
 from smtp_edge.core.send.transaction.result import TransactionProgress
 from smtp_edge.reply import TEXT_MAX, Reply
 
 NO_MAILBOX = "5.1.1"
-HOST_REPLIED = ", the host replied: "
-"""The words before the host's own reply in a refusal that was made temporary. `health` searches for them."""
 _ABOUT_TLS = re.compile(r"tls|ssl|encrypt", re.IGNORECASE)
 
 
@@ -35,5 +34,5 @@ def _soften(fallback: Fallback, reply: Reply) -> Reply:
     if not reply.permanent or reply.status == NO_MAILBOX:
         return reply
     if fallback is Fallback.CLEAR or reply.code == 530 or reply.status[:3] == "5.7" or _ABOUT_TLS.search(reply.text):
-        return Reply(451, f"{fallback.value}{HOST_REPLIED}{reply}"[:TEXT_MAX], "4.7.5")
+        return SoftenedRefusal(451, f"{fallback.value}, the host replied: {reply}"[:TEXT_MAX], "4.7.5")
     return reply

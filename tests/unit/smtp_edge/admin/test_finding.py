@@ -22,7 +22,7 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.sql.transfer import decode_data
-from smtp_edge.features.senders.held_mail import STOPPED
+from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import PEER, FakeView, Served, make_identity
 from tests.unit.smtp_edge.cli.test_commands import ask, show
@@ -239,9 +239,10 @@ def test_a_timeline_explains_partial_results_and_bounces(served: Served) -> None
 
 
 def test_mail_of_a_stopped_sender_is_explained_without_the_prefix_of_its_name(served: Served) -> None:
-    reason = STOPPED.format("sender:news@x.test")
+    wait = Wait(holds=(Hold(Holder.STOP, "sender:news@x.test"),))
+    reason = wait.summary
     notes = (HistoryNote(datetime.now(UTC), "held", detail=reason),)
-    new = arrive(served, "ann@x.test", state=DeliveryState.HELD, hop="", reply=reason, notes=notes)
+    new = arrive(served, "ann@x.test", state=DeliveryState.HELD, hop="", reply=reason, wait=wait, notes=notes)
     for command in (["find"], ["queue"], ["why", new.entry.queue_id]):
         text = " ".join(show(served, *command, "--local").split())
         assert ("the sender news@x.test is stopped" in text, "sender:" in text) == (True, False)

@@ -28,7 +28,9 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         context = context or SimpleNamespace(store=None, problems=None, hooks=Hooks())
         crashing = CrashingMail(tmp_path, context)
         crashing.begin()
-        return crashing, lambda queue_id: context.hooks.find_hold(SimpleNamespace(queue_id=queue_id))
+        return crashing, lambda queue_id: "".join(
+            map(str, context.hooks.find_holds(SimpleNamespace(queue_id=queue_id)))
+        )
 
     return start
 

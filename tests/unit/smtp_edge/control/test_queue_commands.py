@@ -19,6 +19,7 @@ from smtp_edge.control.queue_commands import QueueCommands, QueueOrder, QueueOrd
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.entry import Claim, DeliveryState, OperatorDecision
 from smtp_edge.core.queue.selection import FIRST, Selection
+from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
@@ -57,15 +58,19 @@ async def events(bench: Bench, queue_id: str) -> list[str]:
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
-async def test_mail_of_a_stopped_sender_is_not_counted_as_released(tmp_path: Path, dry_run: bool) -> None:
+async def test_mail_of_a_stopped_sender_stays_held_after_the_operators_release(tmp_path: Path, dry_run: bool) -> None:
     async with Bench(tmp_path, Nowhere()) as bench:
         for sender in ("stopped@example.net", "free@example.net"):
             await bench.acceptor.accept(message(sender=sender))
         await order(bench, OrderAction.HOLD)
-        bench.context.hooks.hold.attach(lambda entry: "stopped" if "stopped" in entry.envelope.sender else "")
+        stop = Hold(Holder.STOP, "sender:stopped@example.net")
+        bench.context.hooks.hold.attach(lambda entry: stop if "stopped" in entry.envelope.sender else None)
         done = await order(bench, OrderAction.RELEASE, dry_run=dry_run)
-        assert ([queue_id for queue_id, _ in done.changed], done.unfit) == (["Q00000000002"], 1)
-        assert "released" not in await events(bench, "Q00000000001")
+        assert (len(done.changed), done.still_held) == (2, 1)
+        assert (await bench.store.list())[0].delivery.wait.holds == ((BY_OPERATOR,) if dry_run else (stop,))
+        if not dry_run:
+            again = await order(bench, OrderAction.RELEASE, Selection(queue_ids=("Q00000000001",)))
+            assert (again.changed, again.unfit) == ((), 1)
 
 
 async def test_mail_that_waits_in_memory_is_held_and_nobody_attempts_it(tmp_path: Path) -> None:

@@ -7,11 +7,13 @@ from datetime import timedelta
 
 import pytest
 
+from router.waiting import WaitReason
 from smtp_edge.control.queue_transitions import OrderAction, QueueTransition, decide
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.wait import BY_OPERATOR, Wait
 from smtp_edge.envelope import Notify
 from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_new
 
@@ -30,7 +32,8 @@ Q, C, D, H = DeliveryState.QUEUED, DeliveryState.CLAIMED, DeliveryState.DEFERRED
 
 def build_claim(state: DeliveryState, **fields: object) -> Claim:
     new = build_new()
-    fields = {"attempts": 3, "last_reply": "451 later", "in_doubt_hop": "peer:x", "delay_notified": True, **fields}
+    wait = Wait(WaitReason.DEFERRED, "451 later", holds=(BY_OPERATOR,) if state is H else ())
+    fields = {"attempts": 3, "wait": wait, "in_doubt_hop": "peer:x", "delay_notified": True, **fields}
     return Claim(new.entry, new.deliveries[0].but(state=state, **fields), 7)
 
 

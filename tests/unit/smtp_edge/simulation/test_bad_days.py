@@ -258,13 +258,13 @@ def test_one_slow_search_of_a_small_queue_does_not_hide_stuck_mail(mesh: Mesh, m
     build(mesh, HostReply("451 4.3.0 local error", recipient="later@*"), HostReply(PAUSED, "dot"))
     mesh.run(1)
     store = mesh.relays["a"].node.store
-    count_by_reply = store.count_by_reply
+    count_stuck = store.count_stuck
 
-    async def count_slowly(patterns: tuple[str, ...], *, held: bool) -> tuple[int, str]:
+    async def count_slowly():
         await asyncio.sleep(0.1)
-        return await count_by_reply(patterns, held=held)
+        return await count_stuck()
 
-    monkeypatch.setattr(store, "count_by_reply", count_slowly)
+    monkeypatch.setattr(store, "count_stuck", count_slowly)
     send(mesh, 1, to="later@example.org")
     mesh.run(4)
     send(mesh, 1)

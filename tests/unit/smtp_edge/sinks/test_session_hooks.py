@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.core.receive.session.session import SmtpSession
-from smtp_edge.envelope import Client, Envelope, Recipient
+from smtp_edge.envelope import Client, Envelope, Original, Recipient
 from smtp_edge.sinks.api import (
     Accept,
     Discard,
@@ -27,7 +27,9 @@ from smtp_edge.sinks.engine import chain as chain_module
 from smtp_edge.sinks.engine import session_hooks as screen_module
 from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
+from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.testing import ask
+from tests.unit.smtp_edge.core.dispatch.fakes import message as received_message
 from tests.unit.smtp_edge.core.receive import fuzz_harness
 from tests.unit.smtp_edge.core.receive.listening import (
     HOSTNAME,
@@ -577,3 +579,24 @@ async def test_what_is_no_address_is_the_sinks_failure(address: str) -> None:
 
 async def test_a_message_whose_recipients_are_all_removed_is_done_with() -> None:
     assert (await ask(Readdresses(add=()), MAIL, recipients=(ANN,))).reply.startswith("250")
+
+
+async def test_the_clients_sender_and_recipients_are_kept_when_sinks_change_them() -> None:
+    class Rewrite(Sink):
+        async def data(self, message):
+            message.set_sender("news@example.org")
+            for item in message.envelope.recipients:
+                if item.address != "eve@example.org":
+                    message.remove_recipient(item.address)
+                    message.add_recipient(f"x{item.address}")
+
+    received = received_message("ann@example.org", "eve@example.org", "bob@example.org")
+    screened = await SessionHooks(SinkChain([bound(Rewrite()), bound(Rewrite())])).data(received, None)
+    assert screened.original == Original(
+        "sue@example.net",
+        (
+            ("ann@example.org", ("xxann@example.org",)),
+            ("eve@example.org", ("eve@example.org",)),
+            ("bob@example.org", ("xxbob@example.org",)),
+        ),
+    )

@@ -18,12 +18,13 @@ from smtp_edge.core.queue.sql.rows import (
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
     CorruptRow,
+    DeliveryRow,
     Row,
-    decode_delivery,
     decode_entry,
     from_us,
     split_rows,
 )
+from smtp_edge.core.queue.sql.wait_rows import decode_delivery
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,11 +104,12 @@ def _group(rows: Sequence[Row]) -> defaultdict[str, list[Row]]:
 
 
 def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
-    decoded = tuple(
-        decode_delivery([*row[:4], DeliveryState.HELD, *row[5:]] if row[4] == CORRUPT else row)
-        for row in sorted(deliveries, key=lambda row: row[1])
-    )
+    rows = [DeliveryRow(*row) for row in sorted(deliveries, key=lambda row: row[1])]
+    replies = tuple(row.last_reply for row in rows)
+    for row in rows:
+        row.state = DeliveryState.HELD if row.state == CORRUPT else row.state
+    decoded = tuple(map(decode_delivery, rows))
     facts = decode_searchable(entry[0], entry[1], entry[-1])
-    facts.replies = tuple(delivery.last_reply for delivery in decoded)
+    facts.replies = replies
     history = (HistoryNote(from_us(row[1]), *row[3:]) for row in sorted(notes, key=lambda row: (row[1], row[2])))
     return FoundMail(entry[0], facts, decode_entry(entry, None, Path), decoded, tuple(history))

@@ -16,13 +16,14 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 
 from router.decision import AttemptOutcome, Hop, OutcomeKind
+from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli import cli
 from smtp_edge.cli.mail import queue as queue_commands
 from smtp_edge.cli.mail.queue_tables import show_queue
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
-from smtp_edge.core.queue.sql.moved import EXPORTED, TAKEN_OVER
+from smtp_edge.core.queue.wait import Wait
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -159,11 +160,12 @@ def test_the_list_explains_states_and_causes_in_plain_words(fields: dict[str, st
     assert (cells(text, "Q1")[2], text.splitlines()[-1].strip()) == (shown, cause)
 
 
-@pytest.mark.parametrize(("prefix", "shown"), [(TAKEN_OVER, "taken over"), (EXPORTED, "exported")])
+@pytest.mark.parametrize(("prefix", "shown"), [("taken over by ", "taken over"), ("exported to ", "exported")])
 def test_mail_that_went_to_another_queue_is_not_shown_as_failed(served: Served, prefix: str, shown: str) -> None:
     claim = served.run(served.view.store.put(build_new(received_at=datetime.now(UTC)))).claims[0]
     queue_id = claim.delivery.queue_id
-    served.run(served.view.store.give_up({queue_id: 1}, HistoryNote(AT, "moved", detail=f"{prefix}relay-b")))
+    note = HistoryNote(AT, "moved", detail=f"{prefix}relay-b")
+    served.run(served.view.store.give_up({queue_id: 1}, note, WaitReason(shown)))
     assert "history: 0 relayed, 0 failed, 0 expired, 1 moved to another queue" in show(served, "queue")
     for command in (["queue", "show", queue_id], ["why", queue_id], ["queue", "--state", "failed"]):
         text = show(served, *command)
@@ -295,7 +297,7 @@ def test_why_tells_of_mail_to_a_list_which_sink_is_to_say_who_gets_it(served: Se
     assert because(served, queue_id) == f"{asked}; the message is on disk"
     (claim,) = served.run(store.claim_these([(queue_id, 0)], datetime.now(UTC)))
     soon = (datetime.now(UTC) - AT).total_seconds() / 60 + 10
-    served.run(store.settle([replace(build_deferral(claim, soon), reply="sink lists failed: OSError")]))
+    served.run(store.settle([build_deferral(claim, soon, wait=Wait(reply="sink lists failed: OSError"))]))
     assert because(served, queue_id) == f"{asked}; it was asked once: sink lists failed: OSError"
     text = show(served, "why", queue_id)
     assert cells(text, "next")[1] == (
@@ -486,6 +488,7 @@ def test_an_order_in_json_names_what_it_changed(served: Served) -> None:
         "other_route": 0,
         "other_recipients": 0,
         "unfit": 0,
+        "still_held": 0,
         "damaged": 0,
         "queue_ids": [queue_id],
         "node_name": "relay-a",

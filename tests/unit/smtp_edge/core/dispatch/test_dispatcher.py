@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from router.choice.forwarding import NO_PATH
+from router.choice.forwarding import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS
 from router.decision import ExitHop, Hop, HopKind, OutcomeKind
 from router.engine import RoutingEngine
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
@@ -253,7 +253,7 @@ async def test_permanent_refusal_sends_one_report_which_is_attempted_too(tmp_pat
         assert [r.address for r in report.envelope.recipients] == ["sue@example.net"]
 
 
-@pytest.mark.parametrize("reason", ["hold: every way leads back", "hold: too many transfers"])
+@pytest.mark.parametrize("reason", [EVERY_WAY_BACK, TOO_MANY_HOPS])
 async def test_after_a_rest_a_message_that_saw_every_relay_begins_a_second_round(tmp_path: Path, reason: str) -> None:
     class Exhausted(Sink):
         requests: list[RouteRequest] = []  # noqa: RUF012

@@ -80,6 +80,6 @@ async def test_mail_data_that_is_lost_makes_the_mail_wait_with_the_reason_and_bl
         await until(lambda: bench.counters.deferred == 1)
         (listed,) = await bench.store.list()
         assert listed.delivery.state is DeliveryState.DEFERRED
-        assert listed.delivery.last_reply == "its mail data cannot be read: abc: Input/output error"
+        assert listed.delivery.wait.summary == "its mail data cannot be read: abc: Input/output error"
         assert listed.delivery.attempts == 0
         assert bench.observer.ends == [("host:a", OutcomeKind.CANCELLED)]

@@ -6,6 +6,8 @@ import itertools
 from datetime import UTC, datetime, timedelta
 
 from router.priority import NORMAL, Priority
+from router.reading import About, Reading, Stage
+from router.waiting import WaitReason
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
@@ -19,12 +21,30 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.wait import BY_OPERATOR, NO_WAIT, Hold, Holder, RefusalNote, Wait
 from smtp_edge.envelope import Envelope, MailData, Recipient
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 HEADER = b"Subject: hello\r\nFrom: a@sender.example\r\n\r\n"
 IDS = QueueIds("test-node")
 _SECONDS = itertools.count()
+NOTE = RefusalNote(
+    Reading(About.CONTENT, Stage.DOT, True, '"böse = 100%"'), "host:a", ("host:a",), AT, True, "0123abcd"
+)
+FULL_WAIT = Wait(
+    WaitReason.DEFERRED,
+    "451 später",
+    (Hold(Holder.STOP, "user:ann"), Hold(Holder.SINK, words='a "virus"'), BY_OPERATOR),
+    NOTE,
+    own_failures=1,
+    route_failures=2,
+    sink_failures=3,
+    needs_exit=True,
+    may_return=True,
+    chosen_class="spare",
+    status="5.1.1",
+)
+"""A record in which every field is set."""
 
 
 def build_new(
@@ -67,7 +87,11 @@ def build_new(
 
 
 def build_end(claim: Claim, state: DeliveryState = DeliveryState.RELAYED, **fields: object) -> Settlement:
-    """A settlement of a claim."""
+    """A settlement of a claim. A delivery that goes on waiting remembers the reply, as after an attempt."""
+    reply = fields.get("reply", "")
+    if state is DeliveryState.HELD or (reply and not state.final):
+        wait = Wait(WaitReason.DEFERRED if reply.startswith("45") else WaitReason.ATTEMPT_FAILED, reply)
+        fields.setdefault("wait", (wait if reply else NO_WAIT).hold([BY_OPERATOR] * (state is DeliveryState.HELD)))
     return Settlement(claim.delivery.queue_id, claim.delivery.copy, claim.token, state, **fields)  # type: ignore[arg-type]
 
 

@@ -9,14 +9,13 @@ from datetime import timedelta
 import pytest
 
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
-from smtp_edge.core.queue.sql.moved import TAKEN_OVER
 from smtp_edge.core.queue.sql.read import count_everything
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sql.transfer import count_adoptions, decode_data
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 
 ADOPTED = HistoryNote(AT, "adopted", detail="from other")
-MOVED = HistoryNote(AT, "moved", detail=f"{TAKEN_OVER}other")
+MOVED = HistoryNote(AT, "moved", detail="taken over by other")
 
 
 def build_transfer(relays):

@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
+from router.policy import RoutePolicy, TlsLevel
 from router.priority import Priority
+from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.age_histogram import ShapeBy
@@ -21,6 +23,7 @@ from smtp_edge.core.queue.entry import (
     DeliveryState,
     EarlyMark,
     KnownRequest,
+    NewEntry,
     OperatorDecision,
     Reclassification,
     Settlement,
@@ -28,9 +31,11 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.selection import FIRST, Selection
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.envelope import MailData, Recipient
+from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Stuck, Wait
+from smtp_edge.envelope import MailData, Original, Recipient
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
+    FULL_WAIT,
     IDS,
     build_deferral,
     build_end,
@@ -103,20 +108,33 @@ class StoreContract:
         assert await store.claim(10, AT + timedelta(minutes=9)) == []
         (claim,) = await store.claim(10, AT + timedelta(minutes=10))
         assert claim.token > stored.claims[0].token
-        assert (claim.delivery.attempts, claim.delivery.last_hop, claim.delivery.last_reply) == (
+        assert (claim.delivery.attempts, claim.delivery.last_hop, claim.delivery.wait.summary) == (
             1,
             "host:a",
             "451 later",
         )
         assert await store.next_due_at() is None
 
-    async def test_deferred_and_claimed_mail_is_counted_by_its_last_reply(self, store: DatabaseStore) -> None:
-        first, second, held = (await store.put(build_new("a", "b", "c"))).claims
-        await store.settle([build_deferral(first, 1), build_deferral(second, 9)])
-        await store.settle([build_end(held, DeliveryState.HELD, reply="451 later")])
+    async def test_stuck_mail_is_counted_by_its_cause(self, store: DatabaseStore) -> None:
+        first, second, held, usual = (await store.put(build_new("a", "b", "c", "d"))).claims
+        failed = Wait(WaitReason.SINK_FAILED, "451 no", sink_failures=1)
+        await store.settle([build_deferral(first, 1, wait=failed), build_deferral(second, 9, wait=failed)])
+        await store.settle([build_end(held, DeliveryState.HELD, wait=failed.hold([BY_OPERATOR]))])
+        await store.settle([build_deferral(usual, 9)])
         assert len(await store.claim(10, AT + timedelta(minutes=1))) == 1
-        assert await store.count_by_reply(["550 %", "%later"]) == (2, f"{first.entry.queue_id}: 451 later")
-        assert await store.count_by_reply(["later%"]) == (0, "")
+        ((stuck, (count, example)),) = (await store.count_stuck()).items()
+        assert (stuck, count, example.wait) == (Stuck.SINK_FAILED, 2, failed)
+
+    async def test_all_that_a_delivery_remembers_is_stored(self, store: DatabaseStore) -> None:
+        new = build_new()
+        entry = replace(new.entry, original=Original("Sue@x.test", (("all@x.test", ("ann@x.test",)),), "node/Q1"))
+        policy = RoutePolicy(("eu",), tls_min=TlsLevel.VERIFIED, transit=False)
+        (claim,) = (await store.put(NewEntry(entry, (new.deliveries[0].but(policy=policy),)))).claims
+        await store.settle([build_end(claim, DeliveryState.HELD, wait=FULL_WAIT)])
+        (found,) = (await store.find(Selection(hold=FULL_WAIT.holds[0]), 10)).found
+        assert (found.delivery.wait, found.delivery.policy, found.entry.original) == (FULL_WAIT, policy, entry.original)
+        assert await store.count_held() == {FULL_WAIT.holds: 1}
+        assert not (await store.find(Selection(hold=Hold(Holder.STOP, "user:an")), 10)).found
 
     async def test_repeated_transfer_stores_nothing(self, store: DatabaseStore) -> None:
         first = build_new()
@@ -619,7 +637,7 @@ class StoreContract:
         (again,) = await store.claim(10, AT)
         assert again.delivery.class_id == "new"
         assert again.delivery.transfer_token == claim.delivery.transfer_token
-        assert (again.delivery.attempts, again.delivery.last_reply) == (1, "451 later")
+        assert (again.delivery.attempts, again.delivery.wait.summary) == (1, "451 later")
         history = await store.history(claim.delivery.queue_id)
         assert history is not None
         assert [(note.event, note.detail) for note in history.notes][-1] == ("rerouted", "old -> new")
@@ -686,7 +704,7 @@ class StoreContract:
         (claim,) = (await store.put(build_new())).claims
         await store.settle([build_end(claim, DeliveryState.DEFERRED, reply='451 \0 \udcfc ü " \\ %s')])
         (waiting,) = await store.list()
-        assert waiting.delivery.last_reply == '451 ? ? ü " \\ %s'
+        assert waiting.delivery.wait.summary == '451 ? ? ü " \\ %s'
 
 
 def build_regrouping(claim: Claim, *class_ids: str) -> Reclassification:

@@ -74,7 +74,7 @@ async def test_relayed_in_time_it_is_never_on_disk_but_for_its_history(store: SQ
     history = await store.history(new.entry.queue_id)
     assert history is not None
     (delivery,) = history.deliveries
-    assert (delivery.state, delivery.last_hop, delivery.last_reply, delivery.attempts) == (
+    assert (delivery.state, delivery.last_hop, delivery.wait.summary, delivery.attempts) == (
         DeliveryState.RELAYED,
         "host:a",
         "250 ok",
@@ -131,7 +131,7 @@ async def test_the_history_of_each_of_many_is_its_own(store: SQLiteStore, count:
     for number, new in enumerate(entries):
         history = await store.history(new.entry.queue_id)
         assert history is not None
-        assert [delivery.last_reply for delivery in history.deliveries] == [f"250 {number}"]
+        assert [delivery.wait.summary for delivery in history.deliveries] == [f"250 {number}"]
         assert [note.event for note in history.notes] == ["received", f"{number}"]
     assert (await store.summary()).relayed == count
 

@@ -17,7 +17,6 @@ from smtp_edge.base.storage.errors import StoreDoubt, StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote
 from smtp_edge.core.queue.folder.layout import DATABASE
-from smtp_edge.core.queue.sql.moved import TAKEN_OVER
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers, read_messages
 from smtp_edge.envelope import MailData
@@ -360,7 +359,7 @@ async def test_mail_that_another_relay_had_taken_over_can_come_back(
     new = build_new()
     await store.put(new)
     (copy,) = await keeper.read()
-    await store.give_up({copy.queue_id: 1}, HistoryNote(AT, "moved", detail=f"{TAKEN_OVER}relay-b"))
+    await store.give_up({copy.queue_id: 1}, HistoryNote(AT, "moved", detail="taken over by relay-b"))
     assert not store.entries_count
     assert await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
     assert [claim.entry.queue_id for claim in await store.claim(100, AT)] == [new.entry.queue_id]

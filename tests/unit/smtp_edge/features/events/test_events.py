@@ -6,9 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.sections.events import EventSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.queue.wait import Wait
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.features.events.writer import Event, EventWriter, encode_event, list_events
 
@@ -43,7 +45,9 @@ def test_only_the_first_deferral_has_an_event_and_recipients_fare_separately() -
 
 @pytest.mark.parametrize(("due_at", "wanted"), [(None, ["deferred"]), (AT, [])])
 def test_a_refusal_before_the_first_deferral_does_not_hide_it(due_at, wanted) -> None:
-    delivery = QueuedDelivery("q", 0, "default", (ANN,), next_attempt_at=due_at, last_reply="451 account paused")
+    delivery = QueuedDelivery(
+        "q", 0, "default", (ANN,), next_attempt_at=due_at, wait=Wait(WaitReason.DEFERRED, "451 account paused")
+    )
     events = list_events(Claim(make_entry(), delivery, 1), Settlement("q", 0, 1, DeliveryState.DEFERRED, hop="host:b"))
     assert [event.type for event in events] == wanted
 

@@ -131,7 +131,7 @@ async def test_deferrals_made_as_a_set_come_back_at_their_times(store: PostgresS
     await asyncio.gather(*(store.settle([build_deferral(claim, minutes)]) for minutes, claim in enumerate(claims)))
     found = await store.claim(100, AT + timedelta(minutes=9))
     assert [claim.entry.queue_id for claim in found] == [claim.entry.queue_id for claim in claims[:10]]
-    assert {(claim.delivery.attempts, claim.delivery.last_reply, claim.token) for claim in found} == {
+    assert {(claim.delivery.attempts, claim.delivery.wait.summary, claim.token) for claim in found} == {
         (1, "451 later", 2)
     }
 

@@ -43,8 +43,8 @@ async def submit(
     who = Client(**{"address": "192.0.2.1", "listener": "smtp", "peer_id": via and "peer", **client})  # type: ignore[arg-type]
     transfer = Transfer(TOKEN, submitter=via) if via else None
     waiting = gate.check(ReceivedMessage(who, envelope, MailData(0, b""), transfer, stranger=stranger))
-    verdict = "" if waiting is None else await waiting
-    return verdict if isinstance(verdict, str) else str(verdict.code)
+    verdict = waiting and await waiting
+    return str(getattr(verdict, "code", verdict or ""))
 
 
 @pytest.mark.parametrize(

@@ -19,5 +19,5 @@ async def test_a_stop_of_the_empty_address_holds_bounces_but_not_delivery_events
     held = HeldMail(bench.store, QueueCommands(bench.context, bench.dispatcher), stops)
     entry = build_new().entry
     bounce = replace(entry, envelope=replace(entry.envelope, sender=""))
-    assert held.find_reason(bounce) == "the sender sender:<> is stopped"
-    assert held.find_reason(replace(bounce, has_events=True)) == ""
+    assert str(held.find_hold(bounce)) == "the sender sender:<> is stopped"
+    assert held.find_hold(replace(bounce, has_events=True)) is None

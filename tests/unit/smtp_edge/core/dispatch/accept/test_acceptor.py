@@ -63,7 +63,7 @@ async def test_what_is_in_quarantine_is_stored_and_waits_for_an_operator(tmp_pat
         given = replace(given, envelope=replace(given.envelope, recipients=(ann, bob, eve)), held=((bob, "a virus"),))
         assert (await bench.acceptor.accept(given)).code == 250
         held = [item.delivery for item in await bench.store.list() if item.delivery.state is DeliveryState.HELD]
-        assert [(item.recipients, item.last_reply) for item in held] == [((bob,), "a virus")]
+        assert [(item.recipients, item.wait.summary) for item in held] == [((bob,), "a virus")]
         tokens = {item.delivery.transfer_token for item in await bench.store.list()}
         assert len(tokens) == 2, "the parts are transfers of their own"
 

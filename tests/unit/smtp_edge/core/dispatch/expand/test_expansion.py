@@ -16,12 +16,12 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.expand import expansion
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.envelope import Notify, Recipient
+from smtp_edge.envelope import Notify, Original, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import BindingRule, parse_rule
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, until
 
 LIST, ANN, BOB, EVE = "list@example.org", "ann@example.org", "bob@o.test", "eve@example.org"
 BOUNCES = "list-bounces@example.org"
@@ -201,12 +201,12 @@ async def test_a_sink_that_fails_lets_the_mail_wait_and_parks_it_in_the_end(
         await until(lambda: bench.counters.deferred == 1)
         (claim,) = await bench.store.list()
         assert (claim.delivery.state, claim.delivery.class_id) == (DeliveryState.DEFERRED, EXPANSION)
-        monkeypatch.setattr(expansion, "FAILURES_MAX", 2)
+        monkeypatch.setattr(expansion, "SINK_FAILURES_MAX", 2)
         await bench.dispatcher.wake([EXPANSION])
         await until(lambda: not bench.dispatcher.active_count and len(bench.store.backlog_counts()) == 0, limit_s=10)
         (claim,) = await bench.store.list()
         assert claim.delivery.state is DeliveryState.HELD
-        assert claim.delivery.last_reply == "sink lists failed (see the log), in 2 attempts"
+        assert claim.delivery.wait.summary == "sink lists failed (see the log), in 2 attempts"
 
 
 async def test_a_crash_between_the_answer_and_its_commit_expands_once_more_and_nobody_gets_two(tmp_path: Path) -> None:
@@ -271,3 +271,17 @@ async def test_a_report_to_a_list_is_for_the_list_to_read(tmp_path: Path) -> Non
         await bench.acceptor.accept(message(LIST))
         await until(lambda: bool(read))
         assert read == [("", True)]
+
+
+async def test_the_targets_of_aliases_know_the_sender_the_recipients_and_the_id_of_the_client(tmp_path: Path) -> None:
+    members = Expansion(to("one@o.test", "two@o.test"), sender="list@example.org")
+    table = {ANN: Expansion(to("talk@example.org")), "talk@example.org": members}
+    async with bench_of(tmp_path, Table(table)) as bench:
+        await bench.acceptor.accept(message(ANN, "sam@example.org"))
+        await idle(bench)
+        ids = sorted({job.queue_id for _, job in bench.client.attempts})
+        found = [(await bench.store.history(queue_id)).entry.as_given for queue_id in ids]
+    assert found == [
+        Original("sue@example.net", (("sam@example.org", ("sam@example.org",)),), f"{NODE}/Q00000000001"),
+        Original("sue@example.net", ((ANN, ("one@o.test", "two@o.test")),), f"{NODE}/Q00000000001"),
+    ]

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from router.decision import OutcomeKind
+from router.waiting import WaitReason
 from smtp_edge.core.dispatch.routing import drain as handover_module
 from smtp_edge.core.dispatch.routing.drain import DrainHandover
 from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery
+from smtp_edge.core.queue.wait import Wait
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import RouteRequest, Sink, Unreachable
@@ -41,7 +43,7 @@ async def defer(bench: Bench, class_id: str = "default", due: timedelta = DUE) -
         attempts=2,
         next_attempt_at=now_at + due,
         last_hop=EXIT,
-        last_reply="451 4.7.1 greylisted",
+        wait=Wait(WaitReason.DEFERRED, "451 4.7.1 greylisted"),
         delay_notified=True,
     )
     await bench.store.put(replace(new, deliveries=(delivery,)), claim=False)

@@ -99,7 +99,7 @@ async def test_the_header_of_a_stranger_selects_no_route_for_the_copies_of_a_lis
         (claim,) = await bench.store.list()
         post = claim.entry
         envelope = replace(post.envelope, sender="talk-bounces@lists.example.org")
-        copies = Originator(bench.context).follow(post, envelope, post.data, AT, NORMAL)
+        copies = Originator(bench.context).follow(claim, envelope, post.data, AT, post.as_given)
     assert [delivery.class_id for delivery in copies.deliveries] == [route]
 
 

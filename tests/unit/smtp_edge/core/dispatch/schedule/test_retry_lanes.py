@@ -114,7 +114,7 @@ async def test_mail_for_a_domain_whose_servers_fail_keeps_the_schedule_of_the_qu
         await until(lambda: bench.counters.deferred == 1)
         (found,) = await bench.store.list(states=[DeliveryState.DEFERRED])
         assert (len(bench.client.attempts), found.delivery.attempts) == (1, 1)
-        assert found.delivery.last_reply == '421 4.3.2 too busy [about host at connect, "busy"; 4yz]'
+        assert found.delivery.wait.describe() == '421 4.3.2 too busy (about host: "busy")'
 
 
 async def test_mail_for_a_domain_goes_to_another_relay_if_there_is_one(tmp_path: Path) -> None:

@@ -66,7 +66,7 @@ def bench_of(directory: Path, box: Sink, *, rule: BindingRule = ALWAYS, timeout_
 
 async def state_of(bench: Bench) -> tuple[DeliveryState, tuple[str, ...], str]:
     ((state, recipients, reply),) = [
-        (claim.delivery.state, tuple(item.address for item in claim.delivery.recipients), claim.delivery.last_reply)
+        (claim.delivery.state, tuple(item.address for item in claim.delivery.recipients), claim.delivery.wait.summary)
         for claim in await bench.store.list()
         if claim.entry.envelope.sender
     ]
@@ -147,7 +147,7 @@ def fail(delivery: Delivery) -> Answer:
 async def test_a_failure_is_the_sinks_and_parks_the_message_in_the_end(
     tmp_path: Path, answer: Callable[[Delivery], Answer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sink_delivery, "FAILURES_MAX", 1)
+    monkeypatch.setattr(sink_delivery, "SINK_FAILURES_MAX", 1)
     async with bench_of(tmp_path, Box(answer)) as bench:
         await bench.acceptor.accept(message(ANN))
         await until(lambda: bool(bench.observer.ends) and not bench.dispatcher.active_count)
@@ -208,7 +208,7 @@ async def test_failures_stay_counted_while_the_mail_has_no_next_hop(
     async def closed(_request: object) -> Unreachable:
         return Unreachable("closed", retry_in_s=60)
 
-    monkeypatch.setattr(sink_delivery, "FAILURES_MAX", 2)
+    monkeypatch.setattr(sink_delivery, "SINK_FAILURES_MAX", 2)
     async with bench_of(tmp_path, Scripted(TimeoutError, TimeoutError)) as bench:
         await bench.acceptor.accept(message(ANN))
         await until(lambda: bench.counters.deferred == 1)
@@ -216,7 +216,7 @@ async def test_failures_stay_counted_while_the_mail_has_no_next_hop(
             patch.setattr(bench.sink, "route", closed)
             await retry(bench)
             await retry(bench)
-        assert (await state_of(bench))[2] == "closed (delivery failure 1 of 2)"
+        assert (await state_of(bench))[2] == "closed (delivery failure 1 of 10)"
         await retry(bench)
         assert await state_of(bench) == (DeliveryState.HELD, (ANN,), "sink box gave no answer in time, in 2 attempts")
 

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.control.stuck_mail import HELD_AFTER_FAILURES
-from smtp_edge.core.dispatch.schedule import scheduler
+from smtp_edge.control.stuck_mail import CAUSES
+from smtp_edge.core.dispatch.schedule import scheduler, sink_chooser
 from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.wait import Stuck
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import chain
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
@@ -46,7 +47,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         "core.dispatch.fetch.LOOKS_APART_S",
     ):
         monkeypatch.setattr(f"smtp_edge.{name}", 0.005)
-    monkeypatch.setattr(scheduler, "PATIENCE_S", 0)
+    monkeypatch.setattr(sink_chooser, "PATIENCE_S", 0)
 
 
 def bind(bench: Bench, sink: Sink, timeout_s: float | None = None) -> None:
@@ -92,21 +93,21 @@ async def test_timeouts_count_as_failures_until_the_mail_is_held(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chain, "FAILURE_RETRY_S", 0.001)
-    monkeypatch.setattr(faults, "ROUTING_FAILURES_MAX", 3)
+    monkeypatch.setattr(faults, "ROUTE_FAILURES_MAX", 3)
     async with Bench(tmp_path, Ordered("host:a"), retry_first_s=0.005) as bench:
         bind(bench, Slow(), timeout_s=0.03)
         await bench.acceptor.accept(message(SLOW))
-        await until(lambda: any(problem.key == HELD_AFTER_FAILURES.text for problem in bench.problems.current()))
+        await until(lambda: any(problem.key == CAUSES[Stuck.FAILURES] for problem in bench.problems.current()))
         (claim,) = await bench.store.list()
         assert claim.delivery.state is DeliveryState.HELD
-        assert claim.delivery.last_reply == "sink slow gave no answer in time, in 3 attempts"
+        assert claim.delivery.wait.summary == "sink slow gave no answer in time, in 3 attempts"
 
 
 async def test_a_late_answer_is_kept_while_the_mail_waits_for_a_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler, "PARK_AFTER_S", 3600)
-    monkeypatch.setattr(scheduler, "REUSE_MIN_S", 3600)
+    monkeypatch.setattr(sink_chooser, "REUSE_MIN_S", 3600)
     async with Bench(tmp_path, Ordered("host:a"), connections_max=1) as bench:
         bind(bench, sink := Slow())
         for _ in range(3):
@@ -124,7 +125,7 @@ async def test_mail_that_a_slow_sink_keeps_waiting_goes_to_disk(tmp_path: Path) 
         await wait_set_aside(bench)
         sink.gate.set()
         await until(lambda: bench.counters.deferred == 1)
-        assert [claim.delivery.last_reply for claim in await bench.store.list()] == ["closed"]
+        assert [claim.delivery.wait.summary for claim in await bench.store.list()] == ["closed"]
 
 
 async def test_mail_that_is_taken_out_during_a_question_is_not_sent(tmp_path: Path) -> None:
@@ -152,7 +153,7 @@ async def test_mail_beyond_the_limit_of_open_questions_waits_on_disk_and_keeps_i
         await wait_set_aside(bench, "Q00000000002")
         await bench.dispatcher.wake(["default"])
         await until(lambda: bench.counters.deferred == 2)
-        replies = {claim.delivery.queue_id: claim.delivery.last_reply for claim in await bench.store.list()}
+        replies = {claim.delivery.queue_id: claim.delivery.wait.summary for claim in await bench.store.list()}
         assert (replies[FIRST], list(sink.asked)) == ("sink slow is busy (failure 1 of 10)", ["Q00000000002"])
         assert "route sink busy" in [problem.key for problem in bench.problems.current()]
 
@@ -171,7 +172,7 @@ async def test_a_sink_that_cancels_its_own_task_has_failed(tmp_path: Path) -> No
         sink.gate.set()
         await until(lambda: bench.counters.deferred == 1)
         (claim,) = await bench.store.list()
-        assert claim.delivery.last_reply == "a route sink cancelled its task (failure 1 of 10)"
+        assert claim.delivery.wait.summary == "a route sink cancelled its task (failure 1 of 10)"
 
 
 async def test_a_sink_that_ignores_its_time_limit_has_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,7 +183,7 @@ async def test_a_sink_that_ignores_its_time_limit_has_failed(tmp_path: Path, mon
             await self.gate.wait()
 
     monkeypatch.setattr(scheduler, "PARK_AFTER_S", 3600)
-    monkeypatch.setattr(scheduler, "GIVE_UP_AFTER_S", 0)
+    monkeypatch.setattr(sink_chooser, "GIVE_UP_AFTER_S", 0)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         sink = Stubborn()
         bench.configuration.replace_sinks(SinkChain([Binding("stubborn", sink, timeout_s=0)]))
@@ -191,4 +192,4 @@ async def test_a_sink_that_ignores_its_time_limit_has_failed(tmp_path: Path, mon
         sink.gate.set()
         await bench.context.tasks.wait()
         (claim,) = await bench.store.list()
-        assert claim.delivery.last_reply == "a route sink ignores its time limit (failure 1 of 10)"
+        assert claim.delivery.wait.summary == "a route sink ignores its time limit (failure 1 of 10)"

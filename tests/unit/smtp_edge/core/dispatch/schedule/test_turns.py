@@ -9,10 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from router.choice.forwarding import NO_SLOT
 from router.policy import RouteRule, RouteTable
 from router.priority import Priority
-from smtp_edge.core.dispatch.schedule import scheduler
+from smtp_edge.core.dispatch.schedule import blocked_queues, scheduler
+from smtp_edge.core.dispatch.schedule.choice import read_unreachable
 from smtp_edge.core.queue.entry import NewEntry
+from smtp_edge.sinks.api import Unreachable
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
 from tests.unit.smtp_edge.core.queue.builders import build_new
 
@@ -42,8 +45,8 @@ async def test_routes_that_share_an_exit_take_turns(tmp_path: Path) -> None:
 async def test_routes_take_turns_although_too_many_wait_to_ask_them_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "FEW_QUEUES", 2)
-    monkeypatch.setattr(scheduler, "PER_QUEUE_S", 1.0)
+    monkeypatch.setattr(blocked_queues, "FEW_QUEUES", 2)
+    monkeypatch.setattr(blocked_queues, "PER_QUEUE_S", 1.0)
     names = ["a", "b", "c", "d"]
     async with Bench(tmp_path, Ordered("host:h"), connections_max=1) as bench:
         bench.reload(RouteTable([RouteRule(name, (f"{name}.test",), ("h",)) for name in names]))
@@ -93,7 +96,7 @@ async def test_mail_that_waits_for_its_turn_counts_as_moving(tmp_path: Path) -> 
         gate.set()
         await until(lambda: len(bench.client.attempts) == 2)
         low = bench.dispatcher._queues.of_class("default")[-1]
-        low.held_because = scheduler.NO_SLOT
+        low.blocked = read_unreachable(Unreachable(NO_SLOT))
         bench.dispatcher._scheduler._note_shared_progress(later := bench.now() + 100)
         assert (low.key[2], low.progress_at) == (LOW, later)
         bench.client.gate.set()

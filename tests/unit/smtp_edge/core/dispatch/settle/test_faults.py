@@ -12,10 +12,11 @@ import pytest
 
 from router.decision import OutcomeKind
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.control.stuck_mail import HELD_AFTER_FAILURES
+from smtp_edge.control.stuck_mail import CAUSES
 from smtp_edge.core.dispatch.settle import commit, faults
 from smtp_edge.core.queue.entry import DeliveryState, OperatorDecision, QueuedDelivery
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.wait import Hold, Holder, Stuck, Wait
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Message, Sink, Unreachable
@@ -50,7 +51,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
 
 
 async def wait_held(bench: Bench) -> QueuedDelivery:
-    await until(lambda: any(problem.key == HELD_AFTER_FAILURES.text for problem in bench.problems.current()))
+    await until(lambda: any(problem.key == CAUSES[Stuck.FAILURES] for problem in bench.problems.current()))
     (claim,) = await bench.store.list()
     assert claim.delivery.state is DeliveryState.HELD
     assert (bench.dispatcher.active_count, bench.dispatcher.inflight_count("host:a")) == (0, 0)
@@ -61,7 +62,7 @@ async def wait_held(bench: Bench) -> QueuedDelivery:
 @pytest.mark.parametrize(
     "step",
     [
-        "core.dispatch.schedule.scheduler.make_request",
+        "core.dispatch.schedule.sink_chooser.make_request",
         "core.dispatch.schedule.scheduler.choose_free",
         "core.dispatch.schedule.attempts.DeliveryJob",
         "core.dispatch.settle.outcome.plan_settlement",
@@ -73,20 +74,20 @@ async def test_a_bug_in_any_step_holds_the_mail(bench: Bench, monkeypatch: pytes
     monkeypatch.setattr(f"smtp_edge.{step}", fail)
     bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (GONE,), GONE)
     await bench.acceptor.accept(message())
-    assert (await wait_held(bench)).last_reply == REASON
+    assert (await wait_held(bench)).wait.summary == REASON
 
 
 async def test_a_bug_in_the_client_holds_the_mail_and_blames_no_hop(bench: Bench) -> None:
     bench.client.answer = fail
     await bench.acceptor.accept(message())
-    assert (await wait_held(bench)).last_reply == REASON
+    assert (await wait_held(bench)).wait.summary == REASON
     assert bench.observer.ends == [("host:a", OutcomeKind.CANCELLED)] * 4
 
 
 async def test_a_bug_in_the_sink_chain_holds_the_mail(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SinkChain, "route", fail)
     await bench.acceptor.accept(message())
-    assert (await wait_held(bench)).last_reply == REASON
+    assert (await wait_held(bench)).wait.summary == REASON
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
@@ -98,17 +99,17 @@ async def test_mail_is_held_when_its_route_sink_keeps_failing(
             raise error
 
     monkeypatch.setattr("smtp_edge.sinks.engine.chain.FAILURE_RETRY_S", 0.001)
-    monkeypatch.setattr(faults, "ROUTING_FAILURES_MAX", 3)
+    monkeypatch.setattr(faults, "ROUTE_FAILURES_MAX", 3)
     async with Bench(tmp_path, Failing(), retry_first_s=0.005) as bench:
         await bench.acceptor.accept(message())
-        assert (await wait_held(bench)).last_reply == "sink test failed (see the log), in 3 attempts"
+        assert (await wait_held(bench)).wait.summary == "sink test failed (see the log), in 3 attempts"
 
 
 async def test_a_bug_in_a_delivery_to_a_sink_holds_the_mail(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.core.dispatch.schedule.attempts.deliver", fail)
     bench.targets["host:a"] = DeliveryTarget(bench.target_of("host:a").hop, "", 0, sink="box")
     await bench.acceptor.accept(message())
-    assert (await wait_held(bench)).last_reply == REASON
+    assert (await wait_held(bench)).wait.summary == REASON
 
 
 async def test_a_bug_in_an_expansion_holds_the_mail(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +120,7 @@ async def test_a_bug_in_an_expansion_holds_the_mail(bench: Bench, monkeypatch: p
     monkeypatch.setattr("smtp_edge.core.dispatch.expand.expansion.Expander", fail)
     bench.configuration.replace_sinks(SinkChain([Binding("lists", Lists())]))
     await bench.acceptor.accept(message())
-    assert (await wait_held(bench)).last_reply == REASON
+    assert (await wait_held(bench)).wait.summary == REASON
 
 
 async def test_a_bug_in_a_bounce_without_an_attempt_holds_the_mail(
@@ -131,7 +132,7 @@ async def test_a_bug_in_a_bounce_without_an_attempt_holds_the_mail(
     monkeypatch.setattr(bench.sink, "route", refuse)
     monkeypatch.setattr(commit, "plan_parking", fail)
     await bench.acceptor.accept(message())
-    assert (await wait_held(bench)).last_reply == REASON
+    assert (await wait_held(bench)).wait.summary == REASON
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError("planted"), StoreError("value too long")])
@@ -148,7 +149,7 @@ async def test_a_bounce_that_the_store_never_takes_holds_the_mail(
     monkeypatch.setattr(bench.store, "settle", refuse_bounces)
     bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (GONE,), GONE)
     await bench.acceptor.accept(message())
-    assert str(error) in (await wait_held(bench)).last_reply
+    assert str(error) in (await wait_held(bench)).wait.summary
 
 
 async def test_accepted_recipients_are_not_retried_after_a_bug(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,9 +185,11 @@ async def test_mail_is_delivered_after_a_passing_bug_and_health_warns(bench: Ben
 
 async def test_health_names_held_mail_after_a_restart_until_it_is_removed(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered()) as bench:
-        for queue_id, reason in (("QFAILED", REASON), ("QVIRUS", "a virus")):
+        for queue_id, holder in (("QFAILED", Holder.FAILURES), ("QVIRUS", Holder.SINK)):
             (claim,) = (await bench.store.put(build_new(queue_id=queue_id, received_at=datetime.now(UTC)))).claims
-            await bench.store.settle([build_end(claim, DeliveryState.HELD, reply=reason)])
+            await bench.store.settle(
+                [build_end(claim, DeliveryState.HELD, wait=Wait(holds=(Hold(holder, words=REASON),)))]
+            )
     async with Bench(tmp_path, Ordered()) as bench:
         await until(lambda: bool(bench.problems.current()))
         (problem,) = bench.problems.current()

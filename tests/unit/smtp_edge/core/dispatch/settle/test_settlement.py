@@ -9,11 +9,13 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from router.decision import Hop, OutcomeKind
+from router.waiting import WaitReason
 from smtp_edge.base.smtp.peer_extension import parse_transfer
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import MEMORY_ATTEMPTS_MAX, plan_parking, plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.wait import Wait
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, MailData, Notify, Recipient
 from smtp_edge.reply import Reply
@@ -303,7 +305,7 @@ def test_an_expired_message_is_reported_with_what_kept_it() -> None:
     assert b"x-smtpmesh; 451 4.4.7 lifetime in the queue is over; last: connect: Connection refused" in (
         done.reports[0].entry.data.inline or b""
     )
-    parked = park(replace(old, delivery=replace(old.delivery, last_reply="450 4.7.1 greylisted")))
+    parked = park(replace(old, delivery=replace(old.delivery, wait=Wait(WaitReason.DEFERRED, "450 4.7.1 greylisted"))))
     assert b"last: 450 4.7.1 greylisted" in (parked.reports[0].entry.data.inline or b"")
 
 

@@ -122,7 +122,7 @@ async def test_mail_that_lacked_a_way_is_found_among_any_number_of_retries(
     full = FairShare(20, {}, in_memory("one", 20))
     replies = []
     for _ in range(8):
-        replies += [claim.delivery.last_reply for claim in await store.claim(20, AT, shares=full)]
+        replies += [claim.delivery.wait.summary for claim in await store.claim(20, AT, shares=full)]
     assert replies == ["hold: no path"] * 3
 
 

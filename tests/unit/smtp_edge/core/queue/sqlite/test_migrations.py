@@ -47,7 +47,7 @@ async def test_an_old_queue_is_brought_up_to_date_with_all_its_mail(tmp_path: Pa
     await store.put(build_new())
     await store.close()
     with sqlite3.connect(":memory:") as fresh, sqlite3.connect(tmp_path / "queue" / "queue.db") as migrated:
-        fresh.executescript(f"{SCHEMA}{ADDITIONS};{FINDING_TABLES}")
+        fresh.executescript(";".join((SCHEMA, *ADDITIONS.values(), FINDING_TABLES)))
         assert tables_of(migrated) == tables_of(fresh)
         assert migrated.execute("PRAGMA user_version").fetchone() == (SCHEMA_VERSION,)
     fresh.close()

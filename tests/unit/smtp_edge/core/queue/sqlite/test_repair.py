@@ -158,7 +158,7 @@ async def test_deliveries_that_are_lost_are_held_for_a_person(queue: Path) -> No
     await store.open()
     claims = [claim for claim in await store.list(limit=1000) if claim.delivery.queue_id in held]
     assert {claim.delivery.class_id for claim in claims} == {"one", "two"}
-    assert {claim.delivery.last_reply for claim in claims} == {HELD_REASON}
+    assert {claim.delivery.wait.summary for claim in claims} == {HELD_REASON}
     for claim in claims:
         assert re.fullmatch(TOKEN, claim.delivery.transfer_token.replace("node-x", "a" * 32)), "a peer would refuse it"
     await store.close()

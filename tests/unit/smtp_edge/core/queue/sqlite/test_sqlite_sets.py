@@ -45,7 +45,7 @@ ENDS = st.builds(
 
 def connect():
     connection = sqlite3.connect(":memory:")
-    connection.executescript(SCHEMA + ADDITIONS)
+    connection.executescript(";".join((SCHEMA, *ADDITIONS.values())))
     return closing(connection)
 
 

@@ -1,0 +1,36 @@
+"""Connects what a delivery remembers of its refusals (`RefusalNote`) with replies and the router. It does no I/O."""
+
+from __future__ import annotations
+
+import zlib
+from datetime import datetime
+
+from router.reading import Reading
+from router.refusals import Refusal
+from smtp_edge.core.queue.entry import Claim
+
+MATCHED_CHARACTERS_MAX = 80
+HOPS_MAX = 4
+"""Most exits that a note names. The earliest are dropped."""
+
+
+def shorten(reading: Reading) -> Reading:
+    """Return the part of a reading that a note keeps. A period or a wait applies only when the reply is new."""
+    return Reading(reading.about, reading.stage, reading.permanent, reading.matched[:MATCHED_CHARACTERS_MAX])
+
+
+def mark_reply(reply: str) -> str:
+    """Return a short fingerprint of a reply's wording. Words with digits, such as ids and times, are left out."""
+    words = [word for word in reply.split() if not any(map(str.isdigit, word))]
+    return f"{zlib.crc32(' '.join(words).encode(errors='replace')):08x}"
+
+
+def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: float, at: datetime) -> Refusal:
+    """Describe the refusal of a delivery for the router, with what the delivery remembers of that exit.
+
+    `now` and `at` are the present time on the monotonic clock and on the wall clock.
+    """
+    note, first_at, in_run = claim.delivery.wait.refusal, now, False
+    if note is not None and note.since is not None and hop_id in note.refused_by:
+        first_at, in_run = now - max(0.0, (at - note.since).total_seconds()), note.in_run
+    return Refusal(claim.delivery.queue_id, claim.entry.envelope.sender, reading, reply, first_at, in_run)

@@ -1,0 +1,101 @@
+"""Serves the queues in memory again when a connection is free or a link has changed, but not too often."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+from collections.abc import Callable, Collection
+from operator import attrgetter
+
+from router.decision import MX, Hop
+from smtp_edge.config.routes import find_classes
+from smtp_edge.core.dispatch.class_queues import ClassQueue, ClassQueues
+from smtp_edge.core.dispatch.context import Context
+
+LINED_UP_MAX = 100
+"""Most domains that a pass over all waiting mail tries, of those that wait for their MX hosts.
+
+`site_shell` serves each of them when its turn comes. The passes only notice other ways for their mail, as in a drain.
+"""
+FEW_QUEUES, PER_QUEUE_S = 20, 0.001
+"""Limits on how often all waiting queues are searched for mail that can be sent.
+
+With more than `FEW_QUEUES` queues, two searches are at least `PER_QUEUE_S` times their number apart.
+"""
+
+
+class BlockedQueues:
+    """Decides when the queues whose mail waits for a free connection or a working link are tried again."""
+
+    def __init__(self, context: Context, queues: ClassQueues, serve: Callable[..., None]) -> None:
+        self._context = context
+        self._queues = queues
+        self._serve = serve
+        self._news, self._back = False, set[str]()
+        """The arguments of the calls to `ask_again` that have been made since the queues were last tried."""
+        self._pass_planned, self._next_pass_at = False, -math.inf
+
+    def ask_again(self, *, news: bool = False, back: Collection[str] = ()) -> None:
+        """Try again to start attempts for all waiting queues.
+
+        With `news` (a link opened or closed), deliveries that back off are tried, too. `back` names hops that are up
+        again; back-offs from them end.
+        """
+        if not self._queues:
+            return
+        self._news |= news
+        self._back.update(back)
+        wait_s = self._next_pass_at - self._context.now()
+        if wait_s <= 0:
+            self._serve_all()
+        elif not self._pass_planned:
+            self._pass_planned = True
+            self._context.tasks.spawn(self._serve_all_later(wait_s))
+
+    def ask_after_attempt(self, class_id: str, hop: Hop) -> None:
+        """Try to send the mail that waits for a free connection, now that an attempt of a class at `hop` has ended.
+
+        Passes over all waiting queues are limited in rate. If the next pass is not due yet, the connection is offered
+        only to that class and to the `FEW_QUEUES` queues that are next in line for the hop.
+        """
+        self.ask_again()
+        if not self._pass_planned:
+            return
+        queues = self._queues.of_class(class_id)
+        if hop.kind is not MX:
+            waiting, table = self._queues.all(), self._context.configuration.classifier.table
+            classes = set(find_classes(table, hop, [queue.key[0] for queue in waiting]))
+            rivals = [queue for queue in waiting if queue.key[0] in classes]
+            queues += heapq.nsmallest(FEW_QUEUES, rivals, key=attrgetter("precedence"))
+        self._serve(*queues)
+
+    async def _serve_all_later(self, wait_s: float) -> None:
+        await self._context.tasks.pause(wait_s)
+        self._pass_planned = False
+        self._serve_all()
+
+    def _serve_all(self) -> None:
+        """Try to start attempts for every queue, and set the earliest time for doing so again.
+
+        With many queues that time is later, because a freed connection matters to few of them.
+        """
+        news, back, self._news, self._back = self._news, self._back, False, set()
+        now = self._context.now()
+        if len(self._queues) > FEW_QUEUES:
+            self._next_pass_at = now + PER_QUEUE_S * len(self._queues)
+        queues = self._queues.all()
+        for queue in queues:
+            if back:
+                queue.clear_backoff(back)
+            if news:
+                queue.end_rest(now, everybody=True)
+        self._serve(*thin_out(queues, self._context.rng))
+
+
+def thin_out(queues: list[ClassQueue], rng: random.Random) -> list[ClassQueue]:
+    """Return the queues for a pass over all waiting mail, with at most `LINED_UP_MAX` of those that are woken."""
+    lined_up = [queue for queue in queues if queue.blocked.is_woken]
+    if len(lined_up) <= LINED_UP_MAX:
+        return queues
+    return [queue for queue in queues if not queue.blocked.is_woken] + rng.sample(lined_up, LINED_UP_MAX)

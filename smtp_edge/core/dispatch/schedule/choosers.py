@@ -1,0 +1,85 @@
+"""Passes each delivery to the chooser that is responsible for it.
+
+the delivery                                   is decided by
+has recipients that a sink may replace         `RunningExpansions`, which takes it when it has room
+has recipients that a sink has refused         nobody: it bounces
+is being moved to a relay by an operator       that order
+is other mail, and there are no route sinks    the router, through `MeshRouter.choose`
+is other mail                                  `SinkChooser`, which asks the `route` sinks and then the router
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from router.choice.forwarding import NO_PATH
+from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION, REFUSED
+from smtp_edge.core.dispatch.class_queues import Blocked, ClassQueue, ClassQueues, Constraints, WaitingDelivery
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.expand.running_expansions import RunningExpansions
+from smtp_edge.core.dispatch.schedule.choice import TAKEN, Choice, Send, read_unreachable
+from smtp_edge.core.dispatch.schedule.next_hop import make_request
+from smtp_edge.core.dispatch.schedule.sink_chooser import SinkChooser
+from smtp_edge.core.dispatch.settle.commit import ClaimCommitter
+from smtp_edge.sinks.api import NextHop, Route, Unreachable
+
+EXPANDING = Blocked("other messages are being expanded")
+
+
+class Choosers:
+    """The `Chooser` that the scheduler asks.
+
+    `on_answer` gets the answers that follow `ASKING`. `serve` has one queue served again, and `on_room` all of them.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        queues: ClassQueues,
+        committer: ClaimCommitter,
+        *,
+        on_answer: Callable[[ClassQueue, WaitingDelivery, Choice], None],
+        serve: Callable[[ClassQueue], None],
+        on_room: Callable[[], None],
+    ) -> None:
+        self._context, self._queues = context, queues
+        self._expansions = RunningExpansions(context, committer, on_room)
+        self.sinks = SinkChooser(context, committer, on_answer, serve)
+
+    def choose(self, queue: ClassQueue, waiting: WaitingDelivery, constraints: Constraints) -> Choice:
+        """Answer for a delivery of `queue` without waiting."""
+        context, class_id = self._context, queue.key[0]
+        if class_id == EXPANSION:
+            return self._expand(queue, waiting)
+        if class_id == REFUSED:
+            return _bounce_refused(waiting)
+        if class_id == EVENTS_CLASS and context.configuration.classifier.table.find_class(class_id) is None:
+            return read_unreachable(Unreachable(NO_PATH, whole_class=True))  # a peer would take the events for mail
+        if waiting.only:
+            return _follow_order(waiting, context.now())
+        context.observer.note_backlog(class_id)
+        mesh = context.configuration.sinks.mesh
+        if mesh is None:
+            return self.sinks.choose(queue, waiting, constraints)
+        answer, count = mesh.choose(make_request(waiting, constraints), len(queue.waiting) if waiting.fresh else 1)
+        return Send(answer, count) if isinstance(answer, Route) else read_unreachable(answer)
+
+    def _expand(self, queue: ClassQueue, waiting: WaitingDelivery) -> Choice:
+        if not self._expansions.start(waiting):
+            return EXPANDING
+        queue.waiting.remove(waiting)
+        self._queues.note_start(queue, self._context.now())
+        return TAKEN
+
+
+def _bounce_refused(waiting: WaitingDelivery) -> Unreachable:
+    wait = waiting.claim.delivery.wait
+    if not wait.status:  # an earlier release has overwritten the sink's reply
+        return Unreachable("the recipient was refused", for_good=True, status="5.7.1")
+    return Unreachable(wait.reply, for_good=True, status=wait.status)
+
+
+def _follow_order(waiting: WaitingDelivery, now: float) -> Send | Blocked:
+    """Choose the hop to which an operator moves a delivery. Route sinks are not asked about it."""
+    until, _ = waiting.avoid.get(waiting.only, (0.0, 0.0))
+    return Send(Route((NextHop(waiting.only),))) if until <= now else Blocked(f"{waiting.only} failed")

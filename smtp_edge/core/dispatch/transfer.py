@@ -1,0 +1,111 @@
+"""Packs what a delivery remembers into its transfer to another relay, and unpacks it there. It does no I/O.
+
+Holds never travel, because held mail is not transferred. Earlier releases ignore `Transfer.record`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from datetime import datetime
+
+import msgspec
+
+from router.policy import ANY_WAY, RoutePolicy
+from router.waiting import WaitReason
+from smtp_edge.core.queue.classify import Classifier
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.wait import NO_WAIT, PUT_OFF, Wait
+from smtp_edge.core.queue.wait_text import SUMMARY_CHARACTERS_MAX, parse_note, write_note
+from smtp_edge.envelope import Original, Transfer
+
+NOTE_CHARACTERS_MAX = 900
+"""The longest refusal note that is taken from another relay."""
+RECORD_BYTES_MAX = 7000
+"""A longer record leaves out the client's recipients, so that MAIL fits into a command line of the mesh listener."""
+
+
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a relay passes on with a delivery, beside the fields that `Transfer` has for earlier releases."""
+
+    policy: RoutePolicy = ANY_WAY
+    original: Original | None = None
+    chosen_class: str = ""
+    reason: WaitReason = WaitReason.NONE
+    reply: str = ""
+    failures: tuple[int, int, int] = (0, 0, 0)
+    """The counts of failures of the relay's own code, of `route` sinks and of `deliver` sinks."""
+
+
+NO_RECORD = Record()
+
+
+def build_transfer(claim: Claim, node_id: str, classifier: Classifier, at: datetime, *, early: bool) -> Transfer:
+    """Describe a delivery for the relay to which the relay `node_id` sends it.
+
+    `early` is True if it is handed over before its retry is due. Otherwise the router has released it from the exit
+    that refused it, and only a refusal of its content is passed on.
+    """
+    entry, delivery = claim.entry, claim.delivery
+    wait, note, due_at = delivery.wait, delivery.wait.refusal, delivery.next_attempt_at
+    is_plain = wait is NO_WAIT and delivery.policy is ANY_WAY and entry.original is None
+    return Transfer(
+        delivery.transfer_token,
+        (*entry.trace, node_id),
+        int((at - entry.received_at).total_seconds()) if at > entry.received_at else 0,
+        delivery.attempts,
+        math.ceil((due_at - at).total_seconds()) if due_at is not None and due_at > at else 0,
+        delivery.delay_notified,
+        entry.stranger,
+        delivery.priority,
+        classifier.find_selected(claim) if entry.selected else (),
+        write_note(note) if note is not None and note.stay_at and (early or note.content_mark) else "",
+        entry.submitter,
+        b"" if is_plain else _encode_record(claim, early=early),
+    )
+
+
+def _encode_record(claim: Claim, *, early: bool) -> bytes:
+    delivery, wait, original = claim.delivery, claim.delivery.wait, claim.entry.original
+    keeps_reply = early and wait.reason in PUT_OFF  # why there was no hop here says nothing about the next relay
+    record = Record(
+        delivery.policy,
+        original and original.narrow(delivery.recipients),
+        wait.chosen_class,
+        wait.reason if keeps_reply else WaitReason.NONE,
+        wait.reply[:SUMMARY_CHARACTERS_MAX] if keeps_reply else "",
+        (wait.own_failures, wait.route_failures, wait.sink_failures),
+    )
+    encoded = _encode(record)
+    if len(encoded) > RECORD_BYTES_MAX and original is not None:
+        encoded = _encode(msgspec.structs.replace(record, original=replace(original, recipients=())))
+    return encoded if record != NO_RECORD else b""
+
+
+def _encode(record: Record) -> bytes:
+    return json.dumps(msgspec.to_builtins(record), separators=(",", ":")).encode()  # it escapes what is not text
+
+
+def read_record(transfer: Transfer) -> Record:
+    """Return the record that has come with a transfer. An invalid one is ignored."""
+    try:
+        return msgspec.convert(json.loads(transfer.record), Record)
+    except (ValueError, msgspec.ValidationError, RecursionError):
+        return NO_RECORD
+
+
+def receive_wait(transfer: Transfer, record: Record, at: datetime) -> Wait:
+    """Return why a delivery waits that arrives from another relay at the time `at`. An invalid note is ignored.
+
+    The first refusal is dated to the arrival, because the clocks of relays may differ.
+    """
+    text, (own, route, sink) = transfer.refusal, record.failures
+    note = parse_note(text) if len(text) <= NOTE_CHARACTERS_MAX and text.isprintable() else None
+    wait = Wait(record.reason, record.reply, own_failures=own, route_failures=route, sink_failures=sink)
+    wait = replace(wait, chosen_class=record.chosen_class)
+    if note is None:
+        return wait
+    reply = wait.reply or f"refused at another relay ({note.reading})"
+    note = replace(note, since=note.since and at)
+    return replace(wait, reason=wait.reason or WaitReason.ATTEMPT_FAILED, reply=reply, refusal=note)

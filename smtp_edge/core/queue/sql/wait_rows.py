@@ -1,0 +1,178 @@
+"""Decodes deliveries, and converts between `Wait` and the columns in which it is stored.
+
+    reason       its `WaitReason`
+    holds        its holds, as a JSON list
+    wait         the rest of it, as a JSON object; empty once the delivery has ended
+    stuck        derived from it, so that `health` can count without decoding
+    last_reply   derived from it, for searches and for earlier releases (`wait_text.py`)
+    checksum     of `last_reply`
+
+An earlier release changes only `last_reply` and the state. The checksum then no longer fits, and the text decides.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from router.policy import ANY_WAY, RoutePolicy
+from router.priority import Priority
+from router.waiting import WaitReason
+from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery, Settlement
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.rows import (
+    CLAIMED,
+    DEFERRED,
+    DELIVERY_NAMES,
+    DELIVERY_TYPES,
+    FINAL_STATES,
+    HELD,
+    QUEUED,
+    RELAYED,
+    CorruptRow,
+    DeliveryRow,
+    Row,
+    clean_text,
+    decode_recipients,
+    from_us,
+    split_rows,
+    to_json,
+)
+from smtp_edge.core.queue.wait import BY_OPERATOR, NO_WAIT, Hold, Holder, Wait
+from smtp_edge.core.queue.wait_text import CHARACTERS_MAX, parse_ending, parse_text, write_text
+
+WAIT_NAMES = ("last_reply", "reason", "stuck", "holds", "wait", "checksum")
+SET_WAIT = ", ".join(f"{name} = ?" for name in WAIT_NAMES)
+WaitColumns = tuple[str, str, str, str, str, int]
+"""The values of the columns `WAIT_NAMES`."""
+NO_COLUMNS: WaitColumns = ("", "", "", "", "", 0)
+ANSWERED, ENDED = WaitReason.ANSWERED.value, WaitReason.ENDED.value
+LENGTHS = 1024
+"""A checksum modulo this number is the length of its text, by which SQL finds most changed texts without Python."""
+OPEN_STATES = (QUEUED, DEFERRED, CLAIMED, HELD)
+UNREADABLE = (CorruptRow, ValueError, TypeError, AttributeError, RecursionError)
+"""The exceptions that decoding a damaged row can raise."""
+_DEFAULTS = msgspec.to_builtins(NO_WAIT)
+
+
+def encode_wait(wait: Wait) -> WaitColumns:
+    """Encode the record of a delivery that has not ended."""
+    text = clean_text(write_text(wait))
+    note = wait.refusal and replace(wait.refusal, reply=_clean(wait.refusal.reply))
+    rest = msgspec.to_builtins(replace(wait, reason=WaitReason.NONE, reply=_clean(wait.reply), holds=(), refusal=note))
+    fields = {name: value for name, value in rest.items() if value != _DEFAULTS[name]}
+    holds = [(hold.holder, hold.name, _clean(hold.words)) for hold in wait.holds]
+    return text, wait.reason.value, wait.stuck.value, to_json(holds) if holds else "", to_json(fields), _sum(text)
+
+
+def encode_ending(reason: WaitReason, reply: str) -> WaitColumns:
+    """Encode what remains of the record when a delivery ends."""
+    return _clean(reply), reason.value, "", "", "", 0
+
+
+def encode_outcome(end: Settlement) -> WaitColumns | None:
+    """Encode what a settlement stores of why its delivery waits or has ended. None means that nothing changes."""
+    if end.state in FINAL_STATES:  # as `encode_ending` does, without a call for each message
+        return clean_text(end.reply)[:CHARACTERS_MAX], ANSWERED if end.attempted else ENDED, "", "", "", 0
+    return encode_wait(end.wait) if end.wait is not None else None
+
+
+def decode_holds(text: str) -> tuple[Hold, ...]:
+    """Decode the column `holds`. Raises ValueError or TypeError."""
+    return tuple(Hold(Holder(holder), name, words) for holder, name, words in json.loads(text)) if text else ()
+
+
+def decode_wait(row: DeliveryRow) -> Wait:
+    """Decode why a delivery waits, whichever release has written its row. Raises ValueError or TypeError."""
+    held = row.state == HELD
+    if row.state in FINAL_STATES:
+        if row.reason and not row.wait:
+            return Wait(WaitReason(row.reason), row.last_reply)
+        return parse_ending(row.last_reply, relayed=row.state == RELAYED)
+    wait = NO_WAIT
+    if row.wait:
+        wait = msgspec.convert(json.loads(row.wait) | {"reason": row.reason}, Wait)
+    if row.checksum != _sum(row.last_reply):
+        return parse_text(row.last_reply, row.class_id, held=held, before=replace(wait, holds=decode_holds(row.holds)))
+    return replace(wait, holds=decode_holds(row.holds) or (BY_OPERATOR,)) if held else wait
+
+
+def decode_delivery(row: DeliveryRow) -> QueuedDelivery:
+    """Decode a delivery from its row. Raises CorruptRow."""
+    try:
+        return QueuedDelivery(
+            queue_id=row.queue_id,
+            copy=row.copy,
+            class_id=row.class_id,
+            recipients=decode_recipients(row.recipients),
+            state=DeliveryState(row.state),
+            attempts=row.attempts,
+            next_attempt_at=None if row.due_at is None else from_us(row.due_at),
+            last_hop=row.last_hop,
+            wait=decode_wait(row) if row.last_reply or row.wait or row.state == HELD else NO_WAIT,
+            in_doubt_hop=row.in_doubt_hop,
+            delay_notified=bool(row.delay_notified),
+            transfer_token=row.transfer_token,
+            priority=Priority(row.priority),
+            lane=row.lane,
+            policy=msgspec.json.decode(row.policy, type=RoutePolicy) if row.policy else ANY_WAY,
+        )
+    except UNREADABLE as error:
+        raise CorruptRow(f"delivery {row.queue_id}/{row.copy}: {describe_error(error)}") from error
+
+
+def add_hold(columns: Mapping[str, Any], hold: Hold) -> Mapping[str, Any]:
+    """Return the row of a delivery from another queue with a further hold, unless it has ended or is corrupt."""
+    if columns["state"] not in OPEN_STATES:
+        return columns
+    try:
+        wait = decode_wait(DeliveryRow(**{name: columns[name] for name in DELIVERY_TYPES if name in columns}))
+    except UNREADABLE:
+        wait = NO_WAIT
+    return {
+        **columns,
+        "state": HELD,
+        "due_at": None,
+        **dict(zip(WAIT_NAMES, encode_wait(wait.hold([hold])), strict=True)),
+    }
+
+
+def upgrade_queue(connection: Connection) -> None:
+    """Fill in the columns of all waiting deliveries that an earlier release has changed, so that SQL can count them."""
+    changed = f"(length(last_reply) != (checksum & {LENGTHS - 1}) OR holds != '')"
+    for condition in (f"state = '{HELD}'", *(f"state = '{it}' AND {changed}" for it in (QUEUED, DEFERRED, CLAIMED))):
+        _upgrade(connection, connection.execute(f"SELECT {DELIVERY_NAMES} FROM delivery WHERE {condition}"))
+
+
+def upgrade_messages(connection: Connection, queue_ids: Sequence[str]) -> None:
+    """Fill in the columns of messages that have come from another queue, which may be that of an earlier release."""
+    for some in split_rows(queue_ids):
+        query = f"SELECT {DELIVERY_NAMES} FROM delivery WHERE queue_id IN ({', '.join('?' * len(some))})"
+        _upgrade(connection, connection.execute(query, some))
+
+
+def _upgrade(connection: Connection, rows: Iterable[Row]) -> None:
+    changes = []
+    for row in (DeliveryRow(*columns) for columns in rows):
+        try:
+            is_current = row.checksum == _sum(row.last_reply) and bool(row.holds) == (row.state == HELD)
+            if not is_current and row.state in OPEN_STATES:
+                changes.append((*encode_wait(decode_wait(row)), row.queue_id, row.copy))
+        except UNREADABLE:  # counted and logged when it is claimed
+            continue
+    if changes:
+        connection.executemany(f"UPDATE delivery SET {SET_WAIT} WHERE queue_id = ? AND copy = ?", changes)
+
+
+def _clean(text: str) -> str:
+    return clean_text(text)[:CHARACTERS_MAX]
+
+
+def _sum(text: str) -> int:
+    return zlib.crc32(text.encode(errors="replace")) * LENGTHS + len(text) % LENGTHS

@@ -1,0 +1,214 @@
+"""`Wait`, the record of why a delivery is still in the queue, and of what it has to remember until it leaves.
+
+Each writer changes only its own part of the record. An attempt sets the reason and the reply, and an order adds or
+removes its own hold, so that neither erases a refusal, a count or the hold of somebody else. A delivery is in the state
+`held` exactly if it has a hold. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from router.reading import About, Reading
+from router.value import value
+from router.waiting import WaitReason
+
+FAILURES_MAX = 4
+"""A delivery is held after this node's own code has failed on it this many times in a row."""
+ROUTE_FAILURES_MAX = 10
+"""A delivery is held after a `route` sink has failed on it this many times in a row.
+
+With the default retry schedule that takes 85 minutes, which allows for an outage of a service that the sink needs.
+"""
+SINK_FAILURES_MAX = 10
+"""A delivery is held after a `deliver` or `expand` sink has failed on it this many times in a row."""
+PUT_OFF = frozenset({WaitReason.DEFERRED, WaitReason.TLS_REFUSED, WaitReason.ENDPOINT_REFUSED, WaitReason.SINK_FAILED})
+"""The reasons which say that an exit has deferred the message itself, and may do so again."""
+WAITS_FOR_EXIT = "waits for an exit that can take it"
+MAY_RETURN = "; it may go to relays that have had it before"
+ALSO = "; also "
+"""Separates the holds of a delivery in its summary."""
+
+
+class Holder(enum.StrEnum):
+    """Who has put a delivery on hold. The values are stored in the queue, so they must not change."""
+
+    OPERATOR = "operator"
+    STOP = "stop"
+    LIMIT = "limit"
+    SINK = "sink"
+    RESTORE = "restore"
+    """The queue was restored from a backup or repaired, so the message may have been delivered since."""
+    OLD_COPY = "old copy"
+    """The message comes from a second copy whose owner may have sent or removed it."""
+    FAILURES = "failures"
+    """This node's own code or a sink has failed on the delivery too often."""
+    CRASHES = "crashes"
+    UNTOLD = "untold"
+    """The message is a bounce that has failed, of which nobody can be told."""
+
+
+_WORDS = {
+    Holder.OPERATOR: "an operator holds it",
+    Holder.STOP: "the sender {} is stopped",
+    Holder.LIMIT: "the sender {} was above its limit",
+    Holder.RESTORE: "it is held after a restore",
+    Holder.OLD_COPY: "taken over from a copy that may be out of date",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """One reason for which a delivery is not attempted until somebody releases it."""
+
+    holder: Holder
+    name: str = ""
+    """For a stop or a limit, the name of the sender, such as `user:ann`."""
+    words: str = ""
+    """The holder's own explanation for people, if it has one."""
+
+    @property
+    def is_of_sender(self) -> bool:
+        """True if a stop or a limit has placed the hold."""
+        return self.holder in (Holder.STOP, Holder.LIMIT)
+
+    def __str__(self) -> str:
+        return self.words or _WORDS.get(self.holder, "it is held").format(self.name)
+
+
+BY_OPERATOR, AFTER_RESTORE, FROM_OLD_COPY = Hold(Holder.OPERATOR), Hold(Holder.RESTORE), Hold(Holder.OLD_COPY)
+
+
+@dataclass(frozen=True, slots=True)
+class RefusalNote:
+    """What a waiting delivery remembers of the refusals that it got."""
+
+    reading: Reading
+    """The reading of the last refusal, without the period and the wait."""
+    stay_at: str = ""
+    """The id of the only exit at which the delivery may be retried, or an empty string."""
+    refused_by: tuple[str, ...] = ()
+    """The ids of the smart hosts that have refused the delivery with 5yz, or because of the account."""
+    since: datetime | None = None
+    """The time of the first such refusal, if there was one."""
+    in_run: bool = False
+    """True if the host was refusing other mail too, and accepted none."""
+    content_mark: str = ""
+    """The fingerprint of the reply in which `stay_at` has refused the content, or an empty string.
+
+    It outlasts later refusals for other reasons, since a used-up quota does not make a virus harmless.
+    """
+    reply: str = ""
+    """The last refusal itself, if it is one of a run. After a restart, `health` quotes it again."""
+
+    @property
+    def about(self) -> About:
+        """What decides where the delivery may go: its content if that was refused, and otherwise the last reading."""
+        return About.CONTENT if self.content_mark else self.reading.about
+
+
+class Stuck(enum.StrEnum):
+    """The kinds of waiting that `smtpmesh health` reports. The values are stored in the queue."""
+
+    NOT = ""
+    FAILURES = "failures"
+    OLD_COPY = "old copy"
+    NO_EXIT = "no exit"
+    EXITS_REFUSE = "exits refuse"
+    ADDRESS_BLOCKED = "address blocked"
+    REFUSED = "refused"
+    SINK_FAILED = "sink failed"
+    ENDPOINT_REFUSED = "endpoint refused"
+
+
+@value
+class Wait:
+    """Why a delivery waits. Of one that has ended, only `reason` and `reply` remain."""
+
+    reason: WaitReason = WaitReason.NONE
+    reply: str = ""
+    """The last reply of a next hop, or the words for why there was none. It is only shown."""
+    holds: tuple[Hold, ...] = ()
+    """The holds in the order in which they were placed. None occurs twice."""
+    refusal: RefusalNote | None = None
+    own_failures: int = 0
+    """How often in a row this node's own code has failed on the delivery."""
+    route_failures: int = 0
+    sink_failures: int = 0
+    """How often in a row a `deliver` sink has failed on the delivery."""
+    needs_exit: bool = False
+    """True if every exit that was tried lacks something that the message needs, such as an SMTP extension."""
+    may_return: bool = False
+    """True if the delivery has waited so long for exits that refuse it, that it may go to relays it has visited."""
+    chosen_class: str = ""
+    """The class to which an operator has moved the delivery. It stays there for as long as that class exists."""
+    status: str = ""
+    """With `REFUSED_HERE`, the enhanced status code of the bounce."""
+
+    def renew(self, reason: WaitReason, reply: str) -> Wait:
+        """Return the record after an attempt, which ends all runs of failures. Refusal, holds and class remain."""
+        return Wait(reason, reply, self.holds, self.refusal, chosen_class=self.chosen_class, status=self.status)
+
+    def hold(self, holds: Iterable[Hold]) -> Wait:
+        """Return the record with further holds."""
+        return replace(self, holds=tuple(dict.fromkeys((*self.holds, *holds))))
+
+    def release(self, own: Hold) -> Wait:
+        """Return the record without one hold."""
+        return replace(self, holds=tuple(hold for hold in self.holds if hold != own))
+
+    @property
+    def stuck(self) -> Stuck:
+        """The most serious kind of waiting that applies to the delivery."""
+        if self.holds:
+            holders = {hold.holder for hold in self.holds}
+            if Holder.FAILURES in holders:
+                return Stuck.FAILURES
+            return Stuck.OLD_COPY if Holder.OLD_COPY in holders else Stuck.NOT
+        note, reason = self.refusal, self.reason
+        if self.needs_exit or reason is WaitReason.TOO_MANY_HOPS:
+            return Stuck.NO_EXIT
+        if reason is WaitReason.EXITS_REFUSE or (note is not None and note.reading.about is About.ACCOUNT):
+            return Stuck.EXITS_REFUSE
+        if reason is WaitReason.ADDRESS_BLOCKED:
+            return Stuck.ADDRESS_BLOCKED
+        if reason is WaitReason.TLS_REFUSED or (note is not None and _is_spared(note)):
+            return Stuck.REFUSED
+        if self.sink_failures:
+            return Stuck.SINK_FAILED
+        return Stuck.ENDPOINT_REFUSED if reason is WaitReason.ENDPOINT_REFUSED else Stuck.NOT
+
+    # -- for people ----------------------------------------------------------------------------------------------------
+
+    @property
+    def summary(self) -> str:
+        """The holds, or else the reply with the counts. A single hold that gives no reason leaves the reply visible."""
+        if self.holds and self.holds not in ((BY_OPERATOR,), (AFTER_RESTORE,)):
+            return ALSO.join(map(str, self.holds))
+        text = f"{self.status} {self.reply}" if self.reason is WaitReason.REFUSED_HERE else self.reply
+        if self.own_failures:
+            text = f"internal error {self.own_failures} of {FAILURES_MAX}: {text}"
+        if self.needs_exit:
+            text = f"{WAITS_FOR_EXIT}: {text}"
+        if self.may_return:
+            text += MAY_RETURN
+        if self.sink_failures:
+            text += f" (delivery failure {self.sink_failures} of {SINK_FAILURES_MAX})"
+        return f"{text} (failure {self.route_failures} of {ROUTE_FAILURES_MAX})" if self.route_failures else text
+
+    def describe(self) -> str:
+        """Return the summary, followed by what it is about if it is a host's reply that was understood."""
+        text = self.summary
+        return f"{text} ({self.refusal.reading})" if self.refusal is not None and text[:3].isdecimal() else text
+
+
+NO_WAIT = Wait()
+
+
+def _is_spared(note: RefusalNote) -> bool:
+    """Return True if a host has refused the delivery with 5yz, and it has not bounced for that."""
+    not_its_fault = note.in_run or note.reading.about in (About.SENDER, About.ADDRESS, About.HOST, About.UNKNOWN)
+    return (note.reading.permanent and not_its_fault) or bool(note.content_mark and note.refused_by)
