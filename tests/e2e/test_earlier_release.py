@@ -12,7 +12,7 @@ from tests.closed_port import closed_port
 from tests.e2e.one_relay import send
 from tests.e2e.postgresql import postgresql
 from tests.e2e.releases import from_release, unpack_release
-from tests.e2e.scene import admin_calls, wait_members, wait_until
+from tests.e2e.scene import admin_calls, events, wait_members, wait_until
 from tests.e2e.test_drain import list_deliveries, smtpmesh
 
 MAIL = b"Subject: hello\r\n\r\nhello\r\n"
@@ -30,6 +30,16 @@ def order(relay: Relay, *words: str) -> None:
 def list_held(relay: Relay) -> dict[str, str]:
     held = list_deliveries(relay, "--local", "--state", "held")
     return {item["sender"].partition("@")[0]: item["last_reply"] for item in held}
+
+
+def join(cluster: Cluster, owner: Relay, *names: str) -> None:
+    """Start relays again, and wait until they have met and, if there are copies, those of `owner` are complete."""
+    before = len(events(owner.server.log, "copies.whole"))
+    for name in names:
+        cluster.restart(name)
+    wait_members(cluster, admin_calls(cluster), 30)
+    if "copies = 2" in owner.config.read_text():
+        wait_until(lambda: len(events(owner.server.log, "copies.whole")) > before, 60, "the copies are complete")
 
 
 @pytest.mark.parametrize("store", ["copies", pytest.param("postgresql", marks=pytest.mark.peer("initdb"))])
@@ -54,18 +64,17 @@ def test_holds_survive_an_upgrade_and_takeovers_in_both_directions(folder: Path,
             order(first, "sender", "stop", f"sender:{name}@demo.test")
         assert {send(first, MAIL, sender=f"{name}@demo.test")[0] for name in ("stopped", "both")} == {250}
 
-        first.server.stop()
+        cluster.kill("relay B")  # or it would take over during the upgrade
+        cluster.kill("relay A")
         first.server.command = current
-        cluster.restart("relay A")
+        join(cluster, first, "relay A", "relay B")
         order(first, "queue", "hold", "--sender", "both@demo.test")
         assert list_held(first) == HOLDS
 
         cluster.kill("relay A")
         wait_until(lambda: list_held(second) == HOLDS, 90, "the earlier release takes the mail over")
-        cluster.restart("relay A")
-        wait_members(cluster, admin_calls(cluster), 30)
+        join(cluster, second, "relay A")
         wait_until(lambda: not list_held(first), 30, "the first relay gives its mail up")
-        order(second, "queue", "hold", "--sender", "nobody@demo.test")  # it returns when the copies are up to date
         cluster.kill("relay B")
         wait_until(lambda: list_held(first) == HOLDS, 90, "this release takes the mail back")
         for name in ("stopped", "both"):
