@@ -1,6 +1,6 @@
 """The question that the scheduler asks about a delivery, and the answers that it understands. It does no I/O.
 
-The scheduler only takes turns. A `Chooser` says where a delivery goes, or in which way it waits. A chooser that answers
+The scheduler only takes turns. A chooser says where a delivery goes, or in which way it waits. A chooser that answers
 `Blocked` has the queue served again (`Dispatcher.serve_class` or `ask_again`) when there is room.
 """
 
@@ -9,11 +9,11 @@ from __future__ import annotations
 import enum
 from dataclasses import replace
 from functools import lru_cache
-from typing import Final, Protocol
+from typing import Final
 
 from router.value import value
 from router.waiting import WaitReason, find_reason
-from smtp_edge.core.dispatch.class_queues import Blocked, ClassQueue, Constraints, Patience, WaitingDelivery
+from smtp_edge.core.dispatch.class_queues import Blocked, Patience
 from smtp_edge.sinks.api import Route, Unreachable
 
 
@@ -39,14 +39,6 @@ TAKEN: Final = Step.TAKEN
 ASKING: Final = Step.ASKING
 Choice = Send | Blocked | Unreachable | Step
 """`Blocked` leaves the delivery in its line. `Unreachable` defers it to disk at once, or bounces it."""
-
-
-class Chooser(Protocol):
-    """Decides what happens to a delivery whose turn has come."""
-
-    def choose(self, queue: ClassQueue, waiting: WaitingDelivery, constraints: Constraints) -> Choice:
-        """Answer for a delivery of `queue` without waiting."""
-        ...
 
 
 _WAYS_OF_WAITING: dict[WaitReason, Blocked] = {

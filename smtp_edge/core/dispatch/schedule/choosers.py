@@ -27,7 +27,7 @@ EXPANDING = Blocked("other messages are being expanded")
 
 
 class Choosers:
-    """The `Chooser` that the scheduler asks.
+    """The chooser that the scheduler asks.
 
     `on_answer` gets the answers that follow `ASKING`. `serve` has one queue served again, and `on_room` all of them.
     """
