@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -46,8 +46,13 @@ async def recall(identity: Identity, addresses: Iterable[str]) -> list[Recalled]
     Return the answers that arrive in time from the nodes at `addresses`. Nodes that are down, or run a release without
     memos, give no answer.
     """
+    return await collect(_ask(identity, address) for address in addresses)
+
+
+async def collect(questions: Iterable[Coroutine[None, None, list[Recalled]]]) -> list[Recalled]:
+    """Run the questions to all peers at once, and return the answers that arrive in time."""
     loop = asyncio.get_running_loop()
-    waiting = {asyncio.create_task(_ask(identity, address)) for address in addresses}
+    waiting = set(map(asyncio.create_task, questions))
     answers: list[Recalled] = []
     deadline = loop.time() + FIRST_S
     while waiting and (left_s := deadline - loop.time()) > 0:

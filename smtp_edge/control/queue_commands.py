@@ -138,6 +138,15 @@ class QueueCommands:
                 raise QueueOrderError(str(error)) from error
         return done
 
+    async def carry_out_fully(self, order: QueueOrder) -> int:
+        """Apply an order to all selected deliveries, page by page, and return how many it has changed."""
+        page = await self.carry_out(order)
+        count = len(page.changed)
+        while page.after is not None:
+            page = await self.carry_out(order, page.after)
+            count += len(page.changed)
+        return count
+
     async def apply(self, order: QueueOrder, found: Sequence[Claim]) -> QueueOrderResult:
         """Apply an order to deliveries that the caller has found in the store itself. Raises StoreError."""
         done = await self._change(order, found)

@@ -11,7 +11,7 @@ from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.selection import FIRST, Selection
+from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.sinks.api import Mail
 
@@ -63,9 +63,4 @@ class Services:
             return 0
         selection = Selection(domains=tuple(name.lower() for name in domains), states=(DeliveryState.DEFERRED,))
         order = QueueOrder(OrderAction.RETRY, selection, f"sink {self.name}")
-        page = await self._queue_commands().carry_out(order, FIRST)
-        count = len(page.changed)
-        while page.after is not None:
-            page = await self._queue_commands().carry_out(order, page.after)
-            count += len(page.changed)
-        return count
+        return await self._queue_commands().carry_out_fully(order)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import zlib
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 
@@ -43,6 +44,8 @@ class ClientLoad:
     """True if messages are submitted at equal intervals, False if at random times (a Poisson process)."""
     domains: int = 1
     """If more than 1, the messages go in turn to this many subdomains of the recipient's domain: d0, d1 and so on."""
+    user: str = ""
+    """The name with which the clients log in, if they do."""
 
     def __post_init__(self) -> None:
         if not callable(self.rate_mps):
@@ -71,7 +74,7 @@ class LoadGenerator:
     def __init__(
         self,
         load: ClientLoad,
-        relays: Sequence[SimulatedRelay],
+        relays: Sequence[Sequence[SimulatedRelay]],
         ledger: Ledger,
         audit: Audit,
         rng: random.Random,
@@ -111,22 +114,28 @@ class LoadGenerator:
 
     async def _submit(self, name: str) -> None:
         recipient = self._load.find_recipient(next(self._numbers))
-        message = build_message(name, self._load.sender or f"{name}@client.test", [recipient], self._data)
+        message = build_message(
+            name, self._load.sender or f"{name}@client.test", [recipient], self._data, self._load.user
+        )
         await submit(message, self._relays, self._ledger, self._audit, self._now())
 
 
 async def submit(
-    message: ReceivedMessage, relays: Sequence[SimulatedRelay], ledger: Ledger, audit: Audit, now: float
+    message: ReceivedMessage, relays: Sequence[Sequence[SimulatedRelay]], ledger: Ledger, audit: Audit, now: float
 ) -> None:
-    """Offer a message to one relay after the other, until one accepts it or refuses it with 5yz."""
+    """Offer a message to one relay after the other, until one accepts it or refuses it with 5yz.
+
+    Each item of `relays` has the workers of a relay, of which any running one may get the connection.
+    """
     replies: list[Reply | None] = []
     parcels = read_parcels(message.envelope, message.data)
-    for relay in relays:
-        if relay.alive:
+    for workers in relays:
+        if alive := [worker for worker in workers if worker.alive]:
+            relay = alive[zlib.crc32(message.envelope.envid.encode()) % len(alive)]
             replies.append(reply := await relay.accept(message))
             if reply is not None and not reply.transient:
                 break
-            if relay.disk.fault is not None and relay.configuration.queue.copies_missing == "defer":
+            if relay.disk.fault is not None and relay.settings.queue.copies_missing == "defer":
                 audit.record_doubtful(parcels)  # the relay may be unable to remove what it had stored before the fault
     audit.record_submission(parcels, replies)
     if replies and replies[-1] is not None and replies[-1].positive:

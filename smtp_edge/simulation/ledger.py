@@ -7,6 +7,16 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from typing import Any
+
+
+@dataclass(eq=False)
+class Endpoint:
+    """The HTTP endpoint to which simulated relays post their delivery events."""
+
+    status: int = 200
+    events: list[dict[str, Any]] = field(default_factory=list)
+    """The events that the endpoint has accepted, in order, including repeated ones."""
 
 
 @dataclass

@@ -75,7 +75,8 @@ class LiveMesh:
         """Return a text for the operator that lists what the simulation assumes about the running cluster."""
         hosts = ", ".join(f"{host.name} {host.capacity_mps:g}/s" for host in self.mesh.host)
         return (
-            f"assumed capacities, as far as relays have seen them (a host that was never full may take more): {hosts}"
+            f"assumed capacities, as far as relays have seen them (a host that was never full may take more): {hosts}\n"
+            "left out: all other settings of the relays, such as limits, copies and sinks; [[node]] reads a node.toml"
         )
 
 

@@ -20,29 +20,49 @@ Times are virtual seconds since the first mail could flow; `at=None` means now. 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import math
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Literal
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
-from gossip.linkstate import NodeId
-from router.decision import BACKUP_COST, ExitHop, Hop, HopKind
-from router.limits.limit import parse_limit
+from gossip.linkstate import NodeInfo
+from router.decision import Hop, HopKind
+from router.limits.limit import Limit, parse_limit
 from router.planning.graph_copy import MeshGraph, copy_read_only
-from router.policy import DIRECT_PREFIX, DestinationClass, RoutePolicy, RouteRule, RouteTable, Submission, Terms
+from router.policy import DIRECT_PREFIX, MX_VIA, DestinationClass, RouteTable, Submission
 from router.settings import RouterSettings
-from router.sites.naming import SitePolicy, SiteRule
-from smtp_edge.config.load import ConfigurationError
-from smtp_edge.config.settings import QueueSettings
+from smtp_edge.admin.client.health import Finding
+from smtp_edge.config.event_route import add_event_route
+from smtp_edge.config.load import ConfigurationError, load_configuration
+from smtp_edge.config.routes import build_table
+from smtp_edge.config.sections.events import EventSettings
+from smtp_edge.config.sections.senders import SenderLimitSettings
+from smtp_edge.config.sections.sites import SiteSettings
+from smtp_edge.config.settings import (
+    WORKERS_MAX,
+    AdminSettings,
+    NodeSettings,
+    QueueSettings,
+    RouterSection,
+    RouteSettings,
+    Settings,
+    SmartHostSettings,
+)
+from smtp_edge.config.values.section import SectionError, parse_section
+from smtp_edge.control.overrides import Overrides
+from smtp_edge.control.queue_commands import QueueOrder
+from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.queue.entry import DeliveryState
+from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.send.attempt import DeliveryJob
+from smtp_edge.node.node import Node
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
 from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.faults.injector import FaultInjector
@@ -52,17 +72,18 @@ from smtp_edge.simulation.faults.schedule import Fault, describe_schedule, draw_
 from smtp_edge.simulation.gossip.adapters import WorldClock
 from smtp_edge.simulation.gossip.network import Network
 from smtp_edge.simulation.gossip.world import GossipWorld
-from smtp_edge.simulation.ledger import Ledger
+from smtp_edge.simulation.health import check_health
+from smtp_edge.simulation.ledger import Endpoint, Ledger
 from smtp_edge.simulation.machine.disk import COMMIT_S, create_root
-from smtp_edge.simulation.node import RelayEnvironment, Strategy
-from smtp_edge.simulation.relay import SimulatedRelay
-from smtp_edge.simulation.relay_configuration import QUEUE, RelayConfiguration, read_node_file
+from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtp_edge.simulation.runner import Runner
+from smtp_edge.simulation.settings import QUEUE, adapt
 from smtp_edge.simulation.smtp.host import HostReply, ModelledHost
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
 from smtp_edge.simulation.smtp.mx import ModelledMx
-from smtp_edge.simulation.smtp.server import CONNECTIONS_MAX, REPLY_SPREAD
+from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError, Topology, check_number
+from smtp_edge.simulation.world import Environment, Strategy
 
 WARM_UP_S = 3.0
 """The time before the first mail, in which the relays measure their sessions and probe their next hops."""
@@ -105,6 +126,7 @@ class Mesh:
         commit_s: float = COMMIT_S,
         copies: int | None = None,
         copies_takeover: Literal["majority", "alone"] | None = None,
+        delivery_events: bool = False,
     ) -> None:
         """Create an empty mesh.
 
@@ -112,7 +134,7 @@ class Mesh:
         `queue`. `capacity_noise` is the error of the capacities that relays advertise, as the standard deviation of its
         logarithm. With `records`, each relay keeps the calls and answers of its engine (`SimulatedRelay.recordings`).
         `sample_s` is the time between two `samples`; 0 takes none. With `logs`, relays log as structlog is configured.
-        `commit_s` is the time that a relay's disk needs for a commit.
+        `commit_s` is the time that a relay's disk needs for a commit. With `delivery_events`, relays have `[events]`.
         """
         check_number(commit_s, "commit_s", high=0.1, above=True)
         if copies not in (None, 1, 2) or copies_takeover not in (None, "majority", "alone"):
@@ -123,8 +145,8 @@ class Mesh:
         """The relays to which clients submit mail of each class."""
         self._leaving: dict[tuple[str, str], float] = {}
         """For each relay that still uses a failed next hop, the time of the failure."""
-        self._bound: tuple[frozenset[str], float] | None = None
-        """A cache for `bound_mps`: the set of running relays, and the result for them. Each event resets it to None."""
+        self._bound: tuple[object, float] | None = None
+        """A cache for `bound_mps`: the relays' states, and the result for them. Each event resets it to None."""
         self.relays: dict[str, SimulatedRelay] = {}
         self.ledger = Ledger()
         self.rerouted: list[RerouteTime] = []
@@ -132,12 +154,20 @@ class Mesh:
         """The time and the text of each event, for timelines."""
         self.samples: list[MeshSample] = []
         """Snapshots of the mesh's queues and capacity, taken at intervals of `sample_s` virtual seconds."""
-        self._router, self._queue = router or RouterSettings(), queue
+        self._router, self._endpoint = router, Endpoint()
         self._built = False
-        self._configuration = RelayConfiguration(RouteTable([]), {})
-        """The configuration of relays that have none of their own. It is complete when the mesh runs."""
-        self._rules: list[RouteRule] = []
-        self._site_rules: list[SiteRule] = []
+        self._shared = Settings(
+            NodeSettings("mesh"),
+            queue=queue,
+            router=RouterSection(
+                *(getattr(router or RouterSettings(), key) for key in RouterSection.__struct_fields__)
+            ),
+            admin=AdminSettings(peers="change"),
+            events=EventSettings(url="https://events.test" if delivery_events else ""),
+        )
+        """The settings of the relays that have no configuration file. Declarations add sections to them."""
+        self._declared: list[NodeSettings] = []
+        """The relays that have no configuration file."""
         self._loads: list[ClientLoad] = []
         self._checks: list[Callable[[], object]] = []
         """Checks that have to wait for the first run, because they concern names that may be declared later."""
@@ -174,7 +204,7 @@ class Mesh:
         reply_delay_s: float = 0.0,
         reply_spread: float = REPLY_SPREAD,
         cost: int = 0,
-        connections_max: int = CONNECTIONS_MAX,
+        connections_max: int | None = None,
         backup: bool = False,
     ) -> None:
         """Declare a smart host that accepts `capacity_mps` messages a second from all relays together.
@@ -194,14 +224,10 @@ class Mesh:
         """
         self._check_not_built()
         check_number(hidden_connections_max, f"hidden_connections_max of {name}")
-        try:
-            known, hidden = (tuple(map(parse_limit, _names(texts))) for texts in (limits, hidden_limits))
-        except ValueError as error:
-            raise MeshError(f"limits of {name}: {error}") from None
+        known, hidden = _parse_limits(limits, name), _parse_limits(hidden_limits, name)
         check_number(capacity_mps, f"capacity_mps of {name}", above=True)
         check_number(error_rate, f"error_rate of {name}", high=1)
         check_number(reply_spread, f"reply_spread of {name}", high=3)
-        check_number(connections_max, f"connections_max of {name}", 1)
         for value, what in ((greylist_s, "greylist_s"), (reply_delay_s, "reply_delay_s"), (cost, "cost")):
             check_number(value, f"{what} of {name}", high=1e9)
         if messages_per_minute:
@@ -211,7 +237,6 @@ class Mesh:
             Hop(HopKind.SMART_HOST, name),
             capacity_mps=capacity_mps,
             error_rate=error_rate,
-            connections_max=connections_max,
             reply_delay_s=reply_delay_s,
             reply_spread=reply_spread,
             rng=random.Random(f"host {self._seed} {name}"),
@@ -223,12 +248,20 @@ class Mesh:
             limits=(*known, *hidden),
             transactions_max=hidden_connections_max,
         )
-        terms = Terms(tuple(sorted(tags)), size_bytes_max=size_bytes_max)
-        rank = max(cost, BACKUP_COST) if backup else cost
-        hop = ExitHop(
-            server.hop, name, rank, connections_max, terms, messages_per_minute=messages_per_minute, limits=known
+        section = SmartHostSettings(
+            name=name,
+            host=f"{name}.test",
+            cost=cost,
+            backup=backup,
+            messages_per_minute=messages_per_minute,
+            limits=known,
+            tags=tuple(tags),
+            size_bytes_max=size_bytes_max,
         )
-        self._topology.add_host(server, hop)
+        if connections_max is not None:
+            check_number(connections_max, f"connections_max of {name}", 1)
+            section = replace(section, connections_max=connections_max, given=frozenset({"connections_max"}))
+        self._topology.add_host(server, section)
 
     def mx(
         self,
@@ -255,10 +288,7 @@ class Mesh:
         check_number(capacity_mps, f"capacity_mps of {name}", above=True)
         check_number(reply_delay_s, f"reply_delay_s of {name}", high=1e9)
         check_number(hidden_connections_max, f"hidden_connections_max of {name}")
-        try:
-            known = tuple(map(parse_limit, _names(limits)))
-        except ValueError as error:
-            raise MeshError(f"limits of {name}: {error}") from None
+        known = _parse_limits(limits, name)
         server = ModelledMx(
             Hop(HopKind.MX, name),
             capacity_mps=capacity_mps,
@@ -271,30 +301,37 @@ class Mesh:
             sessions_max=hidden_connections_max,
         )
         self._topology.add_mx(server)
-        self._site_rules.append(SiteRule(name, server.host_names, known))
+        self._add("site", SiteSettings(name, server.host_names, known))
         self._check_when_built(lambda: self._set_blocks(name, _names(blocks)))
 
-    def relay(self, name: str, exits: Sequence[str] = (), *, tags: Sequence[str] = ()) -> None:
-        """Declare a relay, and the smart hosts that it can reach."""
+    def relay(self, name: str, exits: Sequence[str] = (), *, tags: Sequence[str] = (), workers: int = 1) -> None:
+        """Declare a relay, and the smart hosts that it can reach.
+
+        Several `workers` are processes named `NAME-1`, `NAME-2` and so on, and `name` then stands for all of them.
+        """
         self._check_not_built()
-        self._topology.add_relay(name, _names(exits), tuple(tags))
+        check_number(workers, f"workers of {name}", 1, WORKERS_MAX)
+        node = NodeSettings(name, tags=tuple(tags), workers=workers)
+        self._topology.add_relay(Settings(node), _names(exits))
+        self._declared.append(node)
 
     def node(self, path: str | Path) -> str:
-        """Declare a relay with the routes, smart hosts, tags and settings of a `node.toml`, and return its name.
+        """Declare a relay with the settings of a `node.toml`, whose certificates need not exist, and return its name.
 
-        A smart host that `host` has not described accepts all mail at once.
+        A smart host that `host` has not described accepts all mail at once. A warning names the parts of the file
+        that are not simulated.
         """
         self._check_not_built()
         try:
-            found = read_node_file(Path(path))
+            settings = adapt(load_configuration(Path(path), files=False)[0], self._endpoint)
         except ConfigurationError as error:
             raise MeshError(str(error)) from error
-        hosts = {name: hop for name, hop in found.configuration.exit_hops.items() if hop.hop.kind is not HopKind.MX}
-        for name, hop in hosts.items():
-            if name not in self._topology.hosts:
-                self.host(name, cost=hop.cost, tags=hop.terms.tags, size_bytes_max=hop.terms.size_bytes_max)
-        self._topology.add_relay(found.name, tuple(hosts), found.tags, found.configuration)
-        return found.name
+        hosts = [host for host in settings.smart_host if not (host.elsewhere or host.sink)]
+        for host in hosts:
+            if host.name not in self._topology.hosts:
+                self.host(host.name, cost=host.cost, tags=host.tags, size_bytes_max=host.size_bytes_max)
+        self._topology.add_relay(settings, tuple(host.name for host in hosts))
+        return settings.node.name
 
     def route(
         self,
@@ -313,11 +350,19 @@ class Mesh:
         `require_tags`, `forbid_tags` and `transit` are those of `[[route]]` in a node's configuration.
         """
         self._check_not_built()
-        if name in [rule.name for rule in self._rules]:
+        if name in [route.name for route in self._shared.route]:
             raise MeshError(f"there is a route {name!r} already: give the domains of both to one")
-        policy = RoutePolicy(tuple(require_tags), tuple(forbid_tags), transit=transit)
-        domains = tuple(domain.lower() for domain in _names(domains))
-        self._rules.append(RouteRule(name, domains, _names(via), policy))
+        route = RouteSettings(_names(via), name, tuple(domain.lower() for domain in _names(domains)), transit=transit)
+        self._add("route", replace(route, require_tags=tuple(require_tags), forbid_tags=tuple(forbid_tags)))
+
+    def sender_limit(self, limits: Sequence[str], **keys: Any) -> None:
+        """Add a `[[sender_limit]]` section to the relays, such as `sender_limit("5/hour", by="sender")`."""
+        self._check_not_built()
+        table = {"limits": _names(limits), **{key.removesuffix("_"): value for key, value in keys.items()}}
+        try:
+            self._add("sender_limit", parse_section(SenderLimitSettings, table))
+        except SectionError as error:
+            raise MeshError(f"sender_limit: {error}") from None
 
     def way(
         self,
@@ -364,6 +409,7 @@ class Mesh:
         recipient: str = "",
         fallback: Sequence[str] = (),
         domains: int = 1,
+        user: str = "",
     ) -> None:
         """Make clients submit `rate_mps` messages a second to a relay, at random times or evenly spaced.
 
@@ -371,9 +417,12 @@ class Mesh:
         Without `sender`, each message has its own address at client.test. Without `recipient`, mail goes to an address
         at `domain`. When the relay is dead or answers 4yz, clients try the relays in `fallback`, in order.
         With `domains` above 1, the messages go in turn to that many subdomains: `d0.DOMAIN`, `d1.DOMAIN` and so on.
+        With `user`, the clients have logged in with that name.
         """
         to = recipient or f"r@{domain}"
-        load = ClientLoad((relay, *_names(fallback)), rate_mps, sender, to, since, until, size_bytes, even, domains)
+        load = ClientLoad(
+            (relay, *_names(fallback)), rate_mps, sender, to, since, until, size_bytes, even, domains, user
+        )
         if self._built and until <= self.now:
             raise MeshError(f"a load until {until:g} s is over: it is {self.now:g} s")
         self._check_when_built(lambda: self._check_load(load))
@@ -396,7 +445,7 @@ class Mesh:
             self.ledger.offered += 1
             name = f"{relay}-{self.ledger.offered}"
             message = build_message(name, sender or f"{name}@client.test", to, build_data(size_bytes))
-            self._runner.spawn(submit(message, [self.relays[relay]], self.ledger, self._audit, self.now))
+            self._runner.spawn(submit(message, [self._list_workers(relay)], self.ledger, self._audit, self.now))
 
         self._schedule(at, act)
 
@@ -404,37 +453,35 @@ class Mesh:
 
     def kill(self, name: str, *, at: float | None = None) -> None:
         """Kill the process of a relay or host, as `kill -9` does. Its connections are reset, and new ones refused."""
-        known = self._topology.check_name(name)
-        self._at(at, lambda: self._faults.kill(known), f"kill {name}", fails=True)
+        self._at_each(name, at, lambda each: self._faults.kill(each), f"kill {name}", fails=True)
 
     def restart(self, name: str, *, at: float | None = None) -> None:
         """Start a relay or host again. A relay finds its queue as it was."""
-        known = self._topology.check_name(name)
-        self._at(at, lambda: self._faults.restart(known), f"restart {name}")
+        self._at_each(name, at, lambda each: self._faults.restart(each), f"restart {name}")
 
     def destroy(self, relay: str, *, at: float | None = None) -> None:
         """Destroy the machine of a relay with its disk. Mail that has no second copy is lost (see `destroyed`).
 
         `restart` starts a new machine of that name with an empty queue.
         """
-        known = self._topology.check_relay(relay)
-        self._at(at, lambda: self._faults.destroy(known), f"destroy {relay}", fails=True)
+        self._topology.check_relay(relay)
+        self._at_each(relay, at, lambda each: self._faults.destroy(each), f"destroy {relay}", fails=True)
 
     def stop(self, relay: str, *, at: float | None = None) -> None:
         """Stop a relay in an orderly way, as SIGTERM does. `restart` starts it again."""
-        known = self._topology.check_relay(relay)
-        self._at(at, lambda: self._faults.stop(known), f"stop {relay}", fails=True)
+        self._topology.check_relay(relay)
+        self._at_each(relay, at, lambda each: self._faults.stop(each), f"stop {relay}", fails=True)
 
     def freeze(self, relay: str, for_s: float, *, at: float | None = None) -> None:
         """Suspend the process of a relay for `for_s` seconds, as if its virtual machine were paused."""
-        known = self._topology.check_relay(relay)
+        self._topology.check_relay(relay)
         check_number(for_s, "for_s", high=1e9, above=True)
-        self._at(at, lambda: self._faults.freeze(known, for_s), f"freeze {relay} for {for_s:g} s", fails=True)
+        text = f"freeze {relay} for {for_s:g} s"
+        self._at_each(relay, at, lambda each: self._faults.freeze(each, for_s), text, fails=True)
 
     def silence(self, name: str, *, at: float | None = None) -> None:
         """Switch off a relay or host, so that packets to it are dropped and nothing answers."""
-        known = self._topology.check_name(name)
-        self._at(at, lambda: self._faults.silence(known), f"silence {name}", fails=True)
+        self._at_each(name, at, lambda each: self._faults.silence(each), f"silence {name}", fails=True)
 
     def degrade(
         self, name: str, *, to: str = "", speed: float = 0.2, error_rate: float = 0.5, at: float | None = None
@@ -444,7 +491,7 @@ class Mesh:
         `speed` is a factor on the capacity. A host fails with 451 replies. With `to`, the link from the relay `name` to
         that next hop is degraded, and it fails by breaking connections before the final dot.
         """
-        if (self._topology.check_name(name) in self._topology.relays) != bool(to):
+        if (self._topology.check_name(name) in self._topology.hosts) == bool(to):
             raise MeshError(f"{name}: degrade a host, or the link from a relay to a next hop")
         if to:
             self._topology.check_link(name, to)
@@ -475,7 +522,14 @@ class Mesh:
 
     def _set_blocks(self, mx: str, relays: Sequence[str]) -> None:
         topology = self._topology
-        topology.mx[mx].blocked = {topology.relays[topology.check_relay(name)].node_id for name in relays}
+        topology.mx[mx].blocked = {
+            topology.relays[each].node_id for name in relays for each in topology.expand(topology.check_relay(name))
+        }
+
+    def answer_events(self, status: int, *, at: float | None = None) -> None:
+        """Let the endpoint for delivery events answer with this HTTP status from now on. With 200 it accepts them."""
+        text = f"the endpoint answers {status}"
+        self._at(at, lambda: setattr(self._endpoint, "status", status), text, fails=status != 200)
 
     def partition(self, one: Iterable[str], other: Iterable[str], *, at: float | None = None) -> None:
         """Cut two groups of relays and hosts off from each other, for gossip and for mail."""
@@ -506,25 +560,36 @@ class Mesh:
 
         The order holds until `undrain`, over kills and restarts.
         """
-        known = self._topology.check_name(name)
-        self._at(at, lambda: self._drain(known, True), f"drain {name}")
+        self._at_each(name, at, partial(self._drain, True), f"drain {name}")
 
     def undrain(self, name: str, *, at: float | None = None) -> None:
         """Return a drained relay or host to service."""
-        known = self._topology.check_name(name)
-        self._at(at, lambda: self._drain(known, False), f"undrain {name}")
+        self._at_each(name, at, partial(self._drain, False), f"undrain {name}")
 
     def pin(self, relay: str, class_id: str, hop: str, *, for_s: float = 3600.0, at: float | None = None) -> None:
         """Send all mail of a class (the name of a route, or `default`) from one relay to one host or relay."""
-        here, there = self._topology.check_relay(relay), self._topology.check_name(hop)
-        self._topology.check_link(here, there)
+        self._topology.check_link(relay, hop)
         check_number(for_s, "for_s", above=True)
+        here, there = self._topology.expand(relay)[0], self._topology.expand(hop)[0]
         self._check_when_built(lambda: self._check_pin(here, class_id, there))
+        to, text = Hop.parse(self._topology.hop_id(there)), f"pin {class_id} to {hop} at {relay}"
+        self._order(relay, at, lambda node: node.overrides.pin(class_id, to, for_s, OPERATOR), text)
 
-        def act() -> None:
-            self.relays[here].pin(class_id, Hop.parse(self._topology.hop_id(there)), for_s)
+    def hold(self, relay: str, *, at: float | None = None) -> None:
+        """Hold the mail that waits at a relay, as `smtpmesh queue hold --all` does."""
+        self._order(relay, at, partial(_order_all, OrderAction.HOLD), f"hold the mail at {relay}")
 
-        self._at(at, act, f"pin {class_id} to {hop} at {relay}")
+    def release(self, relay: str, *, at: float | None = None) -> None:
+        """Release the held mail of a relay, as `smtpmesh queue release --all` does."""
+        self._order(relay, at, partial(_order_all, OrderAction.RELEASE), f"release the mail at {relay}")
+
+    def stop_sender(self, relay: str, sender: str, *, at: float | None = None) -> None:
+        """Run `smtpmesh sender stop SENDER` at a relay, which tells the others."""
+        self._order(relay, at, lambda node: node.senders.stop_sender(sender, OPERATOR, ""), f"stop sender {sender}")
+
+    def resume_sender(self, relay: str, sender: str, *, at: float | None = None) -> None:
+        """Run `smtpmesh sender resume SENDER` at a relay, which tells the others."""
+        self._order(relay, at, lambda node: node.senders.resume_sender(sender, OPERATOR, ""), f"resume sender {sender}")
 
     def _check_pin(self, relay: str, class_id: str, hop: str) -> None:
         table = self._table_of(relay)
@@ -550,7 +615,7 @@ class Mesh:
         if not math.isfinite(duration_s) or duration_s < 0:
             raise MeshError(f"a mesh cannot run for {duration_s:g} s")
         if not self._built:
-            self._configuration = self._build_configuration()
+            self._configure_relays()
             self._topology.check()
             for check in self._checks:
                 check()
@@ -563,15 +628,14 @@ class Mesh:
         if condition():
             return True
         self.run(0)
-        end, found = self.now + limit_s, False
+        end = self.now + limit_s
 
-        async def watch() -> None:
-            nonlocal found
+        async def watch() -> bool:
             while not (found := condition()) and self.now < end:  # noqa: ASYNC110  (nothing tells when it holds)
                 await asyncio.sleep(WATCH_S)
+            return found
 
-        self._runner.run(watch())
-        return found
+        return self._runner.run(watch())
 
     def play_faults(
         self,
@@ -673,6 +737,16 @@ class Mesh:
         return sum(relay.backlog() for relay in self.relays.values())
 
     @property
+    def held(self) -> int:
+        """The number of recipients whose mail is held, by an operator, a sender's stop or a sender's limit."""
+        return sum(item.state == DeliveryState.HELD for relay in self.relays.values() for item in relay.read_queue())
+
+    @property
+    def delivery_events(self) -> list[dict[str, Any]]:
+        """The delivery events that the endpoint has accepted, each as the JSON object that it has received."""
+        return self._endpoint.events
+
+    @property
     def lost(self) -> int:
         """The number of accepted messages that are neither delivered, bounced, in a queue nor in a second copy.
 
@@ -695,8 +769,8 @@ class Mesh:
         """Return the queue length of one relay, or of all, as a pair of time and deliveries for each sample."""
         if not relay:
             return [(sample.at, sample.queued) for sample in self.samples]
-        self._topology.check_relay(relay)
-        return [(sample.at, sample.queues[relay]) for sample in self.samples]
+        workers = self._topology.expand(self._topology.check_relay(relay))
+        return [(sample.at, sum(sample.queues[name] for name in workers)) for sample in self.samples]
 
     def delay_s(self, percent: float = 50, since: float = 0.0, until: float | None = None) -> float:
         """Return the time within which `percent` of the mail submitted in [since, until) reached a smart host.
@@ -716,17 +790,23 @@ class Mesh:
         Nodes are the names of the relays and hosts. Edges are the links that the relay believes can carry mail: of the
         class `class_id`, or of any class if that is empty. `docs/routing.md` lists the attributes.
         """
-        running = self.relays.get(self._topology.check_relay(relay))
+        running = self.relays.get(self._topology.expand(self._topology.check_relay(relay))[0])
         if running is None or not running.alive:
             raise MeshError(f"{relay} has no graph, because it is not running; run the mesh, or ask another relay")
         known = running.engine.class_ids
         if class_id and class_id not in known:
             raise MeshError(f"there is no class {class_id!r}; {relay} has {', '.join(known)}")
         names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
-        graph = running.engine.graph(class_id, running.now()).copy()
-        for hop in names.keys() & graph.nodes:
-            graph.nodes[hop]["name"] = names[hop]  # the simulated gossip only numbers its nodes
-        return copy_read_only(graph, lambda hop: names.get(hop, hop))
+        return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
+
+    def health(self, relay: str = "") -> Sequence[Finding]:
+        """Return what `smtpmesh health` finds at one relay, or at all, with the worst first. It takes a moment.
+
+        Each finding has a `text`, the `node` that it concerns, and a `level`: 1 for a warning, 2 if it is critical.
+        """
+        self.run(0)
+        asked = self._list_workers(self._topology.check_relay(relay)) if relay else self.relays.values()
+        return self._runner.run(check_health(asked)).findings
 
     def connections(self, mx: str) -> int:
         """Return how many connections all relays have opened to the MX hosts `mx` so far."""
@@ -748,7 +828,8 @@ class Mesh:
     def inflight(self, here: str, there: str) -> int:
         """Return the number of transactions that a relay has under way with a next hop."""
         self._topology.check_link(here, there)
-        return self.relays[here].inflight(self._topology.hop_id(there)) if self.relays else 0
+        hops = [self._topology.hop_id(name) for name in self._topology.expand(there)]
+        return sum(relay.inflight(hop) for relay in self._list_workers(here) for hop in hops) if self.relays else 0
 
     @property
     def reroute_s(self) -> float:
@@ -795,12 +876,13 @@ class Mesh:
         This is the maximum flow over all working links, from the relays that clients use to the exits of their mail,
         within the policies of the routes.
         """
-        running = frozenset(name for name, relay in self.relays.items() if relay.alive)
-        if self._bound is None or self._bound[0] != running:
-            draining = {name for name, relay in self.relays.items() if relay.draining}
-            avoided = {name: self.relays[name].drained | draining for name in sorted(running)}
-            sources = {wanted: names & running - draining for wanted, names in self._sources.items()}
-            self._bound = running, self._topology.compute_bound_mps(sources, avoided)
+        draining = {name for name, relay in self.relays.items() if relay.draining}
+        avoided = {
+            name: {*relay.node.overrides.orders.hosts, *draining} for name, relay in self.relays.items() if relay.alive
+        }
+        if self._bound is None or self._bound[0] != avoided:
+            sources = {wanted: names & avoided.keys() - draining for wanted, names in self._sources.items()}
+            self._bound = avoided, self._topology.compute_bound_mps(sources, avoided)
         return self._bound[1]
 
     # -- building ------------------------------------------------------------------------------------------------------
@@ -831,24 +913,31 @@ class Mesh:
                 )
 
     def _table_of(self, relay: str) -> RouteTable:
-        return (self._topology.relays[relay].configuration or self._configuration).table
+        return build_table(self._topology.relays[self._topology.expand(relay)[0]].settings)
 
-    def _build_configuration(self) -> RelayConfiguration:
-        exits = self._topology.exit_hops
-        rules = []
-        for rule in self._rules or [RouteRule("default", ("*",), ())]:
-            via = rule.via or tuple(exits)
-            if unknown := [name for name in via[rule.direct :] if name not in exits]:
-                raise MeshError(f"the route {rule.name} leaves by {', '.join(unknown)}, which are no hosts")
-            terms = () if rule.direct else tuple(exits[name].terms for name in via)
-            rules.append(dataclasses.replace(rule, via=via, terms=terms))
-        files = [relay.configuration for relay in self._topology.relays.values() if relay.configuration is not None]
-        direct = any(rule.direct for rule in (*rules, *(rule for item in files for rule in item.table.rules)))
-        if direct and not any("*" in mx.domains for mx in self._topology.mx.values()):
+    def _list_workers(self, relay: str) -> list[SimulatedRelay]:
+        return [self.relays[name] for name in self._topology.expand(relay)]
+
+    def _add(self, key: str, section: object) -> None:
+        self._shared = replace(self._shared, **{key: (*getattr(self._shared, key), section)})
+
+    def _configure_relays(self) -> None:
+        """Complete the settings of the relays that have no configuration file, now that all is declared."""
+        topology, hosts = self._topology, self._topology.sections
+        routes = tuple(replace(it, via=it.via or tuple(hosts)) for it in self._shared.route or [RouteSettings(())])
+        for route in routes:
+            if unknown := [name for name in route.via[route.via[:1] == (MX_VIA,) :] if name not in hosts]:
+                raise MeshError(f"the route {route.name} leaves by {', '.join(unknown)}, which are no hosts")
+        in_files = (route for relay in topology.relays.values() for route in relay.settings.route)
+        direct = any(MX_VIA in route.via for route in (*routes, *in_files))
+        if direct and not any("*" in mx.domains for mx in topology.mx.values()):
             self.mx(OTHER_MX)
-            self._topology.mx[OTHER_MX].host_names = ()
-        sites = SitePolicy(tuple(self._site_rules))
-        return RelayConfiguration(RouteTable(rules), exits, self._router, self._queue, sites=sites)
+            topology.mx[OTHER_MX].host_names = ()
+        for node in self._declared:
+            exits = topology.relays[topology.expand(node.name)[0]].exits
+            known = tuple(replace(host, elsewhere=host.name not in exits) for host in hosts.values())
+            settings = add_event_route(replace(self._shared, node=node, route=routes, smart_host=known))
+            topology.configure(adapt(settings, self._endpoint))
 
     def _record_arrival(self, host: str, job: DeliveryJob) -> None:
         name = read_name(job.envelope, job.data)
@@ -858,21 +947,23 @@ class Mesh:
             self.ledger.bounced.setdefault(name, self.now)
 
     async def _build(self) -> None:
+        plans = self._topology.relays.values()
         world = GossipWorld.converged(
-            len(self._topology.relays),
+            len(plans),
+            infos=[NodeInfo(it.name, it.address, it.address, zone=it.settings.node.zone) for it in plans],
             seed=self._seed,
             network=Network(random.Random(self._seed), delay_s=self._gossip_delay_s),
         )
         world.keeps_events = False
         self._clock = WorldClock(world)
-        machines: dict[NodeId, SimulatedRelay] = {}
-        environment = self._build_environment(machines)
+        environment = Environment(
+            self._clock, self._topology, self._audit, self._strategy, self._router, self._records, self._capacity_noise
+        )
         self._root = create_root()
-        for plan in self._topology.relays.values():
-            configuration, rng = plan.configuration or self._configuration, random.Random(self._rng.getrandbits(64))
-            relay = SimulatedRelay(plan, configuration, environment, Path(self._root.name), rng)
+        for plan in plans:
+            relay = SimulatedRelay(plan, environment, Path(self._root.name), random.Random(self._rng.getrandbits(64)))
             relay.disk.commit_s = self._commit_s
-            self.relays[plan.name] = machines[plan.node_id] = relay
+            self.relays[plan.name] = environment.machines[plan.node_id] = relay
             self._topology.servers[relay.server.hop.id] = relay.server
         spawn = self._runner.spawn
         self._reroutes = reroutes = RerouteTimer(
@@ -890,38 +981,36 @@ class Mesh:
         if self._sample_s:
             spawn(self._take_samples())
 
-    def _build_environment(self, machines: dict[NodeId, SimulatedRelay]) -> RelayEnvironment:
-        return RelayEnvironment(
-            self._clock,
-            machines,
-            self._topology.find_server,
-            self._topology.link_to,
-            self._audit,
-            strategy=self._strategy,
-            records=self._records,
-            capacity_noise=self._capacity_noise,
-        )
-
     def _start_load(self, load: ClientLoad) -> None:
         for name in load.relays:
-            found = self._table_of(name).classify(load.domain, load.size_bytes, Submission(load.sender))
+            found = self._table_of(name).classify(load.domain, load.size_bytes, Submission(load.sender, load.user))
             if found is not None:
-                self._sources.setdefault(found, set()).add(name)
+                self._sources.setdefault(found, set()).update(self._topology.expand(name))
         self._bound = None
-        relays = [self.relays[name] for name in load.relays]
+        relays = [self._list_workers(name) for name in load.relays]
         rng = random.Random(self._rng.getrandbits(64))
         clients = LoadGenerator(
             load, relays, self.ledger, self._audit, rng, now=lambda: self.now, spawn=self._runner.spawn
         )
         self._clients.append(self._runner.spawn(clients.run()))
 
-    def _drain(self, name: str, draining: bool) -> None:
+    def _drain(self, draining: bool, name: str) -> None:
         if name in self.relays:
             self.relays[name].drain(draining)
-            return
+        order = Overrides.drain_host if draining else Overrides.undrain_host
         for relay in self.relays.values():
             if name in relay.exits:
-                relay.drain_host(name, draining)
+                relay.order(lambda node: order(node.overrides, name, OPERATOR))
+
+    def _order(self, relay: str, at: float | None, work: Callable[[Node], Awaitable[object]], text: str) -> None:
+        self._at_each(self._topology.check_relay(relay), at, lambda each: self.relays[each].order(work), text)
+
+    def _at_each(
+        self, name: str, at: float | None, act: Callable[[str], None], text: str, *, fails: bool = False
+    ) -> None:
+        """Call `act` as `_at` does, with the name of a host or relay, or with that of each worker of a relay."""
+        names = self._topology.expand(name)
+        self._at(at, lambda: list(map(act, names)), text, fails=fails)
 
     async def _take_samples(self) -> None:
         while True:
@@ -934,7 +1023,7 @@ class Mesh:
         self._bound = None
         self._audit.record_fault()
 
-    def _at(self, at: float | None, act: Callable[[], None], text: str, *, fails: bool = False) -> None:
+    def _at(self, at: float | None, act: Callable[[], object], text: str, *, fails: bool = False) -> None:
         """Schedule `act` for the time `at`, or for now if that is None, and show it as `text` in the timeline.
 
         `fails` marks the event as a failure. It is an error if the run ends before such an event has happened.
@@ -967,3 +1056,14 @@ class Mesh:
 def _names(names: Sequence[str]) -> tuple[str, ...]:
     """Return `names` as a tuple. A single string counts as one name."""
     return (names,) if isinstance(names, str) else tuple(names)
+
+
+def _parse_limits(texts: Sequence[str], name: str) -> tuple[Limit, ...]:
+    try:
+        return tuple(map(parse_limit, _names(texts)))
+    except ValueError as error:
+        raise MeshError(f"limits of {name}: {error}") from None
+
+
+async def _order_all(action: OrderAction, node: Node) -> None:
+    await node.queue_commands.carry_out_fully(QueueOrder(action, Selection(), OPERATOR, all=True))

@@ -1,45 +1,56 @@
-"""Simulates the machine on which a relay runs.
+"""Simulates the machine on which a relay runs: it starts a real `Node` in a simulated process, and ends it again.
 
-The machine's disk, its wall clock, and the operator's drains and pins survive when the relay's process is killed and
-started again.
+The machine's disk and its wall clock survive when the process is killed and started again.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import random
+import shutil
+from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, cast
+
+from msgspec.structs import replace
 
 from gossip.linkstate import LinkState, NodeId
-from router.decision import Hop, HopKind, HopState, Pin
+from router.decision import Hop, HopKind, HopState
 from router.engine import RoutingEngine
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.diff import hold_back
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.settings import Settings
+from smtp_edge.control.overrides import OrderError
+from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Client, ReceivedMessage
-from smtp_edge.features.copies.keeper import Keeper
+from smtp_edge.features.senders.stops import StopError
+from smtp_edge.node.errors import NodeError
+from smtp_edge.node.node import Node
 from smtp_edge.reply import DRAINED, Reply
+from smtp_edge.simulation.machine.calls import Channel, Listener
 from smtp_edge.simulation.machine.contents import StoredParcel, read_claims, read_copies, read_queue
 from smtp_edge.simulation.machine.disk import Backup, Disk
+from smtp_edge.simulation.machine.gossip import MachineGossip
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedStore
-from smtp_edge.simulation.node import RelayEnvironment, SimulatedNode
 from smtp_edge.simulation.recording import Recorder
-from smtp_edge.simulation.relay_configuration import RelayConfiguration
 from smtp_edge.simulation.smtp.message import Parcel
 from smtp_edge.simulation.smtp.server import ModelledServer
-from smtp_edge.simulation.topology import RelayPlan
+from smtp_edge.simulation.topology import MeshError, RelayPlan
+from smtp_edge.simulation.world import Environment, build_world
 
 T = TypeVar("T")
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
-PEER_CONNECTIONS_MAX = 1000
-"""Most connections to a simulated relay from one peer. The peer's `router.window_max` sets a lower limit."""
+OPERATOR = "simulation"
 SLOW_COMMIT_S = 0.05
 """A simulated disk whose commits take at least this long is not expected to record deliveries in time."""
 RESTART_S = 1.0
@@ -54,24 +65,19 @@ class SimulatedRelay:
     This object outlives the relay's simulated process, so its methods can also be called while the relay is down.
     """
 
-    def __init__(
-        self,
-        plan: RelayPlan,
-        configuration: RelayConfiguration,
-        environment: RelayEnvironment,
-        root: Path,
-        rng: random.Random,
-    ) -> None:
-        self.node_id, self.name, self.exits, self.tags = plan.node_id, plan.name, plan.exits, plan.tags
-        self.configuration, self._environment, self._rng = configuration, environment, rng
+    def __init__(self, plan: RelayPlan, environment: Environment, root: Path, rng: random.Random) -> None:
+        self.node_id, self.name, self.exits, self.address = plan.node_id, plan.name, plan.exits, plan.address
+        self._plan, self._environment, self._rng = plan, environment, rng
+        self.settings = plan.settings
+        """The configuration that the next process starts with."""
         self.disk = Disk(root)
         self.wall_offset_s = 0.0
         self.firewalled: set[NodeId] = set()
-        self.draining = False
-        self.drained: set[str] = set()
-        """The hosts that an operator took out of service. Like `draining` and `pins`, this survives a kill."""
-        self.pins: dict[str, Pin] = {}
-        self.counters = Counters()
+        """The relays to which this one cannot open a connection."""
+        self.listener: Listener | None = None
+        """Answers the calls of other relays while the node gossips."""
+        self.channels: dict[Channel, None] = {}
+        """The open channels for calls to other relays."""
         self.recordings: list[Recorder] = []
         """The recorded calls of the routing engine, one recording for each start of the relay, if the mesh has
         `records` set.
@@ -87,12 +93,13 @@ class SimulatedRelay:
         """The last summary of its waiting mail that the relay has written for its neighbours to keep."""
         self.can_leave_memos = True
         """False if a fault kept the last process from updating the summaries of its queue before it ended."""
-        self.node: SimulatedNode
-        """The queue, dispatcher and other components of the relay's current process, or of its last one if it is down.
-        """
-        self._process: Process | None = None
-        self._gossips = True
-        self._knows_cluster = True
+        self.node: Node
+        """The node of the current process, or of the last one if the relay is down."""
+        self.process: Process
+        self.running = False
+        """True while there is a process, which may be starting, stopping or frozen."""
+        self._counters: list[Counters] = []
+        self._orders: deque[Callable[[Node], Awaitable[object]]] = deque()
         self._stopping = False
         self._calls = 0
         self._ended_at = 0.0
@@ -101,55 +108,45 @@ class SimulatedRelay:
 
     # -- the process ---------------------------------------------------------------------------------------------------
 
-    @property
-    def running(self) -> bool:
-        """True while there is a process, which may be starting, stopping or frozen."""
-        return self._process is not None
-
     def start(self) -> None:
         """Start a process, unless one is running. The relay is `alive` a few virtual milliseconds later."""
-        if self._process is None:
-            self._process = process = self._create_process()
+        if not self.running:
+            self.process, self.running = self._create_process(), True
             self.silent = self.server.silent = self._stopping = False
-            process.call_now(self._build_node, process)
+            self.process.call_now(self._build_node)
 
     def stop(self) -> None:
         """Begin an orderly stop, as SIGTERM does. A process that has not finished its start is killed."""
         if self.alive:
             self.had_keeper = self.has_keeper
             self.alive, self.server.refusing, self._stopping = False, True, True
-            self.node.spawn(self._stop(self.node))
+            self.process.spawn(self._stop(self.node, self.process))
         elif not self._stopping:
             self.kill()
 
     def kill(self) -> None:
         """End the process at once, as `kill -9` does. Its connections are reset."""
-        if self._process is None:
+        if not self.running:
             return
         self.had_keeper = self.has_keeper
         self._ended_at = self.now()
         self.can_leave_memos = self.alive and self._is_well() and self.node.store.trouble is None
-        process, self._process = self._process, None
-        self.alive, self.server.refusing, self.server.silent = False, True, self.silent
+        self.running, self.alive, self.server.refusing, self.server.silent = False, False, True, self.silent
         self.server.break_connections()
-        self.node.gossip.close()
-        self._leave_gossip(self._environment.clock.world.kill)
-        self.disk.detach()
-        process.end(self.node.clean_up)
+        self.gossip.end()
+        self.process.end(partial(_clean_up, self.node, self.disk.detach()))
 
     def switch_off(self) -> None:
         """Cut the power. Nothing answers, and writes that were not synced are lost."""
-        self.had_keeper = self.has_keeper
         self.silent = self.server.silent = True
-        self._gossips = True
-        self._leave_gossip(self._environment.clock.world.vanish)
         self.kill()
+        self.gossip.end()
         self.disk.forget_unsynced()
 
     def freeze(self, duration_s: float) -> None:
         """Suspend the relay's process for `duration_s` seconds."""
-        process, clock = self._process, self._environment.clock
-        if process is None:
+        process, clock = self.process, self._environment.clock
+        if not self.running:
             return
         process.freeze(duration_s)
         clock.catch_up()
@@ -158,9 +155,8 @@ class SimulatedRelay:
         process.call_soon(self._answer_again, process)
 
     def replace_disk(self, backup: Backup | None = None) -> None:
-        """Replace the disk of the stopped relay with `backup`, or with an empty disk. Its drains and pins are lost."""
+        """Replace the disk of the stopped relay with `backup`, or with an empty disk."""
         self.disk.replace(backup)
-        self.draining, self.drained, self.pins, self._knows_cluster = False, set(), {}, backup is not None
         self.had_keeper = False
 
     def close(self) -> None:
@@ -169,15 +165,15 @@ class SimulatedRelay:
         self.kill()
         self.disk.close()
 
-    async def call(self, work: Callable[[SimulatedNode], Awaitable[T]]) -> T | None:
+    async def call(self, work: Callable[[Node], Awaitable[T]]) -> T | None:
         """Run `work` in the process and return its result. Returns None if the relay is not alive, or dies first."""
         if not self.alive:
             return None
-        node = self.node
+        node, process = self.node, self.process
         answer: asyncio.Future[T | None] = asyncio.get_running_loop().create_future()
 
         def finish(result: T | None = None) -> None:
-            if node.process.on_end.pop(finish, True) is None:
+            if process.on_end.pop(finish, True) is None:
                 self._calls -= 1
             if not answer.done():
                 answer.set_result(result)
@@ -186,14 +182,14 @@ class SimulatedRelay:
             finish(await work(node))
 
         self._calls += 1
-        node.process.on_end[finish] = None
-        node.spawn(run())
+        process.on_end[finish] = None
+        process.spawn(run())
         return await answer
 
     async def use_queue(self, work: Callable[[SimulatedStore], Awaitable[T]]) -> T:
         """Open the queue of the stopped relay for `work`, as an offline command does. Raises StoreError."""
         process = self._create_process()
-        store = SimulatedStore(self.disk, self.configuration.queue, incarnation="command", clock=self.wall)
+        store = SimulatedStore(self.disk, self.settings.queue, incarnation="command", clock=self.wall)
         answer: asyncio.Future[asyncio.Task[T]] = asyncio.get_running_loop().create_future()
 
         async def run() -> T:
@@ -212,90 +208,86 @@ class SimulatedRelay:
         finally:
             process.end(clean_up)
 
-    def find_keeper(self) -> tuple[Process, Keeper] | None:
-        """Return the relay's running process, and its `Keeper`, which stores second copies for other relays."""
-        return (self._process, self.node.copies.keeper) if self._process is not None and self._gossips else None
-
     def _create_process(self) -> Process:
         world = self._environment.clock.loop
         assert isinstance(world, VirtualTimeLoop)
         return Process(world, self.disk, self.name)  # type: ignore[abstract]  # it has no sockets
 
-    def _build_node(self, process: Process) -> None:
-        self.node = SimulatedNode(self, process, self._environment, random.Random(self._rng.getrandbits(64)))
-        self.node.spawn(self._start(self.node))
+    def _locate(self, settings: Settings) -> Settings:
+        """Return the settings with the current folder of the disk, and the address of this machine."""
+        folder = self.disk.folder
+        return replace(
+            settings,
+            node=replace(settings.node, data_dir=folder),
+            cluster=replace(settings.cluster, revocations=folder / "revocations"),
+            mesh=replace(settings.mesh, advertise=self.address),
+        )
 
-    async def _start(self, node: SimulatedNode) -> None:
+    def _build_node(self) -> None:
+        world = build_world(self, self._environment, random.Random(self._rng.getrandbits(64)), self.recordings)
+        self.node = Node(self._locate(self.settings), world, self._plan.worker)
+        self._counters.append(self.node.counters)
+        self.process.spawn(self._start(self.node, self.process))
+
+    async def _start(self, node: Node, process: Process) -> None:
         try:
-            await node.start(self._join_gossip)
-        except (StoreError, OSError):
+            await node.store.open()
+            await node.start()
+        except (NodeError, StoreError):
             if self.disk.fault is None and node.store.trouble is None:
                 raise
             await asyncio.sleep(RESTART_S)
             self.kill()
-            node.process.world.call_soon(self.start)
-        else:
-            if not node.process.ended:
-                self.alive, self.server.refusing = True, False
-                node.apply_drain()  # it may have been ordered during the start
+            process.world.call_soon(self.start)
+            return
+        for edge in node.engine.edges():
+            if edge.hop.name != EVENTS_CLASS and self._environment.topology.link_to(self.name, edge.hop.id).missing:
+                node.routing.act(node.engine.drain_hop(edge.hop, "there is no link", self.now()))
+        await self._obey(node, process)
+        if not process.ended:
+            self.alive, self.server.refusing = True, False
 
-    async def _stop(self, node: SimulatedNode) -> None:
+    async def _stop(self, node: Node, process: Process) -> None:
         until = self.now() + SESSIONS_GRACE_S
         while self._calls and self.now() < until:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        await node.stop(lambda: None if node.process.ended else self._leave_gossip(self._environment.clock.world.stop))
-        if not node.process.ended:
+        await node.stop()
+        if not process.ended:
             self.kill()
 
-    def _join_gossip(self) -> None:
-        clock = self._environment.clock
-        if not self._gossips and self._process is asyncio.get_running_loop():
-            clock.catch_up()
-            clock.world.restart(self.node_id, keeps_state=self._knows_cluster)
-            clock.arm()
-            self._gossips = self._knows_cluster = True
-
-    def _leave_gossip(self, leave: Callable[..., None]) -> None:
-        if self._gossips:
-            self._gossips = False
-            self._environment.clock.catch_up()
-            leave(self.node_id)
-            self._environment.clock.arm()
-
     def _answer_again(self, process: Process) -> None:
-        if process is self._process:
+        if not process.ended:
             self.server.silent = False
             for other in self._environment.machines.values():
-                self._environment.find_link(other.name, self.server.hop.id).retransmit()
+                self._environment.topology.link(other.name, self.name).retransmit()
 
     # -- what an operator orders ---------------------------------------------------------------------------------------
 
+    def order(self, work: Callable[[Node], Awaitable[object]]) -> None:
+        """Have the node carry out an order after the earlier ones. A relay that is down does so when it starts."""
+        self._orders.append(work)
+        if self.alive and len(self._orders) == 1:
+            self.process.spawn(self._obey(self.node, self.process))
+
     def drain(self, draining: bool) -> None:
-        """Start draining if `draining` is True, and otherwise stop.
+        """Begin or end a drain, in which the relay refuses mail and hands its queue to peers."""
+        self.order(lambda node: (node.overrides.drain_node if draining else node.overrides.undrain_node)(OPERATOR))
 
-        A draining relay refuses mail and hands its queue to peers.
-        """
-        self.draining = draining
-        self._order(lambda node: node.apply_drain())
+    def reload(self, settings: Settings) -> None:
+        """Change the configuration, as `smtpmesh reload` does. What needs a restart takes effect at the next one."""
+        self.settings = settings
+        self.order(lambda node: node.reconfigure(hold_back(node.settings, self._locate(settings))))
 
-    def drain_host(self, name: str, drained: bool) -> None:
-        """Stop sending new mail to the smart host `name` if `drained` is True, and otherwise resume."""
-        (self.drained.add if drained else self.drained.discard)(name)
-        self._order(lambda node: node.drain_host(name, drained))
-
-    def pin(self, class_id: str, hop: Hop, for_s: float) -> None:
-        """Send all mail of a class to one next hop."""
-        self.pins[class_id] = pin = Pin(hop, self.now() + for_s)
-        self._order(lambda node: node.pin(class_id, pin))
-
-    def reload(self, configuration: RelayConfiguration) -> None:
-        """Change the routes of the relay."""
-        self.configuration = configuration
-        self._order(lambda node: node.reload())
-
-    def _order(self, apply: Callable[[SimulatedNode], None]) -> None:
-        if self._process is not None and self._gossips and not self._stopping:
-            self._process.call_now(apply, self.node)
+    async def _obey(self, node: Node, process: Process) -> None:
+        while self._orders and not self._stopping and not process.ended:
+            try:
+                await self._orders[0](node)
+            except (OrderError, QueueOrderError, StopError, StoreError) as error:
+                if self._stopping:
+                    return
+                raise MeshError(f"{self.name} has refused an order: {error}") from error
+            if not process.ended:  # otherwise the next process repeats the order
+                self._orders.popleft()
 
     # -- incoming mail -------------------------------------------------------------------------------------------------
 
@@ -304,8 +296,10 @@ class SimulatedRelay:
 
         Return None if the relay is down, or dies before it replies.
         """
-        if self.alive and self.draining and not message.client.peer_id:
-            return DRAINED
+        if self.alive and not message.client.peer_id:
+            refusal = DRAINED if self.draining else self.node.acceptor.admit(message.data.size_bytes)
+            if refusal is not None:
+                return refusal
         return await self.call(lambda node: node.acceptor.accept(message))
 
     async def accept_transfer(self, job: DeliveryJob, peer: str) -> Reply | None:
@@ -313,7 +307,7 @@ class SimulatedRelay:
         client = Client("192.0.2.1", helo=peer[:8], protocol="ESMTPS", peer_id=peer)
         data = job.data
         if data.path is not None:  # the spool file belongs to the sender
-            data = replace(data, inline=data.path.read_bytes(), path=None)
+            data = dataclasses.replace(data, inline=data.path.read_bytes(), path=None)
         return await self.accept(ReceivedMessage(client, job.envelope, data, job.transfer))
 
     # -- state ---------------------------------------------------------------------------------------------------------
@@ -332,9 +326,23 @@ class SimulatedRelay:
         return self.node.engine
 
     @property
+    def gossip(self) -> MachineGossip:
+        return cast(MachineGossip, self.node.gossip)
+
+    @property
+    def draining(self) -> bool:
+        return self.node.overrides.draining
+
+    @property
+    def counters(self) -> Counters:
+        """The counts of messages and takeovers, added up over all processes of the relay."""
+        names = (item.name for item in dataclasses.fields(Counters) if item.default == 0)
+        return Counters(**{name: sum(getattr(it, name) for it in self._counters) for name in names})
+
+    @property
     def has_keeper(self) -> bool:
         """True if another relay has copies of all waiting mail. For a stopped relay, this is its last known state."""
-        if self._process is None or self._stopping or not self._gossips:
+        if self._stopping or self.listener is None:
             return self.had_keeper
         feed = self.node.copies.feed
         return feed is not None and bool(feed.keeper)
@@ -349,10 +357,10 @@ class SimulatedRelay:
         """True if the relay could promptly store that a delivery has ended, on its disk and in all second copies."""
         if not self.running or not self._is_well() or self.node.store.trouble is not None:
             return False
-        if self.node.copies.feed is None:
+        if (feed := self.node.copies.feed) is None:
             return True
         network, here = self._environment.clock.world.network, self.node_id
-        keepers = [self._environment.machines[node] for node in self.node.keepers]
+        keepers = [self._environment.machines[node] for node in feed.record.keepers]
         return self.has_keeper and all(
             isinstance(keeper, SimulatedRelay)
             and keeper.alive
@@ -363,7 +371,7 @@ class SimulatedRelay:
         )
 
     def _is_well(self) -> bool:
-        return self.disk.fault is None and self.disk.commit_s < SLOW_COMMIT_S and not self.node.process.frozen
+        return self.disk.fault is None and self.disk.commit_s < SLOW_COMMIT_S and not self.process.frozen
 
     def edge_state(self, hop: str) -> HopState | None:
         """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""
@@ -386,8 +394,10 @@ class SimulatedRelay:
         return self.node.dispatcher.inflight_count(hop)
 
     def backlog(self) -> int:
-        """Return the number of deliveries in the queue."""
-        return sum(self.node.store.backlog_counts().values()) if self.alive else len(self.unfinished())
+        """Return the number of deliveries in the queue, without those of delivery events."""
+        if self.alive:
+            return sum(count for name, count in self.node.store.backlog_counts().items() if name != EVENTS_CLASS)
+        return sum(claim.delivery.class_id != EVENTS_CLASS for claim in self.unfinished())
 
     def distort(self, link: LinkState) -> LinkState:
         """Return a link as the relay advertises it, with the mesh's `capacity_noise`."""
@@ -396,16 +406,26 @@ class SimulatedRelay:
             return link
         if link.hop not in self._capacity_errors:
             self._capacity_errors[link.hop] = self._rng.lognormvariate(0, noise)
-        return replace(link, capacity_mmps=round(link.capacity_mmps * self._capacity_errors[link.hop]))
+        return dataclasses.replace(link, capacity_mmps=round(link.capacity_mmps * self._capacity_errors[link.hop]))
 
 
 class PeerListener(ModelledServer):
     """The listener on which a relay accepts mail from other relays."""
 
     def __init__(self, relay: SimulatedRelay) -> None:
-        super().__init__(Hop(HopKind.PEER, relay.node_id), refusing=True, connections_max=PEER_CONNECTIONS_MAX)
+        super().__init__(Hop(HopKind.PEER, relay.node_id), refusing=True)
         self._relay = relay
 
     async def accept(self, job: DeliveryJob, client: str) -> Reply | None:
         """Hand a peer's message to the relay. Returns None if the relay dies before it replies."""
         return await self._relay.accept_transfer(job, client)
+
+
+async def _clean_up(node: Node, folder: Path) -> None:
+    """Close and remove the files of a process that has ended. The simulated disk keeps its own copy."""
+    cast(SimulatedStore, node.store).close_files()
+    node.senders.journal.close()
+    try:
+        await node.copies.keeper.close()
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)

@@ -10,9 +10,9 @@ import asyncio
 import contextlib
 import gc
 import sys
-import threading
-from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, NoReturn
+from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NoReturn, TypeVar
 
 import structlog
 
@@ -20,6 +20,7 @@ from smtp_edge.simulation.gossip.world import BEGIN_S
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.topology import MeshError
 
+T = TypeVar("T")
 GC_THRESHOLDS = (20_000, 20, 50)
 """The arguments of `gc.set_threshold` while a simulation runs.
 
@@ -38,21 +39,19 @@ class Runner:
         self.loop = VirtualTimeLoop(BEGIN_S)  # the time of the gossip
         self.loop.set_exception_handler(lambda _, context: self._fail(context.get("exception")))
         self._logs = logs
-        self._main: asyncio.Task[None] | None = None
+        self._main: asyncio.Task[Any] | None = None
         self._error: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run the simulation's event loop until `work` is done."""
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run the simulation's event loop until `work` is done, and return its result."""
         if self.loop.is_closed() or self._main is not None:
             work.close()
             raise MeshError("the mesh is closed" if self.loop.is_closed() else "the mesh runs already: use at=")
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            self._run(work)
-        else:
-            _call_in_thread(lambda: self._run(work))
+        if asyncio._get_running_loop() is None:
+            return self._run(work)
+        with ThreadPoolExecutor(1, "simulated mesh") as thread:
+            return thread.submit(self._run, work).result()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start `work` as a task on the simulation's event loop."""
@@ -75,8 +74,9 @@ class Runner:
         self.run(_gather(tasks))
         self.loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
-        self._main = self.loop.create_task(work)
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        main = self.loop.create_task(work)
+        self._main = main
         try:
             with _rare_collections(), contextlib.nullcontext() if self._logs else self._silent_logs():
                 self.loop.run_until_complete(self._main)
@@ -88,6 +88,7 @@ class Runner:
         if self._error is not None:
             error, self._error = self._error, None
             raise error
+        return main.result()
 
     def _finish(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -135,22 +136,6 @@ def _rare_collections() -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*previous)
-
-
-def _call_in_thread(call: Callable[[], None]) -> None:
-    errors: list[BaseException] = []
-
-    def catch() -> None:
-        try:
-            call()
-        except BaseException as error:
-            errors.append(error)
-
-    thread = threading.Thread(target=catch, name="simulated mesh")
-    thread.start()
-    thread.join()
-    if errors:
-        raise errors[0]
 
 
 async def _gather(tasks: set[asyncio.Task[Any]]) -> None:

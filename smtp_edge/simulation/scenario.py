@@ -14,6 +14,7 @@ rate_mps = 30
 
 from __future__ import annotations
 
+import math
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
@@ -29,10 +30,10 @@ from smtp_edge.config.values.section import Section, SectionError, parse_section
 from smtp_edge.config.values.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
 from smtp_edge.simulation.mesh import Mesh
-from smtp_edge.simulation.node import Strategy
 from smtp_edge.simulation.smtp.host import HostReply, Stage
-from smtp_edge.simulation.smtp.server import CONNECTIONS_MAX, REPLY_SPREAD
+from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError
+from smtp_edge.simulation.world import Strategy
 
 Rate = Annotated[float, Meta(gt=0, le=1_000_000)]
 Share = Annotated[float, Meta(ge=0, le=1)]
@@ -57,8 +58,8 @@ class HostSection(Section):
     """[[host]]: a smart host."""
 
     name: Name
-    capacity_mps: Rate | None = None
-    """The messages a second that the simulated smart host accepts. None means that there is no limit."""
+    capacity_mps: Rate = math.inf
+    """The messages a second that the simulated smart host accepts."""
     error_rate: Share = 0.0
     tags: Tags = ()
     size_bytes_max: Annotated[int, Meta(ge=0)] = 0
@@ -82,7 +83,8 @@ class HostSection(Section):
     cost: Annotated[int, Meta(ge=0, le=1000)] = 0
     backup: bool = False
     """The host carries mail only while no other host of the route takes any."""
-    connections_max: Annotated[int, Meta(ge=1, le=1000)] = CONNECTIONS_MAX
+    connections_max: Annotated[int, Meta(ge=1, le=1000)] | None = None
+    """Most connections from the whole cluster. Without this key, each relay opens up to 50."""
 
 
 class MxSection(Section):
@@ -90,7 +92,7 @@ class MxSection(Section):
 
     name: Name
     domains: tuple[str, ...] = ("*",)
-    capacity_mps: Rate | None = None
+    capacity_mps: Rate = math.inf
     reply_delay_s: Seconds = 0.0
     replies: tuple[ReplySection, ...] = ()
     limits: tuple[str, ...] = ()
@@ -107,6 +109,13 @@ class RelaySection(Section):
     name: Name
     exits: tuple[Name, ...] = ()
     tags: Tags = ()
+    workers: Annotated[int, Meta(ge=1)] = 1
+
+
+class NodeSection(Section):
+    """[[node]]: a relay with the settings of a node.toml, whose path is relative to this file."""
+
+    path: Path
 
 
 class RouteSection(Section):
@@ -130,7 +139,7 @@ class WaySection(Section):
 
     from_: Name = field(name="from")
     to: Name
-    capacity_mps: Rate | None = None
+    capacity_mps: Rate = math.inf
     latency_s: Seconds = 0.002
     loss: Share = 0.0
     lost_replies: Share = 0.0
@@ -147,7 +156,7 @@ class LoadSection(Section):
     recipient: str = ""
     """The recipient of all messages, instead of an address at `domain`."""
     since: Seconds = 0.0
-    until: Seconds | None = None
+    until: Seconds = math.inf
     size_bytes: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     """The size of each message; 0 means a short one."""
     fallback: tuple[Name, ...] = ()
@@ -167,6 +176,7 @@ class MeshFile(Section):
     host: tuple[HostSection, ...] = ()
     mx: tuple[MxSection, ...] = ()
     relay: tuple[RelaySection, ...] = ()
+    node: tuple[NodeSection, ...] = ()
     route: tuple[RouteSection, ...] = ()
     way: tuple[WaySection, ...] = ()
     load: tuple[LoadSection, ...] = ()
@@ -192,6 +202,8 @@ class EventSection(Section):
         "drain",
         "undrain",
         "pin",
+        "hold",
+        "release",
     ]
     what: str = ""
     """The name of the relay or host that the event affects. For `block` and `unblock`, the relay that sends."""
@@ -221,7 +233,8 @@ class ScenarioFile(Section):
 
 def load_mesh(path: Path) -> MeshFile:
     """Read a file of hosts, relays and loads. Raises ConfigurationError, which lists all mistakes."""
-    return _load(path, MeshFile)
+    found = _load(path, MeshFile)
+    return replace(found, node=tuple(NodeSection(path.parent / node.path) for node in found.node))
 
 
 def load_scenario(path: Path) -> ScenarioFile:
@@ -283,69 +296,20 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
 
     Raises MeshError if the file refers to a host or relay that it does not define.
     """
-    for host in topology.host:
-        mesh.host(
-            host.name,
-            _unlimited(host.capacity_mps),
-            error_rate=host.error_rate,
-            tags=host.tags,
-            size_bytes_max=host.size_bytes_max,
-            greylist_s=host.greylist_s,
-            messages_per_minute=host.messages_per_minute,
-            limits=host.limits,
-            hidden_limits=host.hidden_limits,
-            hidden_connections_max=host.hidden_connections_max,
-            replies=_read_replies(host.replies),
-            reply_delay_s=host.reply_delay_s,
-            reply_spread=host.reply_spread,
-            cost=host.cost,
-            backup=host.backup,
-            connections_max=host.connections_max,
-        )
+    for host in topology.host:  # the keys of each section are the arguments of its call
+        mesh.host(**asdict(host) | {"replies": _read_replies(host.replies)})
     for mx in topology.mx:
-        mesh.mx(
-            mx.name,
-            mx.domains,
-            capacity_mps=_unlimited(mx.capacity_mps),
-            reply_delay_s=mx.reply_delay_s,
-            replies=_read_replies(mx.replies),
-            limits=mx.limits,
-            hidden_connections_max=mx.hidden_connections_max,
-            blocks=mx.blocks,
-        )
+        mesh.mx(**asdict(mx) | {"replies": _read_replies(mx.replies)})
     for relay in topology.relay:
-        mesh.relay(relay.name, relay.exits, tags=relay.tags)
+        mesh.relay(**asdict(relay))
+    for node in topology.node:
+        mesh.node(node.path)
     for route in topology.route:
-        mesh.route(
-            route.name,
-            route.domains,
-            route.via,
-            require_tags=route.require_tags,
-            forbid_tags=route.forbid_tags,
-            transit=route.transit,
-        )
-    for way in topology.way:
-        mesh.way(
-            way.from_,
-            way.to,
-            capacity_mps=_unlimited(way.capacity_mps),
-            latency_s=way.latency_s,
-            loss=way.loss,
-            lost_replies=way.lost_replies,
-        )
+        mesh.route(**asdict(route))
+    for way in map(asdict, topology.way):
+        mesh.way(way.pop("from_"), way.pop("to"), **way)
     for load in topology.load:
-        mesh.load(
-            load.relay,
-            load.rate_mps,
-            domain=load.domain,
-            sender=load.sender,
-            recipient=load.recipient,
-            since=load.since,
-            until=_unlimited(load.until),
-            size_bytes=load.size_bytes,
-            fallback=load.fallback,
-            domains=load.domains,
-        )
+        mesh.load(**asdict(load))
 
 
 def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
@@ -364,16 +328,8 @@ def plan(mesh: Mesh, scenario: ScenarioFile) -> None:
 
 def _plan(mesh: Mesh, event: EventSection) -> None:
     match event.do:
-        case "kill":
-            mesh.kill(event.what, at=event.at)
-        case "restart":
-            mesh.restart(event.what, at=event.at)
-        case "silence":
-            mesh.silence(event.what, at=event.at)
-        case "destroy":
-            mesh.destroy(event.what, at=event.at)
-        case "stop":
-            mesh.stop(event.what, at=event.at)
+        case "kill" | "restart" | "silence" | "destroy" | "stop" | "drain" | "undrain" | "hold" | "release":
+            getattr(mesh, event.do)(event.what, at=event.at)
         case "freeze":
             mesh.freeze(event.what, event.for_s, at=event.at)
         case "degrade":
@@ -388,10 +344,6 @@ def _plan(mesh: Mesh, event: EventSection) -> None:
             mesh.block(event.what, event.to, at=event.at)
         case "unblock":
             mesh.unblock(event.what, event.to, at=event.at)
-        case "drain":
-            mesh.drain(event.what, at=event.at)
-        case "undrain":
-            mesh.undrain(event.what, at=event.at)
         case "pin":
             mesh.pin(event.what, event.class_id, event.to, for_s=event.for_s, at=event.at)
 
@@ -409,7 +361,3 @@ def _read_reply(section: ReplySection) -> HostReply:
     keys = asdict(section)
     whole = keys.pop("reply")
     return HostReply(**keys | {"code": section.code or whole})
-
-
-def _unlimited(value: float | None) -> float:
-    return float("inf") if value is None else value

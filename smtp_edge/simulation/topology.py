@@ -6,12 +6,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
-from router.decision import ExitHop, Hop, HopKind
+from router.decision import Hop, HopKind
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
 from router.policy import DIRECT_PREFIX, DestinationClass
+from smtp_edge.config.routes import build_terms
+from smtp_edge.config.settings import Settings, SmartHostSettings
+from smtp_edge.config.workers import Worker, list_workers
 from smtp_edge.simulation.gossip.cheap_identity import node_id_of
-from smtp_edge.simulation.relay_configuration import RelayConfiguration
 from smtp_edge.simulation.smtp.host import ModelledHost
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer
@@ -34,15 +36,17 @@ def check_number(value: float, what: str, low: float = 0.0, high: float = float(
 
 @dataclass(frozen=True, slots=True)
 class RelayPlan:
-    """The declaration of a relay, from which it is built when the simulation starts."""
+    """A relay, or one worker process of a relay, as it is built when the simulation starts."""
 
     name: str
     node_id: NodeId
+    address: str
     exits: tuple[str, ...]
-    """The names of the smart hosts that the relay can reach."""
-    tags: tuple[str, ...]
-    configuration: RelayConfiguration | None = None
-    """The relay's own configuration, or None for that of the mesh."""
+    """The names of the smart hosts and MX hosts that the relay can reach."""
+    machine: str
+    """The name of the whole relay. Each of several workers has a number after it."""
+    worker: Worker
+    settings: Settings
 
 
 class Topology:
@@ -56,8 +60,10 @@ class Topology:
         self.hosts: dict[str, ModelledHost] = {}
         self.mx: dict[str, ModelledMx] = {}
         """The groups of MX hosts, by name. They are in `hosts` too, and every relay can reach them."""
-        self.exit_hops: dict[str, ExitHop] = {}
-        """The settings of each simulated smart host, in the form in which a relay's configuration has them."""
+        self.sections: dict[str, SmartHostSettings] = {}
+        """The settings with which relays know each smart host, unless they have a configuration file."""
+        self.workers: dict[str, list[str]] = {}
+        """The names of the workers of each relay that has several."""
         self.servers: dict[str, ModelledServer] = {}
         """The simulated SMTP server for each hop id: a smart host, or the listener on which a relay receives from its
         peers.
@@ -66,12 +72,11 @@ class Topology:
         self._names: dict[str, str] = {}
         """The name for each hop id."""
 
-    def add_host(self, server: ModelledHost, exit_hop: ExitHop) -> None:
-        """Add a host, which relays have in their configuration as `exit_hop`. Raises MeshError if its name is taken."""
-        name = exit_hop.label
+    def add_host(self, server: ModelledHost, section: SmartHostSettings) -> None:
+        """Add a host, which relays have in their configuration as `section`. Raises MeshError if its name is taken."""
+        name = section.name
         self._check_new(name)
-        self.hosts[name] = server
-        self.exit_hops[name] = exit_hop
+        self.hosts[name], self.sections[name] = server, section
         self.servers[server.hop.id] = server
         self._names[server.hop.id] = name
 
@@ -87,44 +92,63 @@ class Topology:
             return self.servers.get(hop_id)
         return next((mx for mx in self.mx.values() if mx.serves(hop_id.removeprefix(DIRECT_PREFIX))), None)
 
-    def add_relay(
-        self, name: str, exits: tuple[str, ...], tags: tuple[str, ...], configuration: RelayConfiguration | None = None
-    ) -> None:
-        """Add a relay. Raises MeshError if its name is taken."""
-        self._check_new(name)
-        self.relays[name] = RelayPlan(name, node_id_of(len(self.relays)), exits, tags, configuration)
-        self._names[self.hop_id(name)] = name
+    def add_relay(self, settings: Settings, exits: tuple[str, ...]) -> None:
+        """Add a relay with all its workers. Raises MeshError if a name is taken."""
+        machine, workers = settings.node.name, list_workers(settings.node.workers)
+        self._check_new(machine)
+        for worker in workers:
+            name, index = worker.name_of(machine), len(self.relays)
+            self._check_new(name)
+            address = f"10.0.{index // 250}.{index % 250 + 1}:7925"
+            self.relays[name] = RelayPlan(
+                name, node_id_of(index), address, exits, machine, worker, worker.derive(settings)
+            )
+            self._names[self.hop_id(name)] = name
+        if len(workers) > 1:
+            self.workers[machine] = [worker.name_of(machine) for worker in workers]
+
+    def configure(self, settings: Settings) -> None:
+        """Replace the settings of a relay that was added before."""
+        for name in self.expand(settings.node.name):
+            self.relays[name] = replace(self.relays[name], settings=self.relays[name].worker.derive(settings))
+
+    def expand(self, name: str) -> list[str]:
+        """Return the workers of a relay that has several, and otherwise just the name. Raises MeshError."""
+        return self.workers.get(self.check_name(name), [name])
 
     def _check_new(self, name: str) -> None:
         if not name:
             raise MeshError("a relay or host needs a name")
-        if name in self.relays or name in self.hosts:
+        if self._knows(name):
             raise MeshError(f"there is a {name!r} already")
+
+    def _knows(self, name: str) -> bool:
+        return name in self.relays or name in self.hosts or name in self.workers
 
     def check_name(self, name: str) -> str:
         """Return the name if it is that of a relay or host. Raises MeshError otherwise."""
-        if name not in self.relays and name not in self.hosts:
+        if not self._knows(name):
             known = ", ".join([*self.relays, *self.hosts])
             raise MeshError(f"there is no relay or host {name!r}; there are: {known}")
         return name
 
     def check_relay(self, name: str) -> str:
         """Return the name if it is that of a relay. Raises MeshError otherwise."""
-        if self.check_name(name) not in self.relays:
+        if self.check_name(name) in self.hosts:
             raise MeshError(f"{name!r} is a host; a relay is needed here: {', '.join(self.relays)}")
         return name
 
     def check_group(self, names: str | Iterable[str]) -> list[str]:
         """Return the names of a group as a list. Raises MeshError if there are none, or if one is unknown."""
-        alone = isinstance(names, str) and (names in self.relays or names in self.hosts)
+        alone = isinstance(names, str) and self._knows(names)
         group = [str(names)] if alone else list(names)
         if not group:
             raise MeshError("a group without relays and hosts is nothing to part from others")
-        return [self.check_name(name) for name in group]
+        return [each for name in group for each in self.expand(name)]
 
     def check_link(self, here: str, there: str) -> None:
         """Raise MeshError unless the relay `here` can have the next hop `there`."""
-        relay = self.relays[self.check_relay(here)]
+        relay = self.relays[self.expand(self.check_relay(here))[0]]
         if self.check_name(there) == here:
             raise MeshError(f"{here} has no link to itself")
         if there in self.hosts and there not in (*relay.exits, *self.mx):
@@ -144,8 +168,10 @@ class Topology:
         return Hop(HopKind.PEER, self.relays[name].node_id).id if name in self.relays else self.hosts[name].hop.id
 
     def link(self, here: str, there: str) -> ModelledLink:
-        """Return the link from a relay to a relay or host, both given by name."""
-        return self._links.setdefault((here, there), ModelledLink())
+        """Return the link from a relay to a relay or host, both given by name. Workers share their machine's links."""
+        if self.workers:
+            here, there = (self.relays[name].machine if name in self.relays else name for name in (here, there))
+        return self._links.get((here, there)) or self._links.setdefault((here, there), ModelledLink())
 
     def link_to(self, here: str, hop_id: str) -> ModelledLink:
         """Return the link from a relay to the next hop with this id."""
@@ -174,12 +200,12 @@ class Topology:
     def allows(self, wanted: DestinationClass, name: str) -> bool:
         """Return True if the route of a class lets its mail go to a relay or host."""
         if name in self.relays:
-            return wanted.policy.refuse_relay(self.relays[name].tags) is None
+            return wanted.policy.refuse_relay(self.relays[name].settings.node.tags) is None
         if name in self.mx:
             return self.find_server(wanted.class_id) is self.mx[name]
-        files = (relay.configuration.exit_hops for relay in self.relays.values() if relay.configuration is not None)
-        hop = next((hops[name] for hops in files if name in hops), self.exit_hops[name])
-        return self.hop_id(name) in wanted.exits and wanted.policy.refuse_exit(hop.terms) is None
+        known = (host for relay in self.relays.values() for host in relay.settings.smart_host if not host.elsewhere)
+        section = next((host for host in known if host.name == name), self.sections[name])
+        return self.hop_id(name) in wanted.exits and wanted.policy.refuse_exit(build_terms(section)) is None
 
     def compute_bound_mps(self, sources: Mapping[DestinationClass, set[str]], avoided: Mapping[str, set[str]]) -> float:
         """Return the most messages a second that can get from some relays to the exits of their classes.
@@ -213,8 +239,9 @@ class Topology:
 
     def _find_capacity(self, name: str) -> int:
         host = self.hosts[name]
-        limits = (*(() if name in self.mx else self.exit_hops[name].all_limits), *host.limits)
-        rates = [limit.count / limit.period_s for limit in limits if not limit.is_quota]
+        per_minute = self.sections[name].messages_per_minute if name in self.sections else 0
+        rates = [limit.count / limit.period_s for limit in host.limits if not limit.is_quota]
+        rates += [per_minute / 60] if per_minute else []
         return _mmps(min([host.capacity_mps * host.speed * (1 - host.error_rate), *rates]))
 
 

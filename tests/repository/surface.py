@@ -125,7 +125,7 @@ def list_python(module_name: str) -> Iterator[str]:
 
 
 def list_members(path: str, kind: type) -> Iterator[str]:
-    ours = [base for base in kind.__mro__ if base.__module__.startswith("smtp_edge")]
+    ours = [base for base in kind.__mro__ if base.__module__.startswith(("smtp_edge", "gossip"))]
     for member in sorted({name for base in ours for name in dir(base) if name in vars(base)}):
         if member.startswith("_"):
             continue

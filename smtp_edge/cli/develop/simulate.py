@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -109,6 +110,8 @@ def simulate(
     from smtp_edge.simulation.scenario import ScenarioFile, build, load_mesh, load_scenario
     from smtp_edge.simulation.search import Experiment
 
+    click.get_current_context().with_resource(warnings.catch_warnings())
+    warnings.showwarning = lambda message, *_: click.echo(f"smtpmesh: warning: {message}", err=True)
     if plots:
         try:
             check_plots(plots)

@@ -87,8 +87,8 @@ class SenderControl:
         self._now = context.now
         self._wall: Callable[[], float] = lambda: context.clock().timestamp()
         self._ledger = Ledger(encode_base62(context.rng.getrandbits(48), 8))
-        self._journal = Journal(folder, self._ledger, problems, self._wall)
-        self._ledger.on_change = self._journal.append
+        self.journal = Journal(folder, self._ledger, problems, self._wall)
+        self._ledger.on_change = self.journal.append
         self.stops = Stops(folder, problems)
         self.held = HeldMail(store, commands, self.stops)
         self.exchange = Exchange(
@@ -109,7 +109,7 @@ class SenderControl:
 
     async def start(self, sections: Sequence[SenderLimitSettings]) -> None:
         """Read the saved counts and stops, and ask the other relays for the stops that this one has missed."""
-        await asyncio.to_thread(self._journal.load)
+        await asyncio.to_thread(self.journal.load)
         self.stops.load()
         self.configure(sections)
         await self.exchange.fetch_stops()
@@ -134,7 +134,7 @@ class SenderControl:
         while True:
             self.exchange.send_news()
             if self._now() >= tidy_at:
-                await self._journal.tidy()
+                await self.journal.tidy()
                 tidy_at = self._now() + TIDY_S
             await asyncio.sleep(NEWS_S)
 
@@ -163,7 +163,7 @@ class SenderControl:
     async def stop(self) -> None:
         """Tell the other relays the last counts, and close connections and files."""
         await self.exchange.close()
-        self._journal.close()
+        self.journal.close()
 
     # -- for the operator ----------------------------------------------------------------------------------------------
 

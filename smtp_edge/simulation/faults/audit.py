@@ -138,7 +138,7 @@ class Audit:
         """Record the negative replies of a next hop."""
         if hop.kind is HopKind.PEER:
             peer = self._find_relay(hop.name)
-            defers = peer.configuration.queue.copies_missing == "defer"
+            defers = peer.settings.queue.copies_missing == "defer"
             if result.after_dot and defers and not peer.can_record:
                 self._in_flight.update(read_parcels(job.envelope, job.data))  # a peer keeps what it could not copy
             return
@@ -174,7 +174,7 @@ class Audit:
         With `copies_takeover = "alone"` such a relay delivers the copies that it keeps. Their owner, if it still
         reaches a third relay, goes on delivering the same mail.
         """
-        if relay.configuration.queue.copies_takeover == "alone" and len(self._relays) > 2:
+        if relay.settings.queue.copies_takeover == "alone" and len(self._relays) > 2:
             self._in_flight |= relay.read_copies()
 
     def record_unreachable_keeper(self, owner: SimulatedRelay, keeper: SimulatedRelay) -> None:

@@ -116,12 +116,14 @@ class FaultInjector:
     def block(self, here: str, there: str) -> None:
         """Let no mail pass from a relay to a next hop."""
         self._topology.link(here, there).blocked = True
-        self._reroutes.start(there, self._topology.hop_id(there), [here])
+        for hop in self._topology.expand(there):
+            self._reroutes.start(hop, self._topology.hop_id(hop), self._topology.expand(here))
 
     def unblock(self, here: str, there: str) -> None:
         """Let mail pass again from the relay `here` to the next hop `there`."""
         self._topology.link(here, there).unblock()
-        self._reroutes.stop(there, [here])
+        for hop in self._topology.expand(there):
+            self._reroutes.stop(hop, self._topology.expand(here))
 
     def heal(self) -> None:
         """Restore the network, undoing all calls of `partition` and `block`."""

@@ -10,13 +10,12 @@ import asyncio
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import assert_never
 
-from msgspec.structs import replace as replace_settings
+from msgspec.structs import replace
 
-from router.policy import RouteTable
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.classify import ROUTES_FILE
@@ -24,11 +23,11 @@ from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.features.copies.feed import ASK_MIN_S
 from smtp_edge.features.copies.record import load_record
+from smtp_edge.node.node import Node
 from smtp_edge.simulation.faults.audit import MEMO_S, Audit
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.schedule import Fault, FaultKind
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
-from smtp_edge.simulation.node import SimulatedNode
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.topology import Topology
 
@@ -70,6 +69,8 @@ class FaultPlayer:
         self._originals: dict[tuple[object, ...], Callable[[], None]] = {}
         self._disk_users = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._clock_was_set = False
+        self._drained = {name for name, relay in relays.items() if relay.draining}
+        """The relays that the test itself has drained."""
 
     async def play(self, faults: Sequence[Fault], until: float) -> None:
         """Inject `faults` at their times, and return when all have ended and the time `until` has come.
@@ -107,7 +108,7 @@ class FaultPlayer:
     async def _retry_if_due_late(self) -> None:
         """Flush a relay's queue if long retry pauses or a changed clock could make deferred mail look stuck."""
         for relay in self._relays.values():
-            if self._clock_was_set or relay.configuration.queue.retry_max_s > PATIENCE_S / 3:
+            if self._clock_was_set or relay.settings.queue.retry_max_s > PATIENCE_S / 3:
                 await self._order(relay, OrderAction.RETRY)
 
     async def _play(self, fault: Fault) -> None:
@@ -215,12 +216,15 @@ class FaultPlayer:
                 memo, recent = relay.memo, audit.list_handed_on(relay, MEMO_S) if relay.can_leave_memos else None
                 audit.record_lost_disk(relay)
                 relay.replace_disk(backup)
+                relay.drain(
+                    relay.name in self._drained or self._active["drain", relay.name] > 0
+                )  # a backup has its own
                 audit.restored[fault] = {item.parcel for item in relay.read_queue()} | relay.read_copies()
                 copies = relay.read_copies()
             await asyncio.sleep(fault.for_s)
-        node = relay.node
+        node, gossip = relay.node, relay.gossip
         await _wait_until(lambda: relay.alive or not relay.running or relay.node is not node)
-        if recent is not None and relay.alive and memo in node.recalled and not relay.counters.ownership_lost:
+        if recent is not None and relay.alive and memo in gossip.recalled and not relay.counters.ownership_lost:
             audit.restored[fault] &= recent | copies
 
     async def _cut(self, fault: Fault) -> None:
@@ -245,7 +249,7 @@ class FaultPlayer:
             here.firewalled.add(there.node_id)
             self._injector.block(here.name, there.name)
             until = self._now() + for_s
-            await asyncio.sleep(min(for_s, max(ASK_MIN_S, here.configuration.queue.in_doubt_hold_s)))
+            await asyncio.sleep(min(for_s, max(ASK_MIN_S, here.settings.queue.in_doubt_hold_s)))
             while (left_s := until - self._now()) > POLL_S:
                 self._audit.record_unreachable_keeper(here, there)
                 await asyncio.sleep(min(CHECK_S, left_s))
@@ -258,12 +262,12 @@ class FaultPlayer:
                 stack.enter_context(self._change(link, "lost_replies", LOST_REPLIES_SHARE))
             while (left_s := until - self._now()) > POLL_S:
                 self._audit.record_fault()
-                relay.node.cluster.reset_connections()
+                for channel in relay.channels:
+                    channel.reset()
                 await asyncio.sleep(min(RESET_S, left_s))
 
     async def _drain(self, relay: SimulatedRelay, for_s: float, *, restart: bool) -> None:
-        was = relay.draining
-        with self._hold(("drain", relay.name), lambda: relay.drain(was)):
+        with self._hold(("drain", relay.name), lambda: relay.drain(relay.name in self._drained)):
             relay.drain(True)
             await asyncio.sleep(for_s)
             if restart:
@@ -272,10 +276,10 @@ class FaultPlayer:
 
     async def _rename_routes(self, relay: SimulatedRelay, for_s: float) -> None:
         """Give all routes other names for a while, so that waiting mail has to change its class twice."""
-        table = relay.configuration.table
-        renamed = RouteTable([replace(rule, name=f"{rule.name}-new") for rule in table.rules])
-        with self._hold(("routes", relay.name), lambda: relay.reload(replace(relay.configuration, table=table))):
-            relay.reload(replace(relay.configuration, table=renamed))
+        routes = relay.settings.route
+        renamed = tuple(it if it.name == EVENTS_CLASS else replace(it, name=f"{it.name}-new") for it in routes)
+        with self._hold(("routes", relay.name), lambda: relay.reload(replace(relay.settings, route=routes))):
+            relay.reload(replace(relay.settings, route=renamed))
             await asyncio.sleep(for_s)
 
     async def _order(
@@ -287,9 +291,9 @@ class FaultPlayer:
         """
         order = QueueOrder(action, Selection(queue_ids=queue_ids), "simulation", hop=hop, all=not queue_ids)
 
-        async def carry_out(node: SimulatedNode) -> set[tuple[str, int]]:
+        async def carry_out(node: Node) -> set[tuple[str, int]]:
             try:
-                return set((await node.commands.carry_out(order)).changed)
+                return set((await node.queue_commands.carry_out(order)).changed)
             except (StoreError, QueueOrderError):
                 return set()
 
@@ -313,7 +317,7 @@ class FaultPlayer:
         """Move the queue of one relay to another one, or to the same one, as the manual says."""
         path = source.disk.folder.with_name(f"export-{fault.number}")
         async with contextlib.AsyncExitStack() as stack:
-            if source.configuration.queue.copies > 1:
+            if source.settings.queue.copies > 1:
                 await stack.enter_async_context(self._one_copy(source))
             await stack.enter_async_context(self._down(source, FaultKind.STOP))
             async with self._disk_users[source.name]:
@@ -339,10 +343,10 @@ class FaultPlayer:
     @contextlib.asynccontextmanager
     async def _one_copy(self, relay: SimulatedRelay) -> AsyncIterator[None]:
         """Restart a relay with `copies = 1`, so that other relays discard their copies of its mail."""
-        queue = relay.configuration.queue
+        queue = relay.settings.queue
 
         def configure(copies: int) -> None:
-            relay.configuration = replace(relay.configuration, queue=replace_settings(queue, copies=copies))
+            relay.settings = replace(relay.settings, queue=replace(queue, copies=copies))
 
         with self._hold(("copies", relay.name), lambda: configure(queue.copies)):
             async with self._down(relay, FaultKind.STOP):

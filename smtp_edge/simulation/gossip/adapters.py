@@ -10,14 +10,15 @@ The world's events happen when the loop's time has come for them; callbacks run 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
-from gossip.linkstate import Kind, LinkState, Load, NodeId, NodeInfo, Payload, Snapshot
+from gossip.linkstate import LinkState, NodeId, NodeInfo, Snapshot, WaitingMail
 from gossip.protocol.effects import Effects
 from gossip.protocol.lost_members import LostMembers
+from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
-from gossip.status import GossipEvent, GossipStats, Standing
-from gossip.wire.sharding import shard_links
+from gossip.status import GossipEvent
+from gossip.transport.local_member import Gossip
 from smtp_edge.simulation.gossip.world import GossipWorld
 
 
@@ -61,8 +62,8 @@ class WorldClock:
         self.arm()
 
 
-class SimulatedGossip:
-    """The gossip of one node, with the methods and callbacks of `GossipService` that a node uses."""
+class SimulatedGossip(Gossip):
+    """The gossip of one node, with the records, questions and callbacks of `GossipService`."""
 
     def __init__(
         self,
@@ -73,36 +74,22 @@ class SimulatedGossip:
         on_session: Callable[[NodeId, bool, str], None],
         on_event: Callable[[GossipEvent], None] = lambda _: None,
         distort: Callable[[LinkState], LinkState] = lambda link: link,
+        find_waiting: Callable[[], Iterable[WaitingMail]] = tuple,
     ) -> None:
         """Attach to a node of the world. `distort` changes each link before it is advertised."""
         self._clock, self._node = clock, clock.world.by_id[node_id]
+        super().__init__(clock.now, lambda: clock.world.wall(self._node), find_waiting)
         self._on_change, self._on_session, self._on_event = on_change, on_session, on_event
         self._distort = distort
         self._loop, self._began_at = asyncio.get_running_loop(), clock.now()
-        self._view: tuple[object, MemberView] | None = None
+        self._lost = LostMembers()
+        self._follow(self._node.machine)
         self._closed = self._told_soon = False
-        self._node.on_effects = self._take
-
-    def publish_info(self, info: NodeInfo) -> None:
-        """Advertise this node's name, addresses and state to the other nodes."""
-        self._publish(Kind.NODE, [info])
+        self._node.on_effects, self._node.on_restart = self._take, self._follow
 
     def publish_links(self, links: Sequence[LinkState]) -> None:
-        """Advertise this node's links."""
         self._node.links = tuple(map(self._distort, links))
-        self._publish(Kind.LINKS, shard_links(self._node.links)[0])
-
-    def publish_load(self, load: Load) -> None:
-        """Advertise how much mail waits at this node."""
-        self._publish(Kind.LOAD, [load])
-
-    def snapshot(self) -> Snapshot:
-        """Return the node's link-state database."""
-        return self._node.machine.snapshot(self._clock.now())
-
-    def standing(self) -> Standing:
-        """Return which other nodes are reachable and which are away."""
-        return self._find_view().standing(self._clock.now())
+        super().publish_links(self._node.links)
 
     def find_info(self, node: NodeId) -> NodeInfo | None:
         """Return what a node advertises about itself, or None if it is unknown here."""
@@ -117,37 +104,28 @@ class SimulatedGossip:
             if world.by_id[peer].streams.get(here) is stream and not world.network.blocked(here, peer)
         ]
 
-    def stats(self) -> GossipStats:
-        """Return the counters and gauges of the gossip machine."""
-        return self._node.machine.stats(self._clock.now())
-
     def close(self) -> None:
         """Stop sending and receiving, because the process has ended."""
-        self._node.on_effects, self._closed = None, True
+        self._node.on_effects, self._node.on_restart, self._closed = None, None, True
 
-    def _find_view(self) -> MemberView:
-        """Return the `MemberView` of this node's gossip state machine.
+    def _follow(self, machine: Machine) -> None:
+        self._machine, self._view = machine, MemberView(self._node.node_id, machine, self._lost, self._began_at)
 
-        A new one is built after the node has restarted.
-        """
-        machine = self._node.machine
-        if self._view is None or self._view[0] is not machine:
-            self._view = machine, MemberView(self._node.node_id, machine, LostMembers(), self._began_at)
-        return self._view[1]
+    def _apply(self, change: Callable[[float, int], Effects]) -> None:
+        if not self._closed:
+            self._clock.catch_up()
+            self._clock.world.apply(self._node, change)
+            self._clock.arm()
 
-    def _publish(self, kind: Kind, payloads: Sequence[Payload]) -> None:
-        if self._closed:
-            return
-        self._clock.catch_up()
-        self._clock.world.publish(self._node.node_id, kind, payloads)
-        self._clock.arm()
+    def _note_session(self, node: NodeId, up: bool, reason: str) -> None:
+        self._on_session(node, up, reason)
 
     def _take(self, effects: Effects) -> None:
         loop = self._loop
         for change in effects.peers:
-            loop.call_soon(self._on_session, change.node_id, change.up, change.reason)
+            loop.call_soon(self._note_session, change.node_id, change.up, change.reason)
         for event in effects.events:
-            self._find_view().record_change(event.node_id, self._clock.world.now)
+            self._view.record_change(event.node_id, self._clock.world.now)
             loop.call_soon(self._on_event, event)
         if effects.changed and not self._told_soon:
             self._told_soon = True

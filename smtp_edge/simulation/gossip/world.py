@@ -87,6 +87,7 @@ class SimulatedNode:
     incarnation: int = 0
     on_effects: Callable[[Effects], None] | None = None
     """Called with each output of the node's gossip state machine, if a simulated relay uses this node."""
+    on_restart: Callable[[Machine], None] | None = None
 
 
 class GossipWorld:
@@ -121,11 +122,16 @@ class GossipWorld:
         settings: GossipSettings | None = None,
         network: Network | None = None,
         zones: int = 1,
+        infos: Sequence[NodeInfo] = (),
     ) -> GossipWorld:
-        """Create a cluster that has run for a while, with equal databases and all sessions up."""
+        """Create a cluster that has run for a while, with equal databases and all sessions up.
+
+        `infos` has what each node advertises about itself. Without it, the nodes are numbered.
+        """
         world = cls(seed=seed, settings=settings, network=network)
         ids = [node_id_of(index) for index in range(count)]
-        zone_of = {node: f"zone-{index % zones}" for index, node in enumerate(ids)}
+        infos = infos or [_info(index, f"zone-{index % zones}") for index in range(count)]
+        zone_of = {node: info.zone for node, info in zip(ids, infos, strict=True)}
         rings = Rings.of(zone_of)
         neighbours = {node: sorted(rings.neighbours(node, zone_of[node], lambda _: False)) for node in ids}
         base: dict[Key, StoredRecord] = {}
@@ -134,7 +140,7 @@ class GossipWorld:
         for index, node in enumerate(ids):
             links = _links(index)
             payloads[node] = {
-                Kind.NODE: _info(index, zone_of[node]),
+                Kind.NODE: infos[index],
                 Kind.LINKS: shard_links(links)[0][0],
                 Kind.SESSIONS: Sessions(tuple(neighbours[node])),
             }
@@ -179,7 +185,7 @@ class GossipWorld:
         return node
 
     def _begin(self, node: SimulatedNode, index: int) -> None:
-        wall = self._wall(node)
+        wall = self.wall(node)
         info = _info(index, node.zone)
         self._act(node, node.machine.publish(Kind.NODE, [info], self.now, wall))
         self._act(node, node.machine.publish(Kind.LINKS, shard_links(node.links)[0], self.now, wall))
@@ -228,9 +234,13 @@ class GossipWorld:
         Do nothing if the node is dead.
         """
         found = self.by_id[node]
-        if found.alive:
-            self._act(found, found.machine.publish(kind, payloads, self.now, self._wall(found)))
-            self._arm(found)
+        self.apply(found, lambda now, wall: found.machine.publish(kind, payloads, now, wall))
+
+    def apply(self, node: SimulatedNode, change: Callable[[float, int], Effects]) -> None:
+        """Call `change` with the clocks of a node, and carry out its effects. Do nothing if the node is dead."""
+        if node.alive:
+            self._act(node, change(self.now, self.wall(node)))
+            self._arm(node)
 
     def kill(self, node: NodeId) -> None:
         """Kill a node, as `kill -9` does. Its connections are reset."""
@@ -245,7 +255,7 @@ class GossipWorld:
     def stop(self, node: NodeId) -> None:
         """Stop a node, as SIGTERM does. It announces that it leaves, and closes its connections."""
         found = self.by_id[node]
-        self._act(found, found.machine.leave((), self.now, self._wall(found)))
+        self._act(found, found.machine.leave((), self.now, self.wall(found)))
         self.kill(node)
 
     def reset(self, one: NodeId, other: NodeId) -> None:
@@ -278,16 +288,19 @@ class GossipWorld:
             if stream.unread.get(node) and every_s < float("inf"):
                 self._push(self.now, self._read, stream, peer, node)
 
-    def restart(self, node: NodeId, *, keeps_state: bool = True, wall_offset_s: int | None = None) -> None:
+    def restart(
+        self, node: NodeId, *, keeps_state: bool = True, wall_offset_s: int | None = None, advertises: bool = True
+    ) -> None:
         """Restart a killed node.
 
         With `keeps_state` it remembers the other members; a node that remembers none dials its seed node.
+        Unless `advertises` is set, the caller publishes the first records of the node.
         """
         found = self.by_id[node]
         old = found.machine.database
         if wall_offset_s is not None:
             found.wall_offset_s = wall_offset_s
-        epoch = max(found.machine.epoch + 1 if keeps_state else 0, self._wall(found))
+        epoch = max(found.machine.epoch + 1 if keeps_state else 0, self.wall(found))
         found.machine = self._machine(node, epoch, None, None)
         if keeps_state:
             for record in old.records():
@@ -295,7 +308,10 @@ class GossipWorld:
                     found.machine.restore(record, self.now, old.age_s(record.key, self.now))
         found.alive, found.vanished, found.frozen_until = True, False, 0.0
         found.incarnation += 1
-        self._begin(found, self.nodes.index(node))
+        if found.on_restart is not None:
+            found.on_restart(found.machine)
+        if advertises:
+            self._begin(found, self.nodes.index(node))
         if len(self.nodes) > 1 and not set(found.machine.database.nodes()) - {node}:
             seed = next(other for other in self.nodes if other != node)
             self._dial_seed(node, seed, found.incarnation)
@@ -384,7 +400,8 @@ class GossipWorld:
     def _push(self, at: float, what: Callable[..., None], *arguments: object) -> None:
         heapq.heappush(self._heap, (at, next(self._serial), what, arguments))
 
-    def _wall(self, node: SimulatedNode) -> int:
+    def wall(self, node: SimulatedNode) -> int:
+        """Return the Unix time on the clock of a node."""
         return WALL + node.wall_offset_s + int(self.now - BEGIN_S)
 
     def _arm(self, node: SimulatedNode) -> None:
@@ -400,7 +417,7 @@ class GossipWorld:
             self._push(node.frozen_until + 1e-6, self._on_timer, node, incarnation, due)
             return
         node.timer_at = float("inf")
-        self._act(node, node.machine.on_timer(self.now, self._wall(node)))
+        self._act(node, node.machine.on_timer(self.now, self.wall(node)))
         self._arm(node)
 
     # -- the shell of each node ----------------------------------------------------------------------------------------
@@ -474,7 +491,7 @@ class GossipWorld:
     def _block(self, stream: Stream, here: NodeId, there: NodeId, blocked: bool) -> None:
         node = self.by_id[here]
         if node.alive and node.streams.get(there) is stream:
-            self._act(node, node.machine.on_blocked(there, self.now, self._wall(node), blocked=blocked))
+            self._act(node, node.machine.on_blocked(there, self.now, self.wall(node), blocked=blocked))
             self._arm(node)
 
     def _deliver(self, stream: Stream, here: NodeId, there: NodeId, frame: Frame | None) -> None:
@@ -489,9 +506,9 @@ class GossipWorld:
             if node.streams.get(here) is stream:
                 del node.streams[here]
                 stream.open.discard(there)
-                self._act(node, node.machine.on_session_lost(here, self.now, self._wall(node)))
+                self._act(node, node.machine.on_session_lost(here, self.now, self.wall(node)))
         else:
-            self._act(node, node.machine.on_frame(here, frame, self.now, self._wall(node)))
+            self._act(node, node.machine.on_frame(here, frame, self.now, self.wall(node)))
             if self.on_stored is not None and isinstance(frame, Push | Chunk):
                 for item in frame.items:
                     self.on_stored(there, item.record)
@@ -525,7 +542,7 @@ class GossipWorld:
         if self.now < node.frozen_until:
             self._push(node.frozen_until, self._dial_failed, node, incarnation, peer, refused)
             return
-        self._act(node, node.machine.on_dial_failed(peer, self.now, self._wall(node), refused=refused))
+        self._act(node, node.machine.on_dial_failed(peer, self.now, self.wall(node), refused=refused))
         self._arm(node)
 
     def _accept(self, node: SimulatedNode, incarnation: int, peer: NodeId, began: float) -> None:
@@ -556,9 +573,9 @@ class GossipWorld:
             if old is not None:
                 old.open.discard(end.node_id)
             end.streams[stream.peer(end.node_id)] = stream
-        self._act(other, other.machine.on_session(here, self.now, self._wall(other)))
+        self._act(other, other.machine.on_session(here, self.now, self.wall(other)))
         self._arm(other)
-        self._act(node, node.machine.on_session(peer, self.now, self._wall(node)))
+        self._act(node, node.machine.on_session(peer, self.now, self.wall(node)))
         self._arm(node)
 
 

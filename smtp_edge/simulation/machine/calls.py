@@ -1,6 +1,6 @@
-"""Simulates the gRPC calls with which relays store second copies of their queued mail at other relays.
+"""Carries the gRPC calls between relays, for second copies and sender counts, on the simulated network of gossip.
 
-This module implements `smtp_edge.features.copies.cluster.Cluster` on the simulated network that also carries gossip. A
+`Channel` and `Listener` have the methods of gRPC's channel and server that the generated stubs and services use. A
 connection behaves like TCP: each direction keeps its order, and data that is sent while the network is cut arrives
 after the cut has ended. When a process ends, its connections are reset, unless its machine has lost power.
 """
@@ -9,44 +9,76 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
-from typing import Any, Protocol
+from types import SimpleNamespace
+from typing import Any, NoReturn, Protocol, cast
 
-from gossip.linkstate import NodeId
-from gossip.status import Standing
-from smtp_edge.features.copies.cluster import CALL_TIMEOUT_S, RefusedError
-from smtp_edge.features.copies.keeper import Keeper
-from smtp_edge.simulation.gossip.adapters import SimulatedGossip
+import grpc
+
+from gossip.linkstate import LinkState, NodeId
 from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, Network
+from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.machine.process import Process
-from smtpmesh.copies.v1 import copies_pb2 as pb
 
+RECONNECT_S = 1.0
+"""The pause after which gRPC connects again when a connection was refused."""
 RETRANSMISSIONS_MAX = 120
 """How often a simulated packet is retransmitted before it is dropped. This takes about 15 minutes, as on Linux."""
 
 
-class Host(Protocol):
-    """The interface that the simulated network needs from the machine of a relay."""
+class Machine(Protocol):
+    """The machine of a simulated relay, as its process and the network see it. `SimulatedRelay` has the details."""
 
     node_id: NodeId
     name: str
+    address: str
+    disk: Disk
+    memo: bytes
+    silent: bool
     firewalled: set[NodeId]
-    """The relays to which this one cannot open a connection."""
+    listener: Listener | None
+    channels: dict[Channel, None]
 
-    @property
-    def silent(self) -> bool:
-        """True if the machine neither sends nor receives packets."""
+    def wall(self) -> datetime: ...
+    def distort(self, link: LinkState) -> LinkState: ...
 
-    def find_keeper(self) -> tuple[Process, Keeper] | None:
-        """Return the machine's running process, and its `Keeper`, which stores second copies for other relays."""
+
+class Listener:
+    """The gRPC services of the running process."""
+
+    def __init__(self) -> None:
+        self.process = cast(Process, asyncio.get_running_loop())
+        self._services: list[Any] = []
+
+    def add_generic_rpc_handlers(self, services: Iterable[object]) -> None:
+        self._services += services
+
+    def add_registered_method_handlers(self, *_: object) -> None:
+        """Do nothing, because generated code passes the same handlers to both methods."""
+
+    def find(self, method: str) -> Any:
+        """Return gRPC's handler for the path of a method."""
+        return next(filter(None, (item.service(SimpleNamespace(method=method)) for item in self._services)))
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The context that a service gets with a call."""
+
+    node_id: NodeId
+
+    async def abort(self, code: grpc.StatusCode, details: str) -> NoReturn:
+        raise _build_error(details, code)
 
 
 class _Wire:
     """One direction of a connection. It carries callbacks, which are called when they arrive."""
 
-    def __init__(self, process: Process, network: Network, here: Host, there: Host) -> None:
+    def __init__(self, process: Process, network: Network, here: Machine, there: Machine) -> None:
         self._world, self._network, self._here, self._there = process.world, network, here, there
         self._packets: deque[tuple[float, Callable[[], None]]] = deque()
         self._busy = False
@@ -77,228 +109,162 @@ class _Wire:
 
 
 class _Call:
-    """One simulated streaming gRPC call between two relays.
+    """One call, with a stream of messages in each direction. A unary call has one message in each."""
 
-    It implements the interface `Stream` of `smtp_edge.features.copies`.
-    """
-
-    def __init__(self, connection: SimulatedConnection, serve: Callable[[Keeper, _Call], Awaitable[None]]) -> None:
-        self._connection, self._serve = connection, serve
-        self._requests: asyncio.Queue[pb.Part] = asyncio.Queue()
+    def __init__(self, channel: Channel, listener: Listener | None, method: str) -> None:
+        self._channel, self._listener = channel, listener
+        self._requests: asyncio.Queue[bytes] = asyncio.Queue()
         self._answers: asyncio.Queue[Any] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
-        self._error: OSError | None = None
-        connection.calls.append(self)
-        connection.send(self._begin)
+        self._error: grpc.aio.AioRpcError | None = None
+        if listener is None:
+            self.fail(_build_error("connection refused"))
+        else:
+            channel.calls[self] = None
+            channel.out.send(partial(self._begin, listener, method))
 
     # -- in the process of the caller
 
-    async def write(self, part: pb.Part) -> None:
+    async def write(self, request: Any) -> None:
         if self._error is not None:
             raise self._error
-        self._connection.send(partial(self._requests.put_nowait, pb.Part.FromString(part.SerializeToString())))
+        self._channel.out.send(partial(self._requests.put_nowait, request.SerializeToString()))
 
     async def read(self) -> Any:
         if self._error is not None and self._answers.empty():
             raise self._error
         answer = await self._answers.get()
-        if isinstance(answer, OSError):
+        if isinstance(answer, Exception):
             raise answer
         return answer
 
-    def cancel(self) -> None:
-        self.fail("the call was cancelled")
-        self._connection.send(self.abort)
-
-    def fail(self, reason: str) -> None:
+    def cancel(self, reason: str = "the call was cancelled") -> None:
         if self._error is None:
-            self._error = ConnectionError(reason)
-            self._answers.put_nowait(self._error)
+            self.fail(_build_error(reason))
+            self._channel.out.send(self._abort)
+
+    def fail(self, error: grpc.aio.AioRpcError) -> None:
+        if self._error is None:
+            self._error = error
+            self._answers.put_nowait(error)
+            self._channel.calls.pop(self, None)
+
+    def _receive(self, answer: object) -> None:
+        if self._error is None:
+            self._answers.put_nowait(answer)
 
     # -- in the process that is called
 
-    def abort(self) -> None:
+    def _begin(self, listener: Listener, method: str) -> None:
+        if not listener.process.ended:
+            self._task = listener.process.spawn(self._serve(listener.find(method)))
+
+    def _abort(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    def answer(self, message: object) -> None:
-        self._connection.reply(partial(self._receive, message))
+    async def _serve(self, handler: Any) -> None:
+        async def read_requests() -> AsyncIterator[object]:
+            while True:
+                yield handler.request_deserializer(await self._requests.get())
 
-    async def read_parts(self) -> AsyncIterator[pb.Part]:
-        while True:
-            yield await self._requests.get()
-
-    def _receive(self, message: object) -> None:
-        if self._error is None:
-            self._answers.put_nowait(message)
-
-    def _begin(self) -> None:
-        assert self._connection.server is not None
-        process, keeper = self._connection.server
-        if not process.ended:
-            self._task = process.create_task(self._run(keeper))
-            self._task.add_done_callback(lambda task: task.cancelled() or task.result())
-
-    async def _run(self, keeper: Keeper) -> None:
-        reason = "the relay has ended the session"
+        caller = Caller(self._channel.here.node_id)
         try:
-            await self._serve(keeper, self)
-        except RefusedError as error:
-            reason = str(error)
-        self._connection.reply(partial(self.fail, reason))
+            if handler.unary_unary is not None:
+                request = handler.request_deserializer(await self._requests.get())
+                self._reply(self._receive, await handler.unary_unary(request, caller))
+            else:
+                async with aclosing(handler.stream_stream(read_requests(), caller)) as answers:
+                    async for answer in answers:
+                        self._reply(self._receive, answer)
+        except grpc.aio.AioRpcError as error:
+            self._reply(self.fail, error)
+        else:
+            self._reply(self.fail, _build_error("the relay has ended the session"))
+
+    def _reply(self, arrive: Callable[[Any], None], answer: object) -> None:
+        if self._listener is not None and not self._listener.process.ended:
+            self._channel.back.send(partial(arrive, answer))
 
 
-class SimulatedConnection:
-    """A simulated gRPC connection to another relay that keeps second copies of mail. It implements `Connection`."""
+class Channel:
+    """A channel from the running process on the machine `here` to the relay on `there`. It connects when it is used."""
 
-    def __init__(self, process: Process, network: Network, here: Host, there: Host) -> None:
-        self._process, self._here, self.there = process, here, there
-        self._out, self._back = _Wire(process, network, here, there), _Wire(process, network, there, here)
-        self.server: tuple[Process, Keeper] | None = None
-        self.calls: list[_Call] = []
-        self._closed = self._broken = False
+    def __init__(self, network: Network, here: Machine, there: Machine) -> None:
+        self._process, self.here, self._there = cast(Process, asyncio.get_running_loop()), here, there
+        self.out, self.back = _Wire(self._process, network, here, there), _Wire(self._process, network, there, here)
+        self.calls: dict[_Call, None] = {}
+        self._listener: Listener | None = None
+        self._process.on_end[self._end_client] = here.channels[self] = None
 
-    async def open(self) -> None:
-        """Simulate the TCP and TLS handshakes. Raises ConnectionRefusedError if the other relay is not running."""
-        self._process.on_end[self._end_client] = None
+    async def __aenter__(self) -> Channel:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def connect(self) -> Listener | None:
+        """Make the TCP and TLS handshakes unless they are done. Return None if the connection is refused."""
+        if self._listener is not None:
+            return self._listener
         answered = asyncio.Event()
 
         def accept() -> None:
-            self.server = None if self._closed else self.there.find_keeper()
-            if self.server is None:
-                self._back.send(answered.set)
+            if (listener := self._there.listener) is None or self not in self.here.channels:
+                self.back.send(answered.set)
             else:
-                self.server[0].on_end[self._end_server] = None
-                self.server[0].call_soon(self.reply, answered.set)
+                listener.process.on_end[self._end_server] = None
+                listener.process.call_soon(self.back.send, partial(connected, listener))
 
-        if self.there.node_id not in self._here.firewalled:
-            self.send(accept)
+        def connected(listener: Listener) -> None:
+            self._listener = None if listener.process.ended else listener
+            answered.set()
+
+        if self._there.node_id not in self.here.firewalled:
+            self.out.send(accept)
         await answered.wait()
-        if self.server is None:
-            raise ConnectionRefusedError("connection refused")
+        return self._listener
 
-    def close(self) -> None:
-        """Close the connection, and end all calls that are in progress on it."""
-        if not self._closed:
-            self._closed = True
-            self._process.on_end.pop(self._end_client, None)
-            self._fail_calls("the connection is closed")
-            self._out.send(self._abort_calls)
+    async def channel_ready(self) -> None:
+        while await self.connect() is None:  # noqa: ASYNC110  (as gRPC does)
+            await asyncio.sleep(RECONNECT_S)
+
+    def stream_stream(self, method: str, **_: object) -> Callable[[], _Call]:
+        return lambda: _Call(self, self._listener, method)
+
+    def unary_unary(self, method: str, **_: object) -> Callable[..., Awaitable[Any]]:
+        async def ask(request: object, timeout: float | None = None) -> Any:
+            try:
+                async with asyncio.timeout(timeout):
+                    call = _Call(self, await self.connect(), method)
+                    await call.write(request)
+                    return await call.read()
+            except TimeoutError:
+                raise _build_error("no answer in time", grpc.StatusCode.DEADLINE_EXCEEDED) from None
+
+        return ask
+
+    async def close(self, _grace_s: float | None = None) -> None:
+        self._process.on_end.pop(self._end_client, None)
+        self._end_client()
 
     def reset(self) -> None:
         """Break the connection so that the caller notices at once. Answers that are under way are lost."""
-        self._broken = True
-        self._fail_calls("connection reset")
-        self._out.send(self._abort_calls)
-
-    def send(self, arrive: Callable[[], None]) -> None:
-        """Send a packet to the relay that is called."""
-        if not self._closed and not self._broken:
-            self._out.send(arrive)
-
-    def reply(self, arrive: Callable[[], None]) -> None:
-        """Send a packet to the caller."""
-        if self.server is not None and not self.server[0].ended:
-            self._back.send(arrive)
-
-    def keep(self) -> _Call:
-        """Start a session in which the called relay keeps copies of the caller's mail."""
-
-        async def serve(keeper: Keeper, call: _Call) -> None:
-            async with aclosing(keeper.keep(self._here.node_id, call.read_parts())) as receipts:
-                async for receipt in receipts:
-                    call.answer(receipt)
-
-        return self._start(serve)
-
-    async def ask(self, question: pb.Question) -> pb.Answer:
-        """Send a question about second copies to the other relay, and return the result of its `Keeper.answer`."""
-
-        async def serve(keeper: Keeper, call: _Call) -> None:
-            call.answer(keeper.answer(self._here.node_id, question))
-
-        answer: pb.Answer = await self._start(serve).read()
-        return answer
-
-    async def find_transfers(self, transfers: pb.Transfers) -> pb.Received:
-        """Ask the other relay which of the relay-to-relay `transfers` have been received (`Keeper.find_transfers`)."""
-
-        async def serve(keeper: Keeper, call: _Call) -> None:
-            call.answer(await keeper.find_transfers(transfers))
-
-        received: pb.Received = await self._start(serve).read()
-        return received
-
-    def _start(self, serve: Callable[[Keeper, _Call], Awaitable[None]]) -> _Call:
-        call = _Call(self, serve)
-        if self._closed or self._broken:
-            call.fail("connection reset")
-        return call
+        self._listener = None
+        for call in list(self.calls):
+            call.cancel("connection reset")
 
     def _end_client(self) -> None:
-        self._out.note_end()
-        self.close()
+        self.here.channels.pop(self, None)
+        if self._listener is not None:
+            self._listener.process.on_end.pop(self._end_server, None)
+        self.out.note_end()
+        self.reset()
 
     def _end_server(self) -> None:
-        self._back.note_end()
-        self._back.send(self.reset)
-
-    def _fail_calls(self, reason: str) -> None:
-        for call in self.calls:
-            call.fail(reason)
-
-    def _abort_calls(self) -> None:
-        if self.server is not None:
-            self.server[0].on_end.pop(self._end_server, None)
-        for call in self.calls:
-            call.abort()
+        self.back.note_end()
+        self.back.send(self.reset)
 
 
-class SimulatedCluster:
-    """Lets the second-copy code of one simulated relay find the other relays and connect to them.
-
-    It implements `Cluster`.
-    """
-
-    def __init__(
-        self, process: Process, gossip: SimulatedGossip, network: Network, here: Host, hosts: Mapping[NodeId, Host]
-    ) -> None:
-        self._process, self._gossip, self._network, self._here, self._hosts = process, gossip, network, here, hosts
-        self.node_id = here.node_id
-        self._connections: dict[SimulatedConnection, None] = {}
-
-    def standing(self) -> Standing:
-        """Return which other relays are reachable and which are away."""
-        return self._gossip.standing()
-
-    def name_of(self, node: NodeId) -> str:
-        """Return the name of a relay."""
-        return self._hosts[node].name
-
-    def zone_of(self, node: NodeId) -> str:
-        """Return the zone that a relay advertises."""
-        info = self._gossip.find_info(node)
-        return info.zone if info is not None else ""
-
-    def find_candidates(self) -> list[NodeId]:
-        """Return the relays that could keep copies now."""
-        infos = {node: self._gossip.find_info(node) for node in sorted(self.standing().heard_at)}
-        return [node for node, info in infos.items() if info is not None and not (info.draining or info.overloaded)]
-
-    @asynccontextmanager
-    async def connect(self, node: NodeId) -> AsyncIterator[SimulatedConnection]:
-        """Connect to a relay. Raises OSError."""
-        connection = SimulatedConnection(self._process, self._network, self._here, self._hosts[node])
-        self._connections[connection] = None
-        try:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
-                await connection.open()
-            yield connection
-        finally:
-            del self._connections[connection]
-            connection.close()
-
-    def reset_connections(self) -> None:
-        """Break all connections that this process has opened."""
-        for connection in self._connections:
-            connection.reset()
+def _build_error(details: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details, "")

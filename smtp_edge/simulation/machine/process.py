@@ -62,6 +62,12 @@ class Process(asyncio.AbstractEventLoop):
             notify()
         self.call_soon(self._cancel_tasks, CANCELS_MAX, clean_up)
 
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task whose exception ends the run of the mesh."""
+        task = self.create_task(work)
+        task.add_done_callback(lambda done: done.cancelled() or done.result())
+        return task
+
     def call_now(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback in the process before returning, or after the thaw if the process is frozen."""
         self.run_handle(asyncio.Handle(callback, args, self))

@@ -10,7 +10,6 @@ import contextlib
 import sqlite3
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from pathlib import Path
 from typing import Any
 
 from smtp_edge.config.settings import QueueSettings
@@ -100,11 +99,6 @@ class SimulatedStore(SQLiteStore):
         super().__init__(directory, settings, incarnation=incarnation, clock=clock)
         self._disk, self._reserve = disk, _NoReserve(directory)
         self._connections: list[sqlite3.Connection] = []
-
-    @property
-    def directory(self) -> Path:
-        """The folder of the queue."""
-        return self._directory
 
     def close_files(self) -> None:
         """Close all files without writing what is in memory, after the process was killed."""

@@ -15,6 +15,7 @@ from typing import Protocol
 from router.decision import Hop, HopKind, OutcomeKind
 from router.reading import Stage
 from smtp_edge.base.smtp.peer_extension import parse_backlogs
+from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.core.send.connection.reply_stream import WITHHELD
 from smtp_edge.core.send.readings import add_readings
@@ -54,18 +55,18 @@ class ModelledClient:
 
     def __init__(
         self,
+        settings: Settings,
         node_id: str,
         find_server: Callable[[str], ModelledServer | None],
         find_link: Callable[[str], ModelledLink],
         rng: random.Random,
         watcher: AttemptWatcher,
-        *,
-        connect_timeout_s: float,
-        attempt_timeout_s: float,
     ) -> None:
         self._node_id, self._find_server, self._find_link, self._rng = node_id, find_server, find_link, rng
-        self._connect_timeout_s, self._attempt_timeout_s = connect_timeout_s, attempt_timeout_s
-        self._watcher = watcher
+        self._queue, self._watcher = settings.queue, watcher
+        self._dots_sent = 0
+        self._verdicts: dict[asyncio.Future[bool], None] = {}
+        """The transactions that wait for a slow reply to their final dot."""
         self._late: set[asyncio.Task[None]] = set()
         """The tasks that deliver messages whose final dot was already sent when this relay died."""
         self._idle: dict[str, tuple[int, int]] = {}
@@ -141,6 +142,24 @@ class ModelledClient:
         for waiting in self._stalled.pop(hop.id, ()):
             finish(waiting, False)
 
+    @property
+    def awaits_verdicts(self) -> bool:
+        """Whether any server has been sent a complete message and has not yet replied to it."""
+        return self._dots_sent > 0
+
+    def give_up_verdicts(self, reason: str) -> None:
+        """Abort the transactions that are waiting for the reply to the final dot."""
+        for waiting in list(self._verdicts):
+            finish(waiting, False)
+
+    def configure(self, settings: Settings, *_: object, **__: object) -> None:
+        """Use the timeouts of new settings."""
+        self._queue = settings.queue
+
+    async def close(self) -> None:
+        """Close the idle connections."""
+        self._idle.clear()
+
     def _take_idle(self, hop: str, server: ModelledServer) -> bool:
         generation, count = self._idle.get(hop, (0, 0))
         if count == 0 or generation != server.generation:
@@ -152,7 +171,7 @@ class ModelledClient:
     async def _connect(self, server: ModelledServer, link: ModelledLink) -> AttemptResult | None:
         """Open a session. Returns None on success, and otherwise the result of the attempt."""
         if link.closed or server.silent:
-            await asyncio.sleep(self._connect_timeout_s)
+            await asyncio.sleep(self._queue.connect_timeout_s)
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: timed out")
         if server.refusing:
             await asyncio.sleep(2 * link.latency_s)
@@ -190,9 +209,12 @@ class ModelledClient:
             return AttemptResult(OutcomeKind.IN_DOUBT, reason="final dot: connection reset")
         link.taken += reply.positive
         fault: str | None = "the relay died"
+        self._dots_sent += 1
         try:
-            fault = await self._await_reply(server, link, generation, began + self._attempt_timeout_s)
+            until = loop.time() + max(self._queue.final_timeout_s, self._queue.attempt_timeout_s)
+            fault = await self._await_reply(server, link, generation, until)
         finally:
+            self._dots_sent -= 1
             if fault is not None and reply.positive:
                 self._watcher.record_doubt(server.hop, job)
         if fault is not None:
@@ -234,7 +256,7 @@ class ModelledClient:
             server.transactions.pop(sent, None)
         if not alive:
             return AttemptResult(OutcomeKind.DISCONNECTED, reason="DATA: connection reset")
-        until = began + self._attempt_timeout_s
+        until = began + self._queue.attempt_timeout_s
         while link.closed or server.silent:
             if not await self._stall(server, link, until, self._stalled.setdefault(server.hop.id, {})):
                 late = loop.time() >= until
@@ -267,13 +289,13 @@ class ModelledClient:
         if server.reply_delay_s:
             loop = asyncio.get_running_loop()
             at = loop.time() + server.vary(server.reply_delay_s)
-            if not await _wait(min(at, until), at <= until, (server.transactions,)):
+            if not await _wait(min(at, until), at <= until, (server.transactions, self._verdicts)):
                 return "no reply" if loop.time() >= until else "connection reset"
         await asyncio.sleep(link.latency_s)
         if server.generation != generation or self._rng.random() < link.lost_replies:
             return "connection reset"
         while link.closed or server.silent:
-            group = self._stalled.setdefault(server.hop.id, {}) if server.hop.kind is HopKind.PEER else {}
+            group = self._stalled.setdefault(server.hop.id, {}) if server.hop.kind is HopKind.PEER else self._verdicts
             if not await self._stall(server, link, until, group):
                 return "no reply"
         return None

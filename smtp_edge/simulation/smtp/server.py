@@ -13,8 +13,6 @@ from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.core.send.transaction.result import choose_worst, find_closing
 from smtp_edge.reply import Reply
 
-CONNECTIONS_MAX = 50
-"""The default of `smart_host.connections_max`."""
 REPLY_SPREAD = 0.45
 """How much the reply times of a simulated smart host vary by default: 90 % are between 0.43 and 1.9 times the mean."""
 
@@ -52,8 +50,6 @@ class ModelledServer:
     hop: Hop
     capacity_mps: float = float("inf")
     """The messages a second that the server accepts from all clients together."""
-    connections_max: int = CONNECTIONS_MAX
-    """The most connections that one relay opens to the server."""
     error_rate: float = 0.0
     """The share of transactions in which MAIL gets 451."""
     speed: float = 1.0

@@ -47,6 +47,7 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         retry_max_s=8.0,
         connect_timeout_s=1.0,
         attempt_timeout_s=rng.choice((3.0, 30.0)),
+        final_timeout_s=3.0,  # so the same as attempt_timeout_s
         free_bytes_min=0,
     )
     delay_s, commit_s = (0.001, rng.choice((0.001, 0.03))), rng.choice((0.002, 0.01, 0.04))

@@ -19,11 +19,12 @@ from dataclasses import dataclass
 from router.decision import Hop, RouteQuery
 from router.engine import RoutingEngine
 from router.links.measured_link import MeasuredLink
-from smtp_edge.simulation.node import Strategy
-from smtp_edge.simulation.smtp.server import CONNECTIONS_MAX
+from smtp_edge.simulation.world import Strategy
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.mesh_router import build_query
 
+CONNECTIONS_MAX = 50
+"""The default of `smart_host.connections_max`."""
 LATENCY_UNKNOWN_S = 0.001
 """The latency of a next hop that nobody has tried. It is low, so that somebody tries the hop."""
 

@@ -94,18 +94,6 @@ class Prober(Protocol):
         ...
 
 
-class PeerAddresses(Protocol):
-    """A directory that returns the address and connection settings of a next hop, given its id."""
-
-    def learn(self, snapshot: Snapshot) -> None:
-        """Update the addresses of peers from a gossip snapshot."""
-        ...
-
-    def find(self, hop_id: str) -> DeliveryTarget | None:
-        """Return the address and connection settings of the next hop with this id, or None if it is unknown."""
-        ...
-
-
 class DeliveryTargets:
     """Looks up the address and connection settings of next hops.
 
@@ -117,6 +105,7 @@ class DeliveryTargets:
         self._sites = sites
         self._peers: dict[str, DeliveryTarget] = {}
         """The targets of peers, by hop id."""
+        self._addresses: dict[NodeId, str] = {}
         self._peer_connections_max = settings.router.window_max
         self.configure(settings)
 
@@ -139,12 +128,13 @@ class DeliveryTargets:
     def learn(self, snapshot: Snapshot) -> None:
         """Update the addresses of peers from a gossip snapshot."""
         for node in snapshot.nodes:
-            endpoint = Endpoint.find(node.info.mesh_address)
-            if endpoint is not None:
+            address = node.info.mesh_address
+            if address != self._addresses.get(node.node_id) and (endpoint := Endpoint.find(address)) is not None:
                 hop, most = Hop(PEER, node.node_id), self._peer_connections_max
-                target = DeliveryTarget(hop, endpoint.host, endpoint.port, tls="mesh", connections_max=most)
-                if target != self._peers.get(hop.id):  # connections recognise the same object sooner than an equal one
-                    self._peers[hop.id] = target
+                self._peers[hop.id] = DeliveryTarget(
+                    hop, endpoint.host, endpoint.port, tls="mesh", connections_max=most
+                )
+                self._addresses[node.node_id] = address
 
     def find(self, hop_id: str) -> DeliveryTarget | None:
         """Return the address and connection settings of the next hop with this id, or None if it is unknown."""
@@ -203,7 +193,7 @@ class RoutingShell:
     def __init__(
         self,
         engine: RoutingEngine,
-        targets: PeerAddresses,
+        targets: DeliveryTargets,
         client: Prober,
         *,
         backlogs: Callable[[], Mapping[str, int]],

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_delivery
 from smtp_edge.config.sections.replies import ReplySettings
@@ -101,7 +101,7 @@ def test_one_senders_unknown_run_waits_until_an_entry_explains_it(mesh: Mesh) ->
     assert (mesh.queued, taken(mesh, "spare")) == (6, 0)
     assert 'text = ["says so"]' in problems(mesh)
     relay = mesh.relays["a"]
-    relay.reload(replace(relay.configuration, replies=(ReplySettings("account", ("says so",)),)))
+    relay.reload(replace(relay.settings, reply=(ReplySettings("account", ("says so",)),)))
     mesh.run(2)
     assert (taken(mesh, "spare"), mesh.bounced) == (6, 0)
 
@@ -177,7 +177,7 @@ def test_why_names_each_recipient_that_bounced_or_waits_with_its_own_reply(mesh:
         async def read() -> None:
             found.append(await relay.node.store.history(waiting.entry.queue_id))
 
-        relay.node.spawn(read())
+        relay.process.spawn(read())
         assert mesh.run_until(lambda: bool(found), 1)
         assert found[0] is not None
         return explain_delivery(found[0], found[0].deliveries[0], DeliveryContext(relay.wall(), None, None, 0))
@@ -226,7 +226,7 @@ def test_an_entry_releases_mail_whose_refusal_was_misread_as_content(mesh: Mesh)
     mesh.run(2)
     mesh.answer("provider", HostReply(f"{VIRUS}, id a815", "dot"))
     relay = mesh.relays["a"]
-    relay.reload(replace(relay.configuration, replies=(ReplySettings("account", ("virus was found",)),)))
+    relay.reload(replace(relay.settings, reply=(ReplySettings("account", ("virus was found",)),)))
     mesh.run(45)
     assert (taken(mesh, "spare"), mesh.bounced) == (3, 2)
 

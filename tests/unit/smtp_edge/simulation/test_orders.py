@@ -44,7 +44,7 @@ def arrivals(mesh: Mesh, host: str, since: float, until: float) -> int:
 @pytest.mark.slow
 def test_a_drained_relay_is_empty_soon_and_works_again_afterwards(mesh: Mesh) -> None:
     three(mesh)
-    mesh.load("a", rate_mps=150, until=4)  # more than the hosts take: it has a queue
+    mesh.load("a", rate_mps=180, until=4)  # more than the hosts take: it has a queue
     mesh.load("a", rate_mps=20, since=12)
     mesh.load("c", rate_mps=5)
     mesh.drain("a", at=4)

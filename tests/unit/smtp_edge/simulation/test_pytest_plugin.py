@@ -17,8 +17,8 @@ PLUGIN = "smtp_edge.pytest_plugin"
 OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 
-def test_there_are_seven_examples() -> None:
-    assert len(EXAMPLES) == 7
+def test_there_are_eight_examples() -> None:
+    assert len(EXAMPLES) == 8
 
 
 @pytest.mark.slow

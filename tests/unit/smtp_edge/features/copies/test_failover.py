@@ -17,13 +17,13 @@ from smtp_edge.control.queue_commands import QueueOrder, QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.copies import kept_queue
+from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.kept_queue import SUFFIX, KeptQueue
 from smtp_edge.features.copies.second_copies import FOLDER, SecondCopies
+from smtp_edge.node.node import Node
 from smtp_edge.simulation import Mesh
-from smtp_edge.simulation.machine.calls import SimulatedCluster
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
-from smtp_edge.simulation.node import SimulatedNode
-from smtp_edge.simulation.relay_configuration import QUEUE
+from smtp_edge.simulation.settings import QUEUE
 from smtp_edge.simulation.smtp.host import HostReply
 
 pytestmark = pytest.mark.slow
@@ -83,9 +83,9 @@ class Site:
         """Remove all mail at `a`. Returns the error that the operator sees, if any."""
         answers = list[str]()
 
-        async def remove(node: SimulatedNode) -> None:
+        async def remove(node: Node) -> None:
             try:
-                await node.commands.carry_out(QueueOrder(OrderAction.REMOVE, Selection(), "ann", all=True))
+                await node.queue_commands.carry_out(QueueOrder(OrderAction.REMOVE, Selection(), "ann", all=True))
                 answers.append("")
             except QueueOrderError as error:
                 answers.append(str(error))
@@ -145,15 +145,15 @@ def test_two_relays_that_took_the_same_mail_from_each_other_do_not_both_give_it_
     site.send()
     site.mesh.kill("a")
     site.until(lambda: site.waiting("b"))
-    connect = SimulatedCluster.connect
+    connect = Cluster.connect
 
-    def connect_one_way(cluster: SimulatedCluster, node: Any) -> Any:
+    def connect_one_way(cluster: Cluster, node: Any) -> Any:
         if cluster.node_id == site.relays["a"].node_id:
             raise ConnectionRefusedError
         return connect(cluster, node)
 
     with monkeypatch.context() as patch:
-        patch.setattr(SimulatedCluster, "connect", connect_one_way)
+        patch.setattr(Cluster, "connect", connect_one_way)
         site.mesh.restart("a")
         site.until(site.relays["a"].read_copies)
         site.mesh.kill("b")
@@ -389,7 +389,7 @@ def test_mail_that_got_451_for_lack_of_a_keeper_is_not_delivered(build) -> None:
 @pytest.mark.parametrize(("wanted", "zones"), [("other", "xxyx"), ("same", "xyxy")])
 def test_copies_move_to_the_preferred_zone_whenever_it_has_a_relay(build, monkeypatch, wanted, zones) -> None:
     zone_of = dict(zip("abcd", zones, strict=True))
-    monkeypatch.setattr(SimulatedCluster, "zone_of", lambda cluster, node: zone_of[cluster.name_of(node)])
+    monkeypatch.setattr(Cluster, "zone_of", lambda cluster, node: zone_of[cluster.name_of(node)])
     site = build("abcd", copies_zone=wanted)
     assert site.keeper_of("a") == "c"
     site.mesh.kill("c")

@@ -1,0 +1,66 @@
+"""Adapts the settings of a node to the simulator, and names the parts of them that are left out."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.settings import MtaStsSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
+from smtp_edge.simulation.ledger import Endpoint
+
+QUEUE = QueueSettings(connect_timeout_s=1.0)
+"""The default of `Mesh(queue=)`. A real node waits 10 s for a connection, and so for longer at a silent host."""
+EVENT_SINK = "smtp_edge.simulation.smtp.endpoint:ModelledWebhook"
+LEFT_OUT = ("[limits]", "[[access]]", "[[auth]]", "[[oauth]]", "[[tls]]", "[dns]", "[outbound]", "[mta_sts]")
+"""The sections that belong entirely to the SMTP dialogue, TLS or DNS."""
+PLAIN_TLS = ("none", "opportunistic")
+
+
+def adapt(settings: Settings, endpoint: Endpoint) -> Settings:
+    """Return settings that need no file, socket or other program, with a warning if that leaves something out."""
+    node, defaults = settings.node, Settings(settings.node)
+    if left_out := list(find_left_out(settings)):
+        warnings.warn(f"the simulation of {node.name} leaves out {'; '.join(left_out)}", stacklevel=3)
+    names = (*(section.strip("[]") for section in LEFT_OUT), "cluster", "gossip", "metrics", "log")
+    sink = SinkSettings(use=EVENT_SINK, name=EVENTS_CLASS, with_={"endpoint": endpoint})
+    return replace(
+        replace(settings, **{name: getattr(defaults, name) for name in names}),
+        node=replace(node, hostname=node.hostname or f"{node.name}.test"),
+        listener=(),
+        mta_sts=MtaStsSettings(enabled=False),
+        queue=replace(settings.queue, store="", store_password_file=None),
+        smart_host=tuple(host if _is_endpoint(host) else _make_plain(host) for host in settings.smart_host),
+        sink=(sink,) if settings.events.url else (),
+    )
+
+
+def find_left_out(settings: Settings) -> Iterator[str]:
+    """Yield the name of each part of a configuration that can change what happens to mail, and is not simulated."""
+    defaults, hosts = Settings(settings.node), settings.smart_host
+    yield from (name for name in LEFT_OUT if getattr(settings, name.strip("[]")) != getattr(defaults, name.strip("[]")))
+    parts = {
+        "[[sink]] {}": [sink.name or sink.use for sink in settings.sink if sink.name != EVENTS_CLASS],
+        "HTTP, TLS, logins and relay_domains of [[listener]] {}": [
+            it.name
+            for it in settings.listener
+            if it.protocol != "smtp" or it.tls != "none" or it.auth or it.auth_users or it.relay_domains
+        ],
+        "the provider API of [[smart_host]] {}": [host.name for host in hosts if host.is_api],
+        "the sink of [[smart_host]] {}": [host.name for host in hosts if host.sink and not _is_endpoint(host)],
+        "TLS and the login of [[smart_host]] {}": [it.name for it in hosts if it.user or it.tls not in PLAIN_TLS],
+        "{} in [queue] store": ["PostgreSQL"] if settings.queue.store else [],
+    }
+    yield from (text.format(", ".join(names)) for text, names in parts.items() if names)
+
+
+def _is_endpoint(host: SmartHostSettings) -> bool:
+    return host.sink == EVENTS_CLASS
+
+
+def _make_plain(host: SmartHostSettings) -> SmartHostSettings:
+    """Return a smart host that is reached by SMTP without a file, and still promises its level of TLS to the routes."""
+    files = dict.fromkeys(("tls_ca", "certificate", "key", "password_file", "aws_credentials_file"))
+    return replace(host, protocol="smtp", sink="", tls="implicit" if host.sink else host.tls, oauth="", **files)

@@ -1,0 +1,28 @@
+"""Replaces the HTTP request of the sink that posts delivery events. Only a mesh with events imports this module."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+from smtp_edge.config.sections.events import CLIENT
+from smtp_edge.features.applications.webhook import Body, EventWebhook, WebhookAnswer
+from smtp_edge.simulation.ledger import Endpoint
+
+REQUEST_S = 0.01
+
+
+class ModelledWebhook(EventWebhook):
+    """Posts events to the endpoint of a mesh, without signing them."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint, self._client, self._wait_until, self._session = endpoint, CLIENT, 0.0, None
+
+    async def start(self) -> None:
+        """Do nothing, because there is no HTTP client."""
+
+    async def _post(self, key: str, content_type: str, body: Body) -> WebhookAnswer:
+        await asyncio.sleep(REQUEST_S)
+        if self._endpoint.status == 200:
+            self._endpoint.events.append(json.loads(await anext(body())))
+        return WebhookAnswer(self._endpoint.status)

@@ -1,0 +1,132 @@
+"""Builds the `World` in which one process of a simulated relay runs the real `Node`.
+
+The clocks are virtual, the dice are seeded, and the queue is on a simulated disk. Gossip and the calls between relays
+cross a simulated network. SMTP is modelled on both sides, so the node has neither listeners nor keys.
+"""
+
+from __future__ import annotations
+
+import random
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+from gossip.linkstate import NodeId
+from gossip.pki.identity import Identity
+from router.engine import RoutingEngine
+from router.planning.plan import JointPlan
+from router.planning.plan_input import PlanInput
+from router.policy import RouteTable
+from router.settings import RouterSettings
+from smtp_edge.config.settings import QueueSettings, Settings
+from smtp_edge.core.receive.inbound import Inbound
+from smtp_edge.core.send.outbound import Outbound
+from smtp_edge.node.world import World
+from smtp_edge.simulation.gossip.adapters import WorldClock
+from smtp_edge.simulation.machine.calls import Machine
+from smtp_edge.simulation.machine.disk import DiskFault
+from smtp_edge.simulation.machine.gossip import MachineGossip
+from smtp_edge.simulation.machine.store import SimulatedCopiedStore, SimulatedStore
+from smtp_edge.simulation.recording import Origin, Recorder
+from smtp_edge.simulation.smtp.client import AttemptWatcher, ModelledClient
+from smtp_edge.simulation.topology import Topology
+from smtp_edge.sinks.api import Sink
+from smtp_edge.sinks.engine.mesh_router import MeshRouter
+
+Strategy = Callable[[RoutingEngine, Callable[[], float], random.Random], Sink]
+"""Builds a routing sink to compare with the product's, from a relay's engine, clock and random generator."""
+FREE_BYTES = 2**40
+"""The free space on a simulated disk that is not full."""
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """What all relays of a mesh share. `Mesh` describes the fields that are its arguments."""
+
+    clock: WorldClock
+    topology: Topology
+    watcher: AttemptWatcher
+    strategy: Strategy | None
+    router: RouterSettings | None
+    records: bool
+    capacity_noise: float
+    machines: dict[NodeId, Machine] = field(default_factory=dict)
+    solved: dict[PlanInput, JointPlan] = field(default_factory=dict)
+    """A cache of solved routing plans by their input. It saves time, because all relays compute the same plans."""
+
+
+class KeylessIdentity(Identity):
+    """The identity of a simulated relay, which has no keys because TLS is not simulated."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.node_id, self.name, self.cluster = machine.node_id, machine.name, "simulated"
+        self.ca_pem = self.certificate_pem = b""
+
+    def server_context(self) -> ssl.SSLContext:
+        return ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+
+class ModelledInbound(Inbound):
+    """Opens no socket. Modelled clients and peers hand their messages to the node's acceptor."""
+
+    async def start_mesh(self) -> str:
+        return ""
+
+
+def build_world(machine: Machine, environment: Environment, rng: random.Random, recordings: list[Recorder]) -> World:
+    """Build the world for a new process on `machine`. A recording of its routing engine is added to `recordings`."""
+    clock, topology, strategy = environment.clock, environment.topology, environment.strategy
+
+    workers = topology.expand(topology.relays[machine.name].machine)
+
+    def derive_rng() -> random.Random:
+        return random.Random(rng.getrandbits(64))
+
+    def create_store(_directory: Path, settings: QueueSettings, *, copied: bool, **_: object) -> SimulatedStore:
+        kind = SimulatedCopiedStore if copied else SimulatedStore
+        return kind(machine.disk, settings, incarnation=f"{rng.getrandbits(32):08x}", clock=machine.wall)
+
+    def build_outbound(settings: Settings, **arguments: Any) -> Outbound:
+        outbound, find_link = Outbound(settings, **arguments), partial(topology.link_to, machine.name)
+        client = ModelledClient(
+            settings, machine.node_id, topology.find_server, find_link, derive_rng(), environment.watcher
+        )
+        outbound.client = cast(Any, client)
+        return outbound
+
+    def build_engine(
+        table: RouteTable, settings: RouterSettings, rng: random.Random, **arguments: Any
+    ) -> RoutingEngine:
+        settings = environment.router or settings
+        if environment.records:
+            recordings.append(
+                Recorder(Origin(rules=table.rules, settings=settings, seed=rng.getrandbits(64), **arguments))
+            )
+            return recordings[-1].engine
+        engine = RoutingEngine(table=table, settings=settings, rng=random.Random(rng.getrandbits(64)), **arguments)
+        engine.planning.solved = environment.solved
+        return engine
+
+    def build_router(engine: RoutingEngine, now: Callable[[], float]) -> Sink:
+        if strategy is None:
+            return MeshRouter(engine, now)
+        engine.planning.relays_max = 0
+        return strategy(engine, now, derive_rng())
+
+    return World(
+        now=clock.now,
+        clock=machine.wall,
+        rng=derive_rng,
+        load_identity=lambda *_: KeylessIdentity(machine),
+        read_node_ids=lambda _: [topology.relays[name].node_id for name in workers],
+        create_store=create_store,
+        read_machine=lambda _: (0 if machine.disk.fault is DiskFault.FULL else FREE_BYTES, 0),
+        inbound=ModelledInbound,
+        outbound=cast(Any, build_outbound),
+        gossip=cast(Any, partial(MachineGossip, machine, environment.machines, clock)),
+        engine=cast(Any, build_engine),
+        router=build_router,
+    )
