@@ -198,8 +198,8 @@ class Overrides:
             fault = self._engine.find_pin_fault(class_id, hop, self._now())
             if fault:
                 raise OrderError(fault)
-            order = self._order(by)
-            pin = PinOrder(hop.id, order.at + timedelta(seconds=for_s), order)
+            at = self._clock()
+            pin = PinOrder(at, by, hop.id, at + timedelta(seconds=for_s))
             await self._keep(self.orders.with_pin(class_id, pin))
             self._act(self._engine.pin(class_id, hop, self._now() + for_s, self._now()))
             self._note("pin", f"{class_id} is pinned to {hop.id} until {pin.until_at:%Y-%m-%d %H:%M:%S}Z", by)

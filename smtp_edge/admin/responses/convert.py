@@ -433,9 +433,7 @@ def convert_order(order: OverrideOrder | None) -> pb.Order | None:
 
 
 def convert_pin(class_id: str, pin: PinOrder) -> pb.PinnedClass:
-    return pb.PinnedClass(
-        class_id=class_id, hop=pin.hop, until=convert_time(pin.until_at), order=convert_order(pin.order)
-    )
+    return pb.PinnedClass(class_id=class_id, hop=pin.hop, until=convert_time(pin.until_at), order=convert_order(pin))
 
 
 def convert_orders(orders: StoredOverrides) -> pb.Orders:

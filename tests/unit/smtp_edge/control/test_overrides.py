@@ -188,7 +188,7 @@ async def test_a_pin_is_changed_by_another_and_taken_back(tmp_path: Path) -> Non
     desk = Desk(tmp_path)
     await desk.overrides.pin("default", A, 60, "root")
     pin = await desk.overrides.pin("default", B, 7200, "sue")
-    assert (pin.hop, pin.until_at, pin.order.by) == ("host:b", START + timedelta(hours=2), "sue")
+    assert (pin.hop, pin.until_at, pin.by) == ("host:b", START + timedelta(hours=2), "sue")
     assert {class_id: found.hop for class_id, found in desk.engine.pins.items()} == {"default": B}
     assert await desk.overrides.unpin("default", "sue")
     assert not await desk.overrides.unpin("default", "sue")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.control import overrides_file as orders_module
 from smtp_edge.control.overrides_file import (
     OrdersError,
     OverrideOrder,
@@ -25,7 +24,7 @@ ALL = (
     StoredOverrides()
     .with_drain(ROOT)
     .with_host("a", OverrideOrder(AT, "ops at relay-b"))
-    .with_pin("default>65536", PinOrder("host:a", AT + timedelta(hours=1), ROOT))
+    .with_pin("default>65536", PinOrder(AT, "root", "host:a", AT + timedelta(hours=1)))
 )
 
 
@@ -36,6 +35,20 @@ def test_orders_survive_the_disk(tmp_path: Path, orders: StoredOverrides) -> Non
     assert load_orders(path) == orders
     assert path.stat().st_mode & 0o777 == 0o600
     assert [item.name for item in tmp_path.iterdir()] == ["orders.json"]
+
+
+def test_the_file_has_the_form_of_earlier_releases(tmp_path: Path) -> None:
+    path, at = tmp_path / "orders.json", "2026-03-01T12:00:00+00:00"
+    earlier = {
+        "format": 1,
+        "drain": {"at": at, "by": "root"},
+        "hosts": {"a": {"at": at, "by": "ops at relay-b"}},
+        "pins": {"default>65536": {"hop": "host:a", "until": "2026-03-01T13:00:00+00:00", "at": at, "by": "root"}},
+    }
+    path.write_text(json.dumps(earlier))
+    assert load_orders(path) == ALL
+    save_orders(path, ALL)
+    assert json.loads(path.read_text().replace('Z"', '+00:00"')) == earlier  # `fromisoformat` reads both
 
 
 def test_without_a_file_nothing_was_ordered(tmp_path: Path) -> None:
@@ -108,6 +121,6 @@ def test_the_file_can_be_read_by_people(tmp_path: Path) -> None:
     path = tmp_path / "orders.json"
     save_orders(path, ALL)
     found = json.loads(path.read_text())
-    assert found["format"] == orders_module.FORMAT
+    assert found["format"] == 1
     assert found["drain"] == {"at": "2026-03-01T12:00:00+00:00", "by": "root"}
     assert found["pins"]["default>65536"]["until"] == "2026-03-01T13:00:00+00:00"
