@@ -7,9 +7,8 @@ not sent again, since that relay will deliver it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from datetime import UTC, datetime
-from typing import TypeAlias
+from collections.abc import Callable
+from datetime import datetime
 
 import structlog
 
@@ -18,17 +17,13 @@ from router.decision import Hop, HopKind
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Key, OperatorDecision, Settlement
+from smtp_edge.core.queue.ownership import FindReceived
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.insert import accept_key
 from smtp_edge.core.queue.sql.store import DatabaseStore
 
 log = structlog.get_logger()
 
-FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
-"""A function that looks up which of some relay-to-relay transfers have arrived, and where those messages are now.
-
-See `DatabaseStore.find_received`.
-"""
 PAGE = 500
 ROUNDS_MAX = 5
 ROUND_PAUSE_S = 0.2
@@ -41,8 +36,8 @@ class DoubtfulTransfers:
     Those that had are not sent again.
     """
 
-    def __init__(self, store: DatabaseStore, dispatcher: Dispatcher) -> None:
-        self._store, self._dispatcher = store, dispatcher
+    def __init__(self, store: DatabaseStore, dispatcher: Dispatcher, clock: Callable[[], datetime]) -> None:
+        self._store, self._dispatcher, self._clock = store, dispatcher, clock
         self._tasks = set[asyncio.Task[None]]()
 
     def look(self, relay: NodeId, find_received: FindReceived) -> None:
@@ -56,7 +51,7 @@ class DoubtfulTransfers:
 
     async def _look(self, relay: NodeId, find_received: FindReceived) -> None:
         try:
-            await end_received(self._store, self._dispatcher, relay, find_received)
+            await self.end_received(relay, find_received)
         except StoreError as error:
             log.error("queue.doubts_left", relay=relay, reason=str(error))
 
@@ -66,79 +61,67 @@ class DoubtfulTransfers:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
+    async def end_received(self, relay: NodeId, find_received: FindReceived) -> int:
+        """Mark as relayed the deliveries that the dead `relay` had received without replying.
 
-async def end_received(
-    store: DatabaseStore,
-    dispatcher: Dispatcher,
-    relay: NodeId,
-    find_received: FindReceived,
-) -> int:
-    """Mark as relayed the deliveries that the dead `relay` had received without replying.
+        Return their number. Raises StoreError.
+        """
+        ended = 0
+        for number in range(ROUNDS_MAX):
+            if number:
+                await asyncio.sleep(ROUND_PAUSE_S)
+            found, changed = await self._end_once(Hop(HopKind.PEER, relay).id, find_received)
+            ended += changed
+            if found == changed:
+                break
+        if ended:
+            log.info("queue.doubts_ended", relay=relay, deliveries=ended)
+        return ended
 
-    Return their number. Raises StoreError.
-    """
-    ended = 0
-    for number in range(ROUNDS_MAX):
-        if number:
-            await asyncio.sleep(ROUND_PAUSE_S)
-        found, changed = await _end_once(store, dispatcher, Hop(HopKind.PEER, relay).id, find_received)
-        ended += changed
-        if found == changed:
-            break
-    if ended:
-        log.info("queue.doubts_ended", relay=relay, deliveries=ended)
-    return ended
+    async def _end_once(self, hop: str, find_received: FindReceived) -> tuple[int, int]:
+        """Make one attempt to end the deliveries that the dead peer `hop` had received without replying.
 
+        Returns how many it had received, and how many of those could be ended now.
+        """
+        found = changed = 0
+        after: SearchPosition | None = FIRST
+        while after is not None:
+            page = await self._store.find(Selection(in_doubt_hop=hop), PAGE, after=after)
+            claims = {accept_key(item.delivery.transfer_token, item.delivery.recipients): item for item in page.found}
+            transfers = {key: len(item.entry.trace) for key, item in claims.items()}
+            received = await find_received(transfers) if transfers else {}
+            found += len(received)
+            changed += await self._end([(claims[key], there) for key, there in received.items()])
+            after = page.after
+        return found, changed
 
-async def _end_once(
-    store: DatabaseStore,
-    dispatcher: Dispatcher,
-    hop: str,
-    find_received: FindReceived,
-) -> tuple[int, int]:
-    """Make one attempt to end the deliveries that the dead peer `hop` had received without replying.
+    async def _end(self, arrived: list[tuple[Claim, str]]) -> int:
+        """Mark deliveries as relayed, and return how many.
 
-    Returns how many it had received, and how many of those could be ended now.
-    """
-    found = changed = 0
-    after: SearchPosition | None = FIRST
-    while after is not None:
-        page = await store.find(Selection(in_doubt_hop=hop), PAGE, after=after)
-        claims = {accept_key(item.delivery.transfer_token, item.delivery.recipients): item for item in page.found}
-        received = await find_received({key: len(item.entry.trace) for key, item in claims.items()}) if claims else {}
-        found += len(received)
-        changed += await _end(store, dispatcher, [(claims[key], there) for key, there in received.items()])
-        after = page.after
-    return found, changed
-
-
-async def _end(store: DatabaseStore, dispatcher: Dispatcher, arrived: list[tuple[Claim, str]]) -> int:
-    """Mark deliveries as relayed, and return how many.
-
-    They are taken from the dispatcher first, so that no new attempt begins.
-    """
-    if not arrived:
-        return 0
-    keys = {claim.key for claim, _ in arrived}
-    taken = {waiting.key: waiting for waiting in dispatcher.take_out(lambda claim: claim.key in keys)}
-    changed = set[Key]()
-    try:
-        wanted = [
-            (claim, there)
-            for claim, there in arrived
-            if claim.delivery.state is not DeliveryState.CLAIMED or claim.key in taken
-        ]
-        applied = await store.change([_decide(claim, there) for claim, there in wanted])
-        changed = {claim.key for (claim, _), done in zip(wanted, applied, strict=True) if done}
-    finally:
-        dispatcher.forget_doubts([waiting for key, waiting in taken.items() if key in changed])
-        dispatcher.take_back([waiting for key, waiting in taken.items() if key not in changed])
-    return len(changed)
+        They are taken from the dispatcher first, so that no new attempt begins.
+        """
+        if not arrived:
+            return 0
+        keys = {claim.key for claim, _ in arrived}
+        taken = {waiting.key: waiting for waiting in self._dispatcher.take_out(lambda claim: claim.key in keys)}
+        changed = set[Key]()
+        try:
+            wanted = [
+                (claim, there)
+                for claim, there in arrived
+                if claim.delivery.state is not DeliveryState.CLAIMED or claim.key in taken
+            ]
+            applied = await self._store.change([_decide(claim, there, self._clock()) for claim, there in wanted])
+            changed = {claim.key for (claim, _), done in zip(wanted, applied, strict=True) if done}
+        finally:
+            self._dispatcher.forget_doubts([waiting for key, waiting in taken.items() if key in changed])
+            self._dispatcher.take_back([waiting for key, waiting in taken.items() if key not in changed])
+        return len(changed)
 
 
-def _decide(claim: Claim, there: str) -> OperatorDecision:
+def _decide(claim: Claim, there: str, at: datetime) -> OperatorDecision:
     delivery, text = claim.delivery, f"had arrived; it is {there} now"
-    note = HistoryNote(datetime.now(UTC), DeliveryState.RELAYED.value, delivery.in_doubt_hop, detail=text)
+    note = HistoryNote(at, DeliveryState.RELAYED.value, delivery.in_doubt_hop, detail=text)
     end = Settlement(
         delivery.queue_id,
         delivery.copy,

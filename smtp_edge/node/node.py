@@ -7,7 +7,7 @@ A real process, the simulator and the tests differ only in the `World` that they
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import timedelta
@@ -79,7 +79,6 @@ from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.record import CopiesRecord, load_record
 from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.features.copies.service import CopiesService
-from smtp_edge.features.copies.store import CopiedStore
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.errors import START_ERRORS, NodeError, blame, blame_async, describe
 from smtp_edge.node.events import EventFeed
@@ -280,7 +279,7 @@ class Node:
             context, self.dispatcher, self.overload.refuse, member_names=lambda: self._find_own_hosts().every.names
         )
         self.reclassifier = Reclassifier(context, self.dispatcher, settings.node.data_dir / ROUTES_FILE)
-        self.doubts = DoubtfulTransfers(self.store, self.dispatcher)
+        self.doubts = DoubtfulTransfers(self.store, self.dispatcher, self.world.clock)
         self.inbound = self.world.inbound(
             settings,
             self.acceptor,
@@ -322,7 +321,6 @@ class Node:
             self._takeovers,
             name=node.name,
             data_dir=node.data_dir,
-            source=self.store if isinstance(self.store, CopiedStore) else None,
             record=self._copies_record,
             settings=lambda: self.settings.queue,
             clock=self.world.clock,
@@ -729,6 +727,10 @@ class Node:
         self.senders.exchange.add_calls(server)
         if self._front is not None:
             self._front.add_calls(server)
+
+    def find_heirs(self) -> Mapping[str, Mapping[str, int]]:
+        """Return, for each dead relay, how many of its messages each other relay is known to have taken over."""
+        return self.store.heirs() if self.settings.queue.store else self.copies.keeper.taken
 
     # -- what others hear of this node ---------------------------------------------------------------------------------
 

@@ -9,12 +9,12 @@ from gossip.linkstate import NodeId
 from gossip.status import EventKind, GossipEvent
 from gossip.transport.local_member import Gossip
 from router.policy import RouteTable
-from smtp_edge.control.doubtful_transfers import DoubtfulTransfers, FindReceived
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import Claim
-from smtp_edge.core.queue.ownership import OwnershipObserver
+from smtp_edge.core.queue.ownership import FindReceived, OwnershipObserver
 from smtp_edge.node.events import EventFeed
 
 LOST = frozenset({EventKind.SESSION_DOWN, EventKind.NODE_UNREACHABLE})
@@ -87,10 +87,6 @@ class Takeovers(OwnershipObserver):
         self._parts.dispatcher.ask_again(news=True)
 
     def resolve_doubts(self, relay: NodeId, find_received: FindReceived) -> None:
-        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
-
-        `find_received` asks the relay that has taken over its mail.
-        """
         self._parts.doubts.look(relay, find_received)
 
     def on_gossip_event(self, event: GossipEvent) -> None:

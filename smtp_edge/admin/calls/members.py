@@ -41,7 +41,7 @@ async def list_nodes(node: Node, request: pb.ListNodesRequest) -> pb.ListNodesRe
     nodes += [convert.convert_lost(member, at) for member in members.values() if member.node_id not in known]
     copies = node.copies.status()
     for shown in nodes:
-        convert.show_heirs(shown, node.store.heirs())
+        convert.show_heirs(shown, node.find_heirs())
         shown.keeps_copies, shown.copied_here = shown.name == copies.keeper, shown.name in copies.owners
     return pb.ListNodesResponse(database_root=snapshot.root, nodes=nodes, peers=node.settings.admin.peers)
 

@@ -1,14 +1,22 @@
-"""The callbacks by which a node learns of takeovers between relays that share one PostgreSQL database."""
+"""The callbacks by which a node learns of takeovers, from a shared PostgreSQL database or from second copies."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TypeAlias
 
+from gossip.linkstate import NodeId
 from smtp_edge.core.queue.entry import Claim
+
+FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
+"""A function that looks up which of some relay-to-relay transfers have arrived, and where those messages are now.
+
+See `DatabaseStore.find_received`.
+"""
 
 
 class OwnershipObserver:
-    """Receives notifications, on the event loop, when relays that share a database take over each other's mail.
+    """Receives notifications, on the event loop, when relays take over each other's mail.
 
     The methods do nothing; a node overrides them.
     """
@@ -30,6 +38,15 @@ class OwnershipObserver:
         """Note that this relay was declared dead and is back, with `left` messages still its own.
 
         `lost` returns True for each claim whose message another relay has taken over.
+        """
+
+    def resume_sending(self) -> None:
+        """Resume deliveries, which were paused while another relay might have taken over the mail."""
+
+    def resolve_doubts(self, relay: NodeId, find_received: FindReceived) -> None:
+        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
+
+        `find_received` asks the relay that has taken over its mail.
         """
 
     def failed(self, key: str, reason: str) -> None:

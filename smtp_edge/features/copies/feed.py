@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import structlog
 
@@ -28,7 +28,7 @@ from smtp_edge.features.copies.owner import Group, Owner
 from smtp_edge.features.copies.parts import build_parts, decode_mark, encode_mark
 from smtp_edge.features.copies.record import CopiesRecord
 from smtp_edge.features.copies.states import descends_from, find_sure_until, rank_keepers
-from smtp_edge.features.copies.store import CopyFeed
+from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()
@@ -70,18 +70,6 @@ class KeeperError(Exception):
     """The relay that keeps the copies has to be replaced by another one. `str()` says why."""
 
 
-class CopySource(Protocol):
-    """A message store whose commits are replicated to another relay, by passing their changes to `feed`."""
-
-    feed: CopyFeed
-
-    async def copy_again(self, after: str, limit: int) -> str:
-        """Pass up to `limit` waiting messages whose queue ids follow `after` to `feed`, to be copied.
-
-        Returns the last queue id, or an empty string if there are no more messages.
-        """
-
-
 class Feed:
     """Sends the changes of this relay's queue to the relay that keeps its copies. Implements `CopyFeed`.
 
@@ -92,7 +80,7 @@ class Feed:
 
     def __init__(
         self,
-        store: CopySource,
+        store: CopiedStore,
         directory: Path,
         record: CopiesRecord,
         cluster: Cluster,

@@ -7,17 +7,17 @@ event loop, blocks only in the loop's executors, and reaches other relays only t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Protocol
 
 from gossip.linkstate import NodeId
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.entry import Claim, HistoryNote
+from smtp_edge.core.queue.entry import HistoryNote
+from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.core.queue.sql.transfer import Message
 from smtp_edge.core.queue.sql.wait_rows import add_hold
@@ -25,77 +25,46 @@ from smtp_edge.core.queue.wait import FROM_OLD_COPY
 from smtp_edge.core.queue.wait_text import GONE
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.cluster import Cluster, ask_transfers, connect_all
-from smtp_edge.features.copies.feed import CopySource, Feed
+from smtp_edge.features.copies.feed import Feed
 from smtp_edge.features.copies.keeper import Keeper
 from smtp_edge.features.copies.kept_queue import KeptMessage, KeptState
 from smtp_edge.features.copies.record import CopiesRecord
 from smtp_edge.features.copies.status import CopiesStatus
+from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 FOLDER = "copies"
 """The folder in `node.data_dir` that holds the second copies of other relays' mail."""
 
 
-class CopiesObserver(Protocol):
-    """The callbacks by which a relay learns that it has taken over another relay's mail, or has lost mail to one."""
-
-    def taken_over(self, relay: str, count: int, *, done: bool) -> None:
-        """Start delivering `count` messages that were just taken over from the dead relay named `relay`.
-
-        A final call has `done` set, and its `count` is the total of the takeover.
-        """
-
-    def regained(self, left: int, lost: Callable[[Claim], bool]) -> None:
-        """Abandon the deliveries for which `lost` returns True, because another relay has taken over their messages.
-
-        `left` is the number of messages that remain in the queue.
-        """
-
-    def resume_sending(self) -> None:
-        """Resume deliveries, which were paused while another relay might have taken over the mail."""
-
-    def resolve_doubts(
-        self, relay: NodeId, find_received: Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
-    ) -> None:
-        """Find out whether the messages that were sent to the dead `relay` without an answer had arrived there.
-
-        `find_received` asks the relay that has taken over its mail.
-        """
-
-
 class SecondCopies:
     """Keeps copies of other relays' mail, and has this relay's mail copied. Build it before the store is opened.
 
-    `source` is the same object as `store` if this relay's mail has or had copies, and then `record` is required.
-    Otherwise it is None. `settings` returns the current settings, and `clock` the time for lines of history. This class
-    implements `Heir` for its `Keeper`.
+    If this relay's mail has or had copies, `store` is a `CopiedStore` and `record` is required. `settings` returns the
+    current settings, and `clock` the time for lines of history. This class implements `Heir` for its `Keeper`.
     """
 
     def __init__(
         self,
         cluster: Cluster,
         store: DatabaseStore,
-        observer: CopiesObserver,
+        observer: OwnershipObserver,
         *,
         name: str,
         data_dir: Path,
-        source: CopySource | None,
         record: CopiesRecord | None,
         settings: Callable[[], QueueSettings],
         clock: Callable[[], datetime],
-        problems: Problems | None = None,
+        problems: Problems,
     ) -> None:
         self._cluster, self._store, self._observer = cluster, store, observer
         self._record, self._settings, self._clock = record, settings, clock
-        self.problems = problems or Problems()
-        self.keeper = Keeper(data_dir / FOLDER, cluster, self, self.problems, name=name)
-        if not settings().store:
-            store.adopted = self.keeper.taken
+        self.keeper = Keeper(data_dir / FOLDER, cluster, self, problems, name=name)
         self.feed: Feed | None = None
-        if source is not None:
+        if isinstance(store, CopiedStore):
             assert record is not None
-            self.feed = source.feed = Feed(
-                source,
+            self.feed = store.feed = Feed(
+                store,
                 data_dir / "queue",
                 record,
                 cluster,

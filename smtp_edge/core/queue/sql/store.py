@@ -122,11 +122,6 @@ class DatabaseStore:
         """Answers searches and reports."""
         self.runs: QueueRuns | None = None
         """The record of starts, by which a restored backup is recognised. Only a queue in a folder has one."""
-        self.adopted: Mapping[str, Mapping[str, int]] = {}
-        """For each dead relay, how many messages each other relay took over from second copies.
-
-        `heirs` returns this unless the queue is in a shared database.
-        """
 
     def configure(self, settings: QueueSettings) -> None:
         """Use these settings from now on."""
@@ -425,8 +420,8 @@ class DatabaseStore:
         """
 
     def heirs(self) -> Mapping[str, Mapping[str, int]]:
-        """Return, for each dead relay, how many of its messages each other relay is known to have taken over."""
-        return self.adopted
+        """Return how many messages of each dead relay each other relay has taken over in a shared database."""
+        return {}
 
     async def find_elsewhere(self, name: str) -> str:
         """Return the relay that has a message in the shared database, or an empty string.

@@ -134,7 +134,7 @@ class FakeView(NodeWithFakes):
         self.reloader = SimpleNamespace(active=active, reload=self._reload)
         self.started_at = NOW - 120
         self.inbound = SimpleNamespace(bound={}, listeners=(), session_count=0, drain=lambda _: None)
-        self.copies = SimpleNamespace(status=lambda: CopiesStatus(wanted=True, keeper="relay-b", owners=("relay-c",)))
+        self.copies.status = lambda: CopiesStatus(wanted=True, keeper="relay-b", owners=("relay-c",))
         self.closed_because = ""
         self.trouble = ""
         """Of the queue's disk."""

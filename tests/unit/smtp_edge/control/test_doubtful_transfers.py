@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import cast
 
 from gossip.linkstate import NodeId
-from smtp_edge.control.doubtful_transfers import end_received
+from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.core.dispatch.class_queues import WaitingDelivery
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import Claim, DeliveryState
@@ -52,7 +52,7 @@ async def test_what_has_arrived_is_over(tmp_path: Path) -> None:
         wanted = (here.deliveries[0].transfer_token, in_memory.deliveries[0].transfer_token)
         return {key: "X by relay-b" for key in transfers if key.startswith(wanted)}
 
-    assert await end_received(store, cast(Dispatcher, memory), DEAD, find_received) == 2
+    assert await DoubtfulTransfers(store, cast(Dispatcher, memory), lambda: AT).end_received(DEAD, find_received) == 2
     assert not memory.waiting
     assert {claim.entry.queue_id for claim in await store.list()} == {missing.entry.queue_id, elsewhere.entry.queue_id}
     history = await store.history(here.entry.queue_id)
