@@ -33,7 +33,6 @@ from smtp_edge.simulation.mesh import Mesh
 from smtp_edge.simulation.smtp.host import HostReply, Stage
 from smtp_edge.simulation.smtp.server import REPLY_SPREAD
 from smtp_edge.simulation.topology import MeshError
-from smtp_edge.simulation.world import Strategy
 
 Rate = Annotated[float, Meta(gt=0, le=1_000_000)]
 Share = Annotated[float, Meta(ge=0, le=1)]
@@ -262,29 +261,15 @@ def read_mesh(topology: str | Path, scenario: str | Path | None = None, **argume
 
     `arguments` are passed to `Mesh`. Raises ConfigurationError, which lists the mistakes of a file.
     """
-    found = load_mesh(Path(topology))
-    stored = {"copies": found.copies, "copies_takeover": found.copies_takeover} if found.copies > 1 else {}
-    mesh = Mesh(**{"seed": found.seed, **stored, **arguments})
-    declare(mesh, found)
-    if scenario is not None:
-        plan(mesh, load_scenario(Path(scenario)))
-    return mesh
+    return build(load_mesh(Path(topology)), None if scenario is None else load_scenario(Path(scenario)), **arguments)
 
 
 def build(
-    topology: MeshFile,
-    scenario: ScenarioFile | None = None,
-    *,
-    seed: int | None = None,
-    strategy: Strategy | None = None,
+    topology: MeshFile, scenario: ScenarioFile | None = None, *, seed: int | None = None, **arguments: Any
 ) -> Mesh:
     """Return a mesh that is ready to run. Raises MeshError if its names do not fit together."""
-    mesh = Mesh(
-        seed=topology.seed if seed is None else seed,
-        strategy=strategy,
-        copies=topology.copies,
-        copies_takeover=topology.copies_takeover,
-    )
+    stored = {"copies": topology.copies, "copies_takeover": topology.copies_takeover} if topology.copies > 1 else {}
+    mesh = Mesh(seed=topology.seed if seed is None else seed, **stored | arguments)
     declare(mesh, topology)
     if scenario is not None:
         plan(mesh, scenario)
