@@ -90,7 +90,8 @@ def load_orders(path: Path) -> StoredOverrides:
 
 def save_orders(path: Path, orders: StoredOverrides) -> None:
     """Write the overrides to stable storage. Raises OrdersError, and then the file is unchanged."""
-    content = json.dumps({"format": 1, **msgspec.to_builtins(orders)}, indent=1).encode("utf-8")
+    document = {"format": 1, **msgspec.to_builtins(orders, builtin_types=[datetime])}
+    content = json.dumps(document, indent=1, default=datetime.isoformat).encode("utf-8")
     try:
         replace_file(path, content, mode=0o600)
     except OSError as error:

@@ -48,7 +48,7 @@ def test_the_file_has_the_form_of_earlier_releases(tmp_path: Path) -> None:
     path.write_text(json.dumps(earlier))
     assert load_orders(path) == ALL
     save_orders(path, ALL)
-    assert json.loads(path.read_text().replace('Z"', '+00:00"')) == earlier  # `fromisoformat` reads both
+    assert json.loads(path.read_text()) == earlier
 
 
 def test_without_a_file_nothing_was_ordered(tmp_path: Path) -> None:
