@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import pstats
 import re
 import shutil
@@ -35,6 +36,7 @@ from tests.bench.relays.contender import Contender, Place, RelayError
 from tests.bench.relays.ground import TICKS_PER_S, Ground
 from tests.bench.relays.load import SESSIONS, LoadError, Mix, Sink, parse_mix, send
 from tests.bench.relays.process import PORT, SINK_PORT, Relay
+from tests.bench.relays.profiled import BEGIN_SIGNAL
 
 PROFILED_SHARE = 0.3
 """Of the messages: under the profiler everything takes longer."""
@@ -44,7 +46,7 @@ COUNTED = 400
 """Messages whose instructions are counted."""
 SLOW_START_S = 180.0
 SELDOM = 0.5
-"""What is called less often for a message is of the start, and not shown."""
+"""What is called less often for a message belongs to timers, batches or the shutdown, and is not shown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,9 +173,10 @@ def look_at_functions(plain: Contender, mix: Mix, count: int, place: Ground) -> 
     node: Contender = replace(plain, prepare=prepare)
     with load.sink(SINK_PORT, place.memory) as sink, Relay(node, place.disk / "profiled") as relay:
         warm_up(mix, sink)
+        os.kill(relay.pid, BEGIN_SIGNAL)
         send_through(mix, count, sink)
         relay.stop()
-    return read_functions(file, count + WARM_COUNT)
+    return read_functions(file, count)
 
 
 def read_functions(file: Path, count: int) -> list[Function]:
