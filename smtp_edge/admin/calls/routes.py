@@ -75,8 +75,7 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
     if (rule is None or wanted is None) and expanders:
         return pb.ExplainResponse(address=request.address, class_id=EXPANSION, expanded_by=expanders)
     if rule is None or wanted is None:
-        what = f"mail for {domain}" if domain else "addresses without a domain"
-        text = f"no [[route]] accepts {what}: clients get 550 for {request.address}"
+        text = f"no [[route]] accepts mail for {domain}: clients get 550 for {request.address}"
         raise CallError(text, NOT_FOUND)
     trace = [_find_node(node, step) for step in request.trace]
     explanation = node.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), node.context.now())

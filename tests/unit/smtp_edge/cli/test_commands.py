@@ -144,7 +144,7 @@ def test_explain_with_an_unknown_trace_names_the_nodes(served: Served) -> None:
     ("address", "text"),
     [
         ("x@else.example", "no [[route]] accepts mail for else.example: clients get 550 for x@else.example"),
-        ("postmaster", "no [[route]] accepts addresses without a domain: clients get 550 for postmaster"),
+        ("postmaster", "no [[route]] accepts mail for relay-a.example: clients get 550 for postmaster"),
         ("nonsense@", "'nonsense@' is not an address: bad domain syntax"),
     ],
 )  # fmt: skip
