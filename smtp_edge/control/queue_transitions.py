@@ -8,8 +8,8 @@ bounce    anything not under way         failed, and reported to the sender as t
 remove    anything not under way         failed, reported to nobody: the operator takes the responsibility
 move      anything not under way         the same in another class, where it stays; due now unless it is held
 
-A stop or a limit releases only its own hold. An operator releases the latest hold, except that of a stop in force.
-Every order leaves a note in the history with the operator's name. A delivery in doubt stays in doubt.
+A stop or a limit releases only its own hold. An operator releases the latest hold, and during a stop only the
+operator's. Every order leaves a note in the history with the operator's name. A delivery in doubt stays in doubt.
 """
 
 from __future__ import annotations
@@ -96,11 +96,12 @@ def applies(action: OrderAction, state: DeliveryState, holds: Sequence[Hold], ow
 def plan_release(claim: Claim, own: Hold | None, hooks: Hooks) -> Wait | None:
     """Return the record of a held delivery after a release, or None if it has no hold that the release may remove.
 
-    Held mail of a stopped sender gets the hold of the stop now, so that it does not count as released.
+    Held mail of a stopped sender gets the hold of the stop now, so that it does not count as released. An operator
+    cannot release its quarantine or the hold of its limit, because `sender resume` would then send the mail unseen.
     """
     wait = claim.delivery.wait
     stops = [hold for hold in hooks.find_holds(claim.entry) if hold.holder is Holder.STOP]
-    own = own or next((hold for hold in reversed(wait.holds) if hold not in stops), None)
+    own = own or (BY_OPERATOR if stops else next(reversed(wait.holds), None))
     return wait.release(own).hold(stops) if own is not None and own in wait.holds else None
 
 

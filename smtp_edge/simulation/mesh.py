@@ -755,13 +755,20 @@ class Mesh:
         return len(self._find_lost())
 
     @property
+    def in_copies(self) -> int:
+        """The number of accepted messages that exist only as a second copy, which no relay has taken over yet."""
+        return len(self._find_missing() - self._find_lost())
+
+    @property
     def destroyed(self) -> int:
         """The number of lost messages that were on a disk which the test destroyed. They are included in `lost`."""
         return len(self._find_lost() & self.ledger.destroyed)
 
     def _find_lost(self) -> set[str]:
+        return self._find_missing() - {parcel.name for relay in self.relays.values() for parcel in relay.read_copies()}
+
+    def _find_missing(self) -> set[str]:
         waiting = {item.parcel.name for relay in self.relays.values() for item in relay.read_queue()}
-        waiting.update(parcel.name for relay in self.relays.values() for parcel in relay.read_copies())
         ledger = self.ledger
         return ledger.accepted.keys() - ledger.deliveries.keys() - ledger.bounced.keys() - ledger.removed - waiting
 

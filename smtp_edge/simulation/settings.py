@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import MtaStsSettings, QueueSettings, Settings, SinkSettings, SmartHostSettings
 from smtp_edge.simulation.ledger import Endpoint
 
@@ -41,12 +42,16 @@ def find_left_out(settings: Settings) -> Iterator[str]:
     """Yield the name of each part of a configuration that can change what happens to mail, and is not simulated."""
     defaults, hosts = Settings(settings.node), settings.smart_host
     yield from (name for name in LEFT_OUT if getattr(settings, name.strip("[]")) != getattr(defaults, name.strip("[]")))
-    parts = {
+    parts: dict[str, list[str]] = {
         "[[sink]] {}": [sink.name or sink.use for sink in settings.sink if sink.name != EVENTS_CLASS],
-        "HTTP, TLS, logins and relay_domains of [[listener]] {}": [
+        "the rules of [[listener]] {}": [
             it.name
             for it in settings.listener
-            if it.protocol != "smtp" or it.tls != "none" or it.auth or it.auth_users or it.relay_domains
+            if it != ListenerSettings(name=it.name, listen=it.listen, allow_networks=it.allow_networks)
+        ],
+        "the listeners or headers of [[route]] {}": [it.name for it in settings.route if it.listeners or it.headers],
+        "the listeners or clients of [[sender_limit]] {}": [
+            it.by for it in settings.sender_limit if it.listeners or it.by == "client"
         ],
         "the provider API of [[smart_host]] {}": [host.name for host in hosts if host.is_api],
         "the sink of [[smart_host]] {}": [host.name for host in hosts if host.sink and not _is_endpoint(host)],

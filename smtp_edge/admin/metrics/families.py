@@ -166,7 +166,7 @@ def _build_queue(queue: QueueSummary, at: datetime) -> Iterator[Metric]:
         deferred,
     )
     yield _gauges("smtpmesh_queue_oldest_age_seconds", "Age of the oldest waiting delivery.", "class", oldest)
-    yield _gauge("smtpmesh_queue_held_deliveries", "Deliveries held by an operator.", queue.held)
+    yield _gauge("smtpmesh_queue_held_deliveries", "Deliveries that are held, by any holder.", queue.held)
     yield _gauge("smtpmesh_queue_corrupt_deliveries", "Damaged deliveries: their data cannot be read.", queue.corrupt)
     finished = {"relayed": queue.relayed, "failed": queue.failed, "expired": queue.expired, "moved": queue.moved}
     text = "Finished deliveries in the history (queue.history_s)."

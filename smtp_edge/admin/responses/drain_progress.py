@@ -17,7 +17,7 @@ READ_MAX = 1000
 They are read to count those that are in doubt, which means that a next hop's final reply to them was lost.
 """
 SHOWN_MAX = 20
-HELD = "held by an operator"
+HELD = "held"
 
 
 async def read_progress(node: Node) -> pb.GetDrainResponse:

@@ -19,7 +19,7 @@ from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.dispatch.settle.settlement import label_fate
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.core.queue.wait import ALSO, SINK_FAILURES_MAX
+from smtp_edge.core.queue.wait import ALSO, SINK_FAILURES_MAX, Holder
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PARTLY_BOUNCED = "partly bounced"
@@ -125,7 +125,9 @@ def _explain(history: MessageHistory, delivery: QueuedDelivery, context: Deliver
         return _explain_expansion(history, delivery, context)
     match delivery.state:
         case DeliveryState.HELD:
-            return _explain_hold(history, delivery), f"nothing, until `smtpmesh queue release {delivery.queue_id}`"
+            stop = next((hold.name for hold in delivery.wait.holds if hold.holder is Holder.STOP), "")
+            order = f"sender resume {stop.removeprefix('sender:')}" if stop else f"queue release {delivery.queue_id}"
+            return _explain_hold(history, delivery), f"nothing, until `smtpmesh {order}`"
         case DeliveryState.DEFERRED:
             return _explain_deferral(delivery), _explain_next(history, delivery, context)
         case DeliveryState.QUEUED:

@@ -82,7 +82,7 @@ def show_progress(answer: Any) -> str:
 def show_left(answer: Any) -> str:
     """Format the mail that a drain has not moved yet, with the reasons."""
     lines = [f"class {item.class_id}: {item.waiting} waiting: {reword_routing(item.reason)}" for item in answer.classes]
-    lines += [f"{answer.held} held by an operator"] if answer.held else []
+    lines += [f"{answer.held} held"] if answer.held else []
     lines += [f"{answer.corrupt} damaged: `smtpmesh queue` shows them"] if answer.corrupt else []
     lines += [f"{count_of(answer.sessions, 'client')} still submitting"] if answer.sessions else []
     lines += [f"  {it.queue_id} {it.state}{_show_due(it)}: {reword_routing(it.reason)}" for it in answer.deliveries]

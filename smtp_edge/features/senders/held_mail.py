@@ -21,6 +21,7 @@ from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.features.senders.stops import Stops
 
 WAITING = Selection(states=(DeliveryState.QUEUED, DeliveryState.DEFERRED, DeliveryState.CLAIMED))
+UNFINISHED = Selection(states=(*WAITING.states, DeliveryState.HELD))
 
 
 @dataclass(slots=True)
@@ -79,17 +80,17 @@ class HeldMail:
         return counts
 
     async def hold_stopped(self) -> int:
-        """Hold the waiting mail of all stopped senders. Return the number of deliveries that were under way."""
+        """Hold the mail of all stopped senders. Return the number of deliveries that were under way."""
         under_way = 0
         async with self._changing:
-            async for page in self._read(WAITING):
+            async for page in self._read(UNFINISHED):
                 by_name: dict[str, list[Claim]] = {}
                 for claim in page:
                     if name := self._stops.names.find(identify_entry(claim.entry)):
                         by_name.setdefault(name, []).append(claim)
                 for name, claims in by_name.items():
                     hold = Hold(Holder.STOP, name)
-                    order = QueueOrder(OrderAction.HOLD, WAITING, self._stops.orders[name].by, str(hold), hold=hold)
+                    order = QueueOrder(OrderAction.HOLD, UNFINISHED, self._stops.orders[name].by, str(hold), hold=hold)
                     under_way += (await self._commands.apply(order, claims)).under_way
         return under_way
 

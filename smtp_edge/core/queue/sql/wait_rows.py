@@ -98,6 +98,8 @@ def decode_wait(row: DeliveryRow) -> Wait:
     wait = NO_WAIT
     if row.wait:
         wait = msgspec.convert(json.loads(row.wait) | {"reason": row.reason}, Wait)
+    if wait.chosen_class and wait.chosen_class != row.class_id:  # its route was removed, or an earlier release moved it
+        wait = replace(wait, chosen_class="")
     if row.checksum != _sum(row.last_reply):
         return parse_text(row.last_reply, row.class_id, held=held, before=replace(wait, holds=decode_holds(row.holds)))
     return replace(wait, holds=decode_holds(row.holds) or (BY_OPERATOR,)) if held else wait

@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from router.choice.forwarding import NO_PATH
 from router.policy import RoutePolicy, RouteRule, RouteTable
 from router.waiting import WaitReason
+from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrder
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.control.restored_queue import decide
@@ -81,6 +83,30 @@ async def test_the_operator_releases_the_latest_hold_first(idle: Bench) -> None:
     assert await read(idle) == ("held", Wait(holds=(virus,)))
     await order(idle, OrderAction.RELEASE)
     assert await read(idle) == ("queued", Wait())
+
+
+@pytest.mark.parametrize(
+    ("hold", "after"), [(LIMIT, (LIMIT, STOP)), (Hold(Holder.SINK), (Hold(Holder.SINK), STOP)), (BY_OPERATOR, (STOP,))]
+)
+async def test_during_a_stop_the_operator_releases_only_the_own_hold(idle: Bench, hold: Hold, after: tuple) -> None:
+    await store(idle, Wait(holds=(hold, STOP)))
+    idle.context.hooks.hold.attach(lambda _entry: STOP)
+    await order(idle, OrderAction.RELEASE)
+    assert await read(idle) == ("held", Wait(holds=after))
+
+
+async def test_a_stop_adds_its_hold_to_mail_that_is_held_already(idle: Bench) -> None:
+    await store(idle, Wait(holds=(LIMIT,)))
+    (claim,) = await idle.store.list()
+    name = f"sender:{claim.entry.envelope.sender}"
+    stops = SimpleNamespace(names=SenderNames([name]), orders={name: SimpleNamespace(by="sue")})
+    await HeldMail(idle.store, QueueCommands(idle.context, idle.dispatcher), stops).hold_stopped()
+    assert await read(idle) == ("held", Wait(holds=(LIMIT, Hold(Holder.STOP, name))))
+
+
+async def test_a_chosen_class_is_forgotten_when_the_delivery_has_left_it(idle: Bench) -> None:
+    await store(idle, Wait(chosen_class="removed"))
+    assert await read(idle) == ("deferred", Wait())
 
 
 @pytest.mark.parametrize(("holds", "removed"), [((LIMIT,), 1), ((LIMIT, STOP), 1), ((LIMIT, BY_OPERATOR), 0)])

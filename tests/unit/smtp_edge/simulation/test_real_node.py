@@ -299,6 +299,8 @@ def test_the_sender_limits_of_a_file_apply_without_a_warning(mesh: Mesh, tmp_pat
             '[[smart_host]]\nname = "api"\nprotocol = "mailgun"\ndomain = "a.example"\npassword_file = "key"',
             "the provider API of [[smart_host]] api",
         ),
+        ('[[listener]]\nname = "office"\nlimits = { messages_per_minute = 2 }', "[[listener]] office"),
+        ('[[sender_limit]]\nby = "client"\nlimits = ["9/hour"]', "[[sender_limit]] client"),
     ],
 )
 def test_a_warning_names_what_is_left_out_and_the_rest_runs(mesh: Mesh, tmp_path: Path, more: str, named: str) -> None:
@@ -314,3 +316,15 @@ def test_the_command_prints_what_is_left_out(tmp_path: Path) -> None:
     (tmp_path / "mesh.toml").write_text('[[node]]\npath = "node.toml"\n[[load]]\nrelay = "a"\nrate_mps = 5\n')
     result = CliRunner().invoke(simulate, [str(tmp_path / "mesh.toml"), "--duration", "2"])
     assert (result.exit_code, result.stderr) == (0, "smtpmesh: warning: the simulation of a leaves out [[access]]\n")
+
+
+def test_mail_that_exists_only_as_a_second_copy_is_counted() -> None:
+    with Mesh(copies=2) as mesh:
+        mesh.host("out")
+        for name in "ab":
+            mesh.relay(name, exits=["out"])
+        mesh.kill("out", at=0)
+        send(mesh.run(3), "a", 3)
+        mesh.run(3).destroy("a")
+        mesh.run(1)
+        assert (mesh.accepted, mesh.queued, mesh.in_copies, mesh.lost) == (3, 0, 3, 0)

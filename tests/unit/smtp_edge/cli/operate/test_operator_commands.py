@@ -100,11 +100,11 @@ def test_waiting_names_what_could_not_leave(served: Served) -> None:
     lines = result.stderr.splitlines()
     assert lines[0] == "smtpmesh: relay-a is not drained after 0 s; this is left:"
     assert lines[1] == "smtpmesh: class default: 2 waiting: no next hop can take it now"
-    assert "smtpmesh: 1 held by an operator" in lines
+    assert "smtpmesh: 1 held" in lines
     assert "smtpmesh: 1 client still submitting" in lines
     (line,) = [line for line in lines if deferred in line]
     assert line.endswith(": no next hop can take it now, and its next attempt is not due")
-    assert any(held in line and line.endswith("held by an operator") for line in lines)
+    assert any(held in line and line.endswith("held") for line in lines)
 
 
 def test_waiting_ends_when_somebody_takes_the_order_back(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,7 +41,7 @@ FULL_WAIT = Wait(
     sink_failures=3,
     needs_exit=True,
     may_return=True,
-    chosen_class="spare",
+    chosen_class="default",
     status="5.1.1",
 )
 """A record in which every field is set."""

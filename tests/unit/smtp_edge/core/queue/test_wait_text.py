@@ -75,7 +75,7 @@ def test_a_stop_by_an_earlier_release_erases_nothing() -> None:
 
 def test_an_attempt_by_an_earlier_release_keeps_the_refusal_and_the_chosen_class() -> None:
     wait = decode_wait(build_row(replace(FULL_WAIT, status=""), "deferred", last_reply="450 later"))
-    assert wait == Wait(WaitReason.DEFERRED, "450 later", refusal=NOTE, chosen_class="spare")
+    assert wait == Wait(WaitReason.DEFERRED, "450 later", refusal=NOTE, chosen_class="default")
 
 
 def test_the_state_decides_about_holds_if_an_earlier_release_has_changed_only_that() -> None:
