@@ -321,8 +321,8 @@ def test_the_command_prints_what_is_left_out(tmp_path: Path) -> None:
 def test_mail_that_exists_only_as_a_second_copy_is_counted() -> None:
     with Mesh(copies=2) as mesh:
         mesh.host("out")
-        for name in "ab":
-            mesh.relay(name, exits=["out"])
+        mesh.relay("a", exits=["out"])
+        mesh.relay("b")  # without an exit, so that all mail stays at a
         mesh.kill("out", at=0)
         send(mesh.run(3), "a", 3)
         mesh.run(3).destroy("a")
