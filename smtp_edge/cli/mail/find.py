@@ -18,8 +18,8 @@ import click
 from smtp_edge.admin.client.answers import NodeAnswer, describe_missing
 from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
-from smtp_edge.cli.shared.all_nodes import NODES, exit_on_failure
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, JSON, Duration, to_dict
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, Duration, to_dict
 from smtp_edge.cli.shared.tables import count_of, duration, pairs, shorten, table, wrap
 
 if TYPE_CHECKING:
@@ -68,10 +68,7 @@ _DAY = re.compile(r"today|yesterday|\d{4}-\d\d-\d\d", re.IGNORECASE)
     type=click.IntRange(1, 10_000),
     help="Show at most this many of the newest messages.",
 )
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def find(
     on: Period | None,
     since: Period | None,

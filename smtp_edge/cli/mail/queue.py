@@ -15,6 +15,7 @@ from smtp_edge.admin.client.answers import Failure, NodeAnswer
 from smtp_edge.admin.client.queue_pages import COUNTED, change_queue, list_queue
 from smtp_edge.cli.mail.queue_tables import show_done, show_message, show_queue, show_reasons, show_shape
 from smtp_edge.cli.shared.all_nodes import (
+    CALL_MANY,
     NODES,
     ask_cluster,
     build_call,
@@ -31,6 +32,7 @@ from smtp_edge.cli.shared.common import (
     EXIT_TRY_AGAIN,
     JSON,
     Duration,
+    combine,
     to_dict,
     to_json_object,
 )
@@ -52,61 +54,48 @@ WORKER = click.option(
     metavar="K",
     help="Use the queue of the K-th worker process.",
 )
-
-
-def selection_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that filter deliveries, such as by sender, to a command.
-
-    A delivery is selected if it matches one value of each option that is given.
-    """
-    for option in (
-        click.option("--newer", type=Duration(), help="Only mail received less than this long ago (10m, 2h, 1d)."),
-        click.option("--older", type=Duration(), help="Only mail received more than this long ago (10m, 2h, 1d)."),
-        click.option(
-            "--state",
-            "states",
-            multiple=True,
-            metavar="STATE",
-            help="Only mail in this state: queued, claimed, deferred or held.",
-        ),
-        click.option(
-            "--sender",
-            "senders",
-            multiple=True,
-            metavar="SENDER",
-            help="Only mail from this address, @domain, or <> (bounces).",
-        ),
-        click.option(
-            "--domain", "domains", multiple=True, metavar="DOMAIN", help="Only mail with a recipient in this domain."
-        ),
-        click.option(
-            "--class",
-            "class_ids",
-            multiple=True,
-            metavar="CLASS",
-            help="Only mail of this class (see `smtpmesh routes`).",
-        ),
-    ):
-        command = option(command)
-    return command
-
-
-def queue_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that `smtpmesh queue` and `smtpmesh queue list` share to a command."""
-    command = click.option(
+STATE = click.option(
+    "--state",
+    "states",
+    multiple=True,
+    metavar="STATE",
+    help="Only mail in this state: queued, claimed, deferred or held.",
+)
+SELECTION = combine(
+    click.option(
+        "--class", "class_ids", multiple=True, metavar="CLASS", help="Only mail of this class (see `smtpmesh routes`)."
+    ),
+    click.option(
+        "--domain", "domains", multiple=True, metavar="DOMAIN", help="Only mail with a recipient in this domain."
+    ),
+    click.option(
+        "--sender",
+        "senders",
+        multiple=True,
+        metavar="SENDER",
+        help="Only mail from this address, @domain, or <> (bounces).",
+    ),
+    STATE,
+    click.option("--older", type=Duration(), help="Only mail received more than this long ago (10m, 2h, 1d)."),
+    click.option("--newer", type=Duration(), help="Only mail received less than this long ago (10m, 2h, 1d)."),
+)
+"""The options that filter deliveries. A delivery is selected if it matches one value of each option that is given."""
+LISTING = combine(
+    SELECTION,
+    CALL_MANY,
+    click.option(
         "--limit",
         default=100,
         show_default=True,
         type=click.IntRange(1, 10_000),
         help="Show at most this many deliveries.",
-    )(command)
-    for option in (JSON, ADMIN, CONFIG, NODES):
-        command = option(command)
-    return selection_options(command)
+    ),
+)
+"""The options that `smtpmesh queue` and `smtpmesh queue list` share."""
 
 
 @click.group("queue", invoke_without_command=True)
-@queue_options
+@LISTING
 @click.pass_context
 def queue_group(context: click.Context, /, **values: Any) -> None:
     """List, retry, hold, bounce or remove waiting mail.
@@ -122,7 +111,7 @@ def queue_group(context: click.Context, /, **values: Any) -> None:
 
 
 @queue_group.command("list")
-@queue_options
+@LISTING
 def queue_list(**values: Any) -> None:
     """List waiting mail. This is the default of `smtpmesh queue`."""
     _show_queue(**values)
@@ -130,10 +119,7 @@ def queue_list(**values: Any) -> None:
 
 @queue_group.command("show")
 @click.argument("queue_id")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def queue_show(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Show the recipients of one message, and its history on each node that has it."""
     _show_found(config, admin, as_json, "GetMessage", queue_id, show_message)
@@ -147,20 +133,11 @@ def queue_show(queue_id: str, config: Path, admin: str | None, as_json: bool) ->
     show_default=True,
     help="Count by recipient domain, sender domain or class.",
 )
-@click.option(
-    "--state",
-    "states",
-    multiple=True,
-    metavar="STATE",
-    help="Only mail in this state: queued, claimed, deferred or held.",
-)
+@STATE
 @click.option(
     "--limit", default=50, show_default=True, type=click.IntRange(1, 10_000), help="Show at most this many rows."
 )
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def queue_shape(by: str, states: tuple[str, ...], limit: int, config: Path, admin: str | None, as_json: bool) -> None:
     """Count waiting mail by domain and age, as Postfix's qshape does.
 
@@ -173,10 +150,7 @@ def queue_shape(by: str, states: tuple[str, ...], limit: int, config: Path, admi
 
 @click.command("why")
 @click.argument("queue_id", metavar="QUEUE-ID")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def why(queue_id: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Explain why a message is still in the queue.
 
@@ -324,7 +298,7 @@ def change_options(command: Callable[..., None]) -> Callable[..., None]:
         NODES,
     ):
         command = option(command)
-    return click.argument("queue_ids", metavar="[QUEUE-ID]...", nargs=-1)(selection_options(command))
+    return click.argument("queue_ids", metavar="[QUEUE-ID]...", nargs=-1)(SELECTION(command))
 
 
 @queue_group.command("hold")

@@ -14,8 +14,8 @@ import click
 from smtp_edge.admin.client.answers import describe_missing
 from smtp_edge.admin.client.times import DAY, HOUR, Period
 from smtp_edge.cli.mail.finding import ChosenNodes, When, show_time
-from smtp_edge.cli.shared.all_nodes import NODES, exit_on_failure
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, to_dict
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, exit_on_failure
+from smtp_edge.cli.shared.common import to_dict
 from smtp_edge.cli.shared.tables import count_of, pairs, size, table, wrap
 
 if TYPE_CHECKING:
@@ -44,10 +44,7 @@ RANKINGS = {
 @click.option("--since", type=When(), help="Begin the report then (7d, monday, 'yesterday 18:00').")
 @click.option("--until", type=When(), help="End the report at the end of this day or minute.")
 @click.option("--top", default=10, show_default=True, type=click.IntRange(0, 100), help="The length of each list.")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def report(
     day: Period | None,
     since: Period | None,

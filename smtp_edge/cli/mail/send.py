@@ -16,12 +16,10 @@ import click
 
 from smtp_edge.cli.shared.all_nodes import ask_all, drop_absent, exit_on_failure
 from smtp_edge.cli.shared.common import (
-    ADMIN,
-    CONFIG,
+    CALL,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
     EXIT_UNREACHABLE,
-    JSON,
     Duration,
     fail,
     load_for_reading,
@@ -65,9 +63,7 @@ POLL_S = 0.25
 @click.option(
     "--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: give up after this long."
 )
-@CONFIG
-@ADMIN
-@JSON
+@CALL
 def send(
     recipients: tuple[str, ...],
     sender: str,

@@ -12,9 +12,9 @@ import click
 from smtp_edge.admin.client.answers import Failure, NodeAnswer
 from smtp_edge.admin.wording import count_deliveries
 from smtp_edge.cli.shared.all_nodes import (
+    CALL_MANY,
+    CALL_ONE,
     EVERYWHERE,
-    NODE,
-    NODES,
     ask_all,
     ask_cluster,
     combine_json,
@@ -25,7 +25,14 @@ from smtp_edge.cli.shared.all_nodes import (
     show_all,
     show_one,
 )
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, JSON, Duration, fail, to_json, to_json_object
+from smtp_edge.cli.shared.common import (
+    CALL,
+    EXIT_NOT_DONE,
+    Duration,
+    fail,
+    to_json,
+    to_json_object,
+)
 from smtp_edge.cli.watch.status_text import show_left, show_progress
 
 POLL_S = 1.0
@@ -49,10 +56,7 @@ def node_group() -> None:
     "--timeout", type=Duration(), default="10m", show_default=True, help="With --wait: give up after this long."
 )
 @click.option("--until-restart", is_flag=True, help="End the drain at the next restart, for example after an upgrade.")
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Refuse new mail, and hand waiting mail over to other relays.
 
@@ -78,10 +82,7 @@ def drain_node(wait: bool, timeout: float, until_restart: bool, config: Path, ad
 
 
 @node_group.command("undrain")
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def undrain_node(config: Path, admin: str | None, as_json: bool) -> None:
     """End the drain and accept mail again."""
     show_all(config, admin, as_json, "UndrainNode", {}, _show_undrain, headings=False)
@@ -89,9 +90,7 @@ def undrain_node(config: Path, admin: str | None, as_json: bool) -> None:
 
 @node_group.command("forget")
 @click.argument("name")
-@CONFIG
-@ADMIN
-@JSON
+@CALL
 def forget_node(name: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Remove the node NAME from the member lists of all nodes.
 
@@ -142,10 +141,7 @@ def host_group() -> None:
 
 @host_group.command("drain")
 @click.argument("name")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def drain_host(name: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Stop sending mail to the smart host NAME, on all nodes.
 
@@ -157,10 +153,7 @@ def drain_host(name: str, config: Path, admin: str | None, as_json: bool) -> Non
 
 @host_group.command("undrain")
 @click.argument("name")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def undrain_host(name: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Resume sending mail to the smart host NAME, on all nodes.
 

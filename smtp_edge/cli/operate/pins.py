@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from smtp_edge.admin.wording import name_hop
-from smtp_edge.cli.shared.all_nodes import NODES, show_all
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, Duration
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, show_all
+from smtp_edge.cli.shared.common import Duration
 
 
 @click.command()
@@ -18,10 +18,7 @@ from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, Duration
 @click.option(
     "--for", "for_s", type=Duration(), default="1h", show_default=True, help="How long the pin lasts, at most 7 days."
 )
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def pin(class_id: str, hop: str, for_s: float, config: Path, admin: str | None, as_json: bool) -> None:
     """Temporarily send all mail of CLASS through HOP.
 
@@ -39,10 +36,7 @@ def _show_pin(answer: Any) -> str:
 
 @click.command()
 @click.argument("class_id", metavar="CLASS")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def unpin(class_id: str, config: Path, admin: str | None, as_json: bool) -> None:
     """Remove the pin of CLASS and return to normal routing."""
     request = {"class_id": class_id}

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.all_nodes import NODES, ask_all, exit_on_failure, show_answers
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_BAD_CONFIGURATION, JSON, fail
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, ask_all, exit_on_failure, show_answers
+from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, fail
 
 RELOAD_MAX_S = 120.0
 """The timeout of a reload. It is long because third-party sinks and authenticators may be slow to start."""
@@ -16,10 +16,7 @@ RELOAD_MAX_S = 120.0
 
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def reload(dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Make the running node read its configuration again.
 

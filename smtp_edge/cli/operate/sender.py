@@ -11,14 +11,23 @@ from typing import Any
 import click
 
 from smtp_edge.admin.wording import duration
-from smtp_edge.cli.shared.all_nodes import NODES, ask_cluster, combine_json, exit_on_failure, show_answers, show_one
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, JSON, to_json_object
+from smtp_edge.cli.shared.all_nodes import (
+    CALL_MANY,
+    ask_cluster,
+    combine_json,
+    exit_on_failure,
+    show_answers,
+    show_one,
+)
+from smtp_edge.cli.shared.common import CALL, EXIT_NOT_DONE, combine, to_json_object
 from smtp_edge.cli.shared.endpoints import find_endpoints
 from smtp_edge.cli.shared.tables import table
 
-NAME = click.argument("name")
-REASON = click.option("--reason", default="", help="A note for the log and the history.")
-DRY_RUN = click.option("--dry-run", is_flag=True, help="Count the deliveries, and change nothing.")
+ORDER = combine(
+    click.argument("name"),
+    click.option("--reason", default="", help="A note for the log and the history."),
+    click.option("--dry-run", is_flag=True, help="Count the deliveries, and change nothing."),
+)
 TIMEOUT_S = 600.0
 """The time that a node gets to find or change the mail of one sender, which may be all of its queue."""
 SILENT = "does not answer"
@@ -36,12 +45,8 @@ def sender_group() -> None:
 
 
 @sender_group.command()
-@NAME
-@REASON
-@DRY_RUN
-@CONFIG
-@ADMIN
-@JSON
+@ORDER
+@CALL
 def stop(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Hold all mail of NAME, at every node, until `sender resume`.
 
@@ -57,12 +62,8 @@ def stop(name: str, reason: str, dry_run: bool, config: Path, admin: str | None,
 
 
 @sender_group.command()
-@NAME
-@REASON
-@DRY_RUN
-@CONFIG
-@ADMIN
-@JSON
+@ORDER
+@CALL
 def resume(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """End the stop of NAME, and send the mail that it has held.
 
@@ -82,13 +83,8 @@ def resume(name: str, reason: str, dry_run: bool, config: Path, admin: str | Non
 
 
 @sender_group.command()
-@NAME
-@REASON
-@DRY_RUN
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@ORDER
+@CALL_MANY
 def release(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Send the mail that is held because NAME was above a limit.
 
@@ -99,13 +95,8 @@ def release(name: str, reason: str, dry_run: bool, config: Path, admin: str | No
 
 
 @sender_group.command()
-@NAME
-@REASON
-@DRY_RUN
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@ORDER
+@CALL_MANY
 def remove(name: str, reason: str, dry_run: bool, config: Path, admin: str | None, as_json: bool) -> None:
     """Delete the mail that a stop of NAME or a limit has held.
 
@@ -117,9 +108,7 @@ def remove(name: str, reason: str, dry_run: bool, config: Path, admin: str | Non
 
 @sender_group.command("list")
 @click.option("--top", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many senders to show.")
-@CONFIG
-@ADMIN
-@JSON
+@CALL
 def list_senders(top: int, config: Path, admin: str | None, as_json: bool) -> None:
     """Show who is stopped, and who has used most of a limit."""
     show_one(config, admin, as_json, "ListSenders", {"count_max": top}, lambda answer: _describe_list(answer, top))

@@ -187,6 +187,15 @@ def _show_invitation(token: Token, invitation: Invitation, at: datetime) -> None
         click.echo("Only this machine can reach that address; use --listen to choose another.", err=True)
 
 
+WORKERS = click.option(
+    "--workers",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 64),
+    help="Number of processes; each can use one processor core.",
+)
+
+
 @click.command()
 @click.argument("token", envvar="SMTPMESH_INVITATION")
 @click.argument("folder", required=False, type=click.Path(path_type=Path, file_okay=False))
@@ -198,13 +207,7 @@ def _show_invitation(token: Token, invitation: Invitation, at: datetime) -> None
     default="",
     help="IP address on which the node listens. [default: the local address that reaches the inviting machine]",
 )
-@click.option(
-    "--workers",
-    default=1,
-    show_default=True,
-    type=click.IntRange(1, 64),
-    help="Number of processes; each can use one processor core.",
-)
+@WORKERS
 @click.option("--start/--no-start", default=True, help="Start the system service after joining. [default: start]")
 @click.option("--unless-member", is_flag=True, help="Do nothing if the node has already joined. Useful in scripts.")
 def join(

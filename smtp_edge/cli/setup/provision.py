@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from smtp_edge.cli.setup.enrollment import start_service
+from smtp_edge.cli.setup.enrollment import WORKERS, start_service
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
 
 
@@ -32,13 +32,7 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, fail
     help="Join the cluster of the node in this folder, which must hold ca.key, instead of creating a new cluster. Its "
     "smart hosts, routes and client restrictions are copied.",
 )
-@click.option(
-    "--workers",
-    default=1,
-    show_default=True,
-    type=click.IntRange(1, 64),
-    help="Number of processes; each can use one processor core.",
-)
+@WORKERS
 @click.option(
     "--smart-host",
     "smart_hosts",

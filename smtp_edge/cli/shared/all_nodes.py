@@ -17,11 +17,14 @@ import click
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer, describe_missing
 from smtp_edge.cli.shared.common import (
+    CALL,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
     EXIT_UNREACHABLE,
     WORKER_KEY,
+    Decorator,
     Renderer,
+    combine,
     to_dict,
     to_json_object,
 )
@@ -36,7 +39,7 @@ NAMED, LOCAL, EVERYWHERE = (f"smtp_edge.cli.{name}" for name in ("node", "local"
 """The keys in click's `Context.meta` under which the values of --node, --local and --everywhere are kept."""
 
 
-def _keep_option(*names: str, **settings: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def _keep_option(*names: str, **settings: Any) -> Decorator:
     def keep(context: click.Context, option: click.Parameter, value: Any) -> None:
         if value:
             context.meta[f"smtp_edge.cli.{option.name}"] = value
@@ -47,11 +50,10 @@ def _keep_option(*names: str, **settings: Any) -> Callable[[Callable[..., None]]
 NODE = _keep_option("--node", metavar="NAME", multiple=True, help="Ask only the node with this name.")
 _LOCAL = _keep_option("--local", is_flag=True, help="Ask only the node on this machine.")
 _EVERYWHERE = _keep_option("--everywhere", is_flag=True, help="Ask all nodes, and fail unless all of them answer.")
-
-
-def NODES(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options --node, --local and --everywhere, which choose the nodes that a command covers."""
-    return NODE(_LOCAL(_EVERYWHERE(command)))
+NODES = combine(NODE, _LOCAL, _EVERYWHERE)
+"""The options that choose the nodes that a command covers."""
+CALL_ONE, CALL_MANY = combine(NODE, CALL), combine(NODES, CALL)
+"""The options of a command that calls one node of the cluster, and of a command that can call several."""
 
 
 def read_option(key: str) -> Any:

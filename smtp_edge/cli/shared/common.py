@@ -8,6 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -28,9 +29,15 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd]?)")
 
 Renderer = Callable[[Any], str]
 """A function that formats an answer of the admin service as text."""
+Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
 SYSTEM_CONFIG = Path("/etc/smtpmesh/node.toml")
 """The configuration file of a node that runs as a system service."""
+
+
+def combine(*options: Decorator) -> Decorator:
+    """Return a decorator that adds several options to a command. `--help` lists them in this order."""
+    return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
 
 
 def find_config() -> Path:
@@ -88,14 +95,11 @@ _WORKER = click.option(
     callback=_note_worker,
     help="Ask only the K-th worker process of a node with several.",
 )
-
-
-def ADMIN(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options --admin and --worker, which choose the process that a command talks to."""
-    return _ADMIN(_WORKER(command))
-
-
+ADMIN = combine(_ADMIN, _WORKER)
+"""The options that choose the process that a command talks to."""
 JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+CALL = combine(CONFIG, ADMIN, JSON)
+"""The options of every command that makes an admin call and prints the answer."""
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]

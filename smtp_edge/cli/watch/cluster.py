@@ -13,8 +13,8 @@ from typing import Any
 import click
 
 from smtp_edge.admin.wording import omit_events
-from smtp_edge.cli.shared.all_nodes import NODE, show_one
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, JSON, fail, to_json_line
+from smtp_edge.cli.shared.all_nodes import CALL_ONE, show_one
+from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client
 from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table, wrap
 
@@ -29,10 +29,7 @@ NAME_WIDTH = 12
 
 
 @click.command()
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 @click.option("--wide", is_flag=True, help="Show ids, zones, tags and addresses too.")
 def nodes(config: Path, admin: str | None, as_json: bool, wide: bool) -> None:
     """List the nodes of the cluster, as this node sees them."""
@@ -45,10 +42,7 @@ def gossip() -> None:
 
 
 @gossip.command("stats")
-@NODE
-@CONFIG
-@ADMIN
-@JSON
+@CALL_ONE
 def gossip_stats(config: Path, admin: str | None, as_json: bool) -> None:
     """Show this node's current gossip state, and its counters since it started."""
     show_one(config, admin, as_json, "GetGossipStats", {}, show_gossip_stats)

@@ -22,8 +22,8 @@ from smtp_edge.admin.client.health import (
     judge_cluster,
     measure_all,
 )
-from smtp_edge.cli.shared.all_nodes import EVERYWHERE, LOCAL, NAMED, NODES, ask_cluster, read_option
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON, Duration
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, EVERYWHERE, LOCAL, NAMED, ask_cluster, read_option
+from smtp_edge.cli.shared.common import Duration
 from smtp_edge.cli.shared.tables import wrap
 
 UNITS = {"oldest": "s", "headroom": "%", "accepted": "c", "relayed": "c"}
@@ -56,10 +56,7 @@ NAMES_BYTES_MAX = 150
 @click.option(
     "--crit-oldest", type=Duration(), help="Report CRITICAL when the oldest delivery reaches this age (30m, 4h)."
 )
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def health(
     warn_waiting: int | None,
     crit_waiting: int | None,

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from smtp_edge.cli.shared.all_nodes import NODES, ask_all, show_all
-from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_TRY_AGAIN, JSON, Duration, fail
+from smtp_edge.cli.shared.all_nodes import CALL_MANY, ask_all, show_all
+from smtp_edge.cli.shared.common import EXIT_TRY_AGAIN, Duration, fail
 from smtp_edge.cli.watch.status_text import show_status
 
 POLL_S = 0.25
@@ -24,10 +24,7 @@ JOIN_S = 10.0
 @click.option(
     "--timeout", type=Duration(), default="60s", show_default=True, help="With --wait: give up after this long."
 )
-@NODES
-@CONFIG
-@ADMIN
-@JSON
+@CALL_MANY
 def status(wait: bool, timeout: float, config: Path, admin: str | None, as_json: bool) -> None:
     """Show a node's identity, listeners and free capacity."""
     if wait:
