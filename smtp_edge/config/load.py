@@ -28,7 +28,7 @@ from smtp_edge.config.text_files import TextFileError, find_typographic, read_te
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section, salvage_section
 
-__all__ = ["ConfigurationError", "Problem", "find_hostname", "load_configuration"]
+__all__ = ["ConfigurationError", "Problem", "find_hostname", "load_configuration", "read_toml"]
 
 _PLACE = re.compile(r"at line (\d+)")
 STAND_INS: dict[str, Any] = {"node": NodeSettings(name="x"), "name": "x", "via": ("mx",), "use": "x"}
@@ -48,7 +48,7 @@ def load_configuration(path: Path, *, files: bool = True) -> tuple[Settings, lis
 
     With `files`, the files that the configuration names must be readable. Raises ConfigurationError with all errors.
     """
-    raw = _read(path)
+    raw = read_toml(path, "; `smtpmesh init FOLDER` creates one, `--config FILE` selects another")
     warnings: list[str] = []
     if unset := expand_environment(raw, os.environ, warnings.append):
         raise ConfigurationError(path, unset)
@@ -68,12 +68,12 @@ def find_hostname(settings: Settings) -> str:
     return settings.node.hostname or getfqdn()
 
 
-def _read(path: Path) -> dict[str, Any]:
+def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
+    """Parse a TOML file. Raises ConfigurationError, whose text ends with `remedy` if the file does not exist."""
     try:
         text = read_text(path)
     except FileNotFoundError:
-        remedy = "there is no such file; `smtpmesh init FOLDER` creates one, `--config FILE` selects another"
-        raise ConfigurationError(path, [Problem("", remedy)]) from None
+        raise ConfigurationError(path, [Problem("", f"there is no such file{remedy}")]) from None
     except OSError as error:
         raise ConfigurationError(path, [Problem("", f"cannot be read: {error.strerror}")]) from None
     except TextFileError as error:

@@ -13,7 +13,6 @@ Queued mail, the history behind the measurements, and direct delivery to MX host
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from router.decision import HopKind
+from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.simulation.scenario import (
     EventSection,
@@ -195,18 +195,8 @@ def _write_keys(section: Section) -> Iterable[str]:
     """Yield a line for each key that does not have its default value."""
     for key, field in list_keys(type(section)).items():
         if (value := getattr(section, field.name)) != field.default:
-            yield f"{key} = {_toml(value)}"
+            yield f"{key} = {value:.6g}" if isinstance(value, float) else f"{key} = {format_value(value)}"
 
 
 def _count(items: Sequence[object], one: str, many: str = "") -> str:
     return f"{len(items)} {one if len(items) == 1 else many or one + 's'}"
-
-
-def _toml(value: object) -> str:
-    if isinstance(value, tuple | list):
-        return f"[{', '.join(_toml(item) for item in value)}]"
-    if isinstance(value, str):
-        return json.dumps(value, ensure_ascii=False)  # its escapes are also TOML's
-    if isinstance(value, bool):
-        return str(value).lower()
-    return f"{value:.6g}" if isinstance(value, float) else str(value)

@@ -15,7 +15,6 @@ rate_mps = 30
 from __future__ import annotations
 
 import math
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -23,9 +22,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from msgspec import Meta, field
 from msgspec.structs import asdict, replace
 
-from smtp_edge.config.load import ConfigurationError
-from smtp_edge.config.text_files import TextFileError, read_text
-from smtp_edge.config.values.problem import Problem
+from smtp_edge.config.load import ConfigurationError, read_toml
 from smtp_edge.config.values.section import Section, SectionError, parse_section
 from smtp_edge.config.values.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
@@ -243,15 +240,7 @@ def load_scenario(path: Path) -> ScenarioFile:
 
 def _load(path: Path, model: type[Model]) -> Model:
     try:
-        return parse_section(model, tomllib.loads(read_text(path)))
-    except FileNotFoundError:
-        raise ConfigurationError(path, [Problem("", "there is no such file")]) from None
-    except OSError as error:
-        raise ConfigurationError(path, [Problem("", f"cannot be read: {error}")]) from None
-    except TextFileError as error:
-        raise ConfigurationError(path, [Problem("", str(error))]) from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(path, [Problem("", f"is not valid TOML: {error}")]) from None
+        return parse_section(model, read_toml(path))
     except SectionError as error:
         raise ConfigurationError(path, error.problems) from None
 

@@ -7,10 +7,10 @@ so the new node knows it as an exit of other relays.
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any
+
+from smtp_edge.config.toml_text import format_key, format_value
 
 SECTIONS = ("smart_host", "oauth", "route", "reply", "tls", "mx", "domain", "site", "outbound", "mta_sts")
 LOCAL_KEYS = ("sink", "socket")
@@ -19,7 +19,6 @@ FILE_KEYS = (
     *("password_file", "aws_credentials_file", "client_secret_file", "refresh_token_file"),
     *("tls_ca", "ca", "certificate", "key"),
 )
-_BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def select_shared(raw: Mapping[str, Any]) -> dict[str, Any]:
@@ -51,19 +50,6 @@ def _build_lines(shared: Mapping[str, Any]) -> Iterator[str]:
     for name, value in shared.items():
         several = isinstance(value, list)
         for section in value if several else [value]:
-            yield f"[[{_key(name)}]]" if several else f"[{_key(name)}]"
-            yield from (f"{_key(key)} = {_value(item)}" for key, item in section.items())
+            yield f"[[{format_key(name)}]]" if several else f"[{format_key(name)}]"
+            yield from (f"{format_key(key)} = {format_value(item)}" for key, item in section.items())
             yield ""
-
-
-def _key(name: str) -> str:
-    return name if _BARE_KEY.fullmatch(name) else _value(name)
-
-
-def _value(value: object) -> str:
-    """Format a value as TOML. Strings, numbers and booleans are written as in JSON, except that DEL is escaped."""
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_value, value)) + "]"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

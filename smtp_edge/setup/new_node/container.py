@@ -9,7 +9,6 @@ The manual is `docs/deploy.md`.
 from __future__ import annotations
 
 import difflib
-import json
 import os
 import re
 import shutil
@@ -21,6 +20,7 @@ from gossip.pki.identity import Authority, write_new
 from smtp_edge.auth.users import hash_password
 from smtp_edge.config.environment import escape_variables, read_variable
 from smtp_edge.config.load import ConfigurationError, load_configuration
+from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.table_names import split_names
 from smtp_edge.setup.new_node.certificates import renew_node
 from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
@@ -127,7 +127,7 @@ def _build_sections(folder: Path, environment: Mapping[str, str], secrets: dict[
     lines = [f"# Written from the {PREFIX} variables at each start. Changes to this file are lost."]
     for section, values in sections.items():
         lines.append(f"\n[[{section[:-3]}]]" if section.endswith("]") else f"\n[{section}]")
-        lines += [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
+        lines += [f"{key} = {format_value(value)}" for key, value in values.items()]
     return "\n".join(lines) + "\n\n"
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
+from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.endpoints import IMPLICIT_TLS_PORT, Endpoint, check_host
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 
@@ -40,11 +40,11 @@ def build_configuration(plan: NodePlan, ports: Mapping[str, int], join: Sequence
         gossip=f"{host}:{ports['gossip']}",
         mesh=f"{host}:{ports['mesh']}",
         smtp=f"{host}:{ports['smtp']}",
-        join=json.dumps(list(join)),
+        join=format_value(list(join)),
         data_dir=f'data_dir = "{plan.state or "data"}"'.ljust(34),
         keys=beside,
         authority=f'authority = "{authority}"   # asked for a new certificate ahead of time\n' if authority else "",
-        clients=json.dumps(_list_clients(plan)),
+        clients=format_value(_list_clients(plan)),
         listener=plan.listener,
         notes="".join(f"# {line}\n" for note in plan.notes for line in textwrap.wrap(note, 118)),
         exits=plan.restrictions + (plan.exits or EXAMPLE_EXITS),
@@ -82,14 +82,14 @@ def build_exits(hosts: Sequence[str], logins: Sequence[SmartHostLogin] = (), *, 
         candidates = (base, f"{base}-{endpoint.port}", f"{base}-{len(names)}")
         name = next(candidate for candidate in candidates if candidate not in (*names, "mx"))
         names.append(name)
-        host = json.dumps(endpoint.host, ensure_ascii=False)
+        host = format_value(endpoint.host)
         usual = "implicit" if endpoint.port == IMPLICIT_TLS_PORT else "starttls" if login.user or login.tls_ca else ""
         values = login._replace(tls=login.tls or usual)._asdict()
-        keys = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items() if value)
+        keys = "".join(f"{key} = {format_value(value)}\n" for key, value in values.items() if value)
         sections.append(f'[[smart_host]]\nname = "{name}"\nhost = {host}\nport = {endpoint.port}\n{keys}\n')
     if not names:
         return ""
-    return "".join(sections) + f'[[route]]\nname = "default"\ndomains = ["*"]\nvia = {json.dumps(names)}\n\n'
+    return "".join(sections) + f'[[route]]\nname = "default"\ndomains = ["*"]\nvia = {format_value(names)}\n\n'
 
 
 EXAMPLE_EXITS = """\

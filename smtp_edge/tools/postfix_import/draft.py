@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,6 +11,7 @@ from typing import Any
 
 from router.policy import MX_VIA
 from smtp_edge.config.checks.configuration import RESERVED_LISTENER_NAMES
+from smtp_edge.config.toml_text import format_key, format_value
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX
 
 WIDTH = 120
@@ -141,28 +141,16 @@ def _format_table(path: str, values: Mapping[str, Any]) -> Iterator[str]:
     """Yield the keys of a table. Inner tables that do not fit on one line follow under headings of their own."""
     large = {}
     for key, value in values.items():
-        line = f"{_format_key(key)} = {_format_value(value)}"
+        line = f"{format_key(key)} = {format_value(value)}"
         if len(line) > WIDTH and isinstance(value, Mapping):
             large[key] = value
         elif len(line) > WIDTH and isinstance(value, list):
-            yield from (f"{_format_key(key)} = [", *(f"    {_format_value(item)}," for item in value), "]")
+            yield from (f"{format_key(key)} = [", *(f"    {format_value(item)}," for item in value), "]")
         else:
             yield line
     for key, value in large.items():
-        yield f"[{path}.{_format_key(key)}]"
-        yield from _format_table(f"{path}.{_format_key(key)}", value)
-
-
-def _format_key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _format_value(key)
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{_format_key(key)} = {_format_value(item)}" for key, item in value.items()) + " }"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+        yield f"[{path}.{format_key(key)}]"
+        yield from _format_table(f"{path}.{format_key(key)}", value)
 
 
 def _format_comment(text: str) -> list[str]:

@@ -1,0 +1,21 @@
+"""Formats keys and values as TOML, for the commands that write configuration files. `tomllib` only reads."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+
+
+def format_key(key: str) -> str:
+    """Format a key, in quotes if it needs them."""
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else format_value(key)
+
+
+def format_value(value: object) -> str:
+    """Format a value on one line. Strings, numbers and booleans are written as in JSON, except that DEL is escaped."""
+    if isinstance(value, Mapping):
+        return "{ " + ", ".join(f"{format_key(key)} = {format_value(item)}" for key, item in value.items()) + " }"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(format_value, value)) + "]"
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
