@@ -15,6 +15,7 @@ from pathlib import Path
 import click
 
 from smtp_edge import __version__
+from smtp_edge.base.monitoring.error_text import ExplainedError
 
 COMMANDS = {
     "Set up a node": {
@@ -108,6 +109,15 @@ class CommandsOnDemand(Mapping[str, click.Command]):
 
 class CommandsByTask(click.Group):
     """A command group whose help lists the commands under the headings of `COMMANDS`."""
+
+    def invoke(self, ctx: click.Context) -> object:
+        """Run the command, and show an ExplainedError as a message instead of a traceback."""
+        try:
+            return super().invoke(ctx)
+        except ExplainedError as error:
+            from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail
+
+            fail(str(error), EXIT_NOT_DONE)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write one list of commands for each task, all with the same column widths."""

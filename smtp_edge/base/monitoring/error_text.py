@@ -9,6 +9,10 @@ _PYTHON_PARTS = re.compile(r"\[Errno -?\d+\] |\[(?:SSL|X509)(?:: \w+)?\] (?=\S)|
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z][a-z]+")
 
 
+class ExplainedError(Exception):
+    """A failure whose text is written for the operator. A command that it ends prints the text and exits with 1."""
+
+
 def describe_error(error: BaseException) -> str:
     """Return the text of an exception. For one without a text, spell out its class: `connection reset`."""
     if isinstance(error, KeyError) and error.args:  # its text is only the key

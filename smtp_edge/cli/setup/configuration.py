@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,6 @@ def check_config(config: Path, as_json: bool) -> None:
         click.echo(to_json_object(found))
         raise SystemExit(EXIT_BAD_CONFIGURATION if found["problems"] else 0)
     settings = load_settings(config)
-    from datetime import UTC, datetime
 
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError
@@ -55,8 +55,6 @@ def check_config(config: Path, as_json: bool) -> None:
 
 
 def _examine(config: Path) -> dict[str, Any]:
-    from datetime import UTC, datetime
-
     from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
     from smtp_edge.config.load import ConfigurationError, load_configuration
     from smtp_edge.setup.preflight import find_problems, find_warnings, load_identities

@@ -106,25 +106,21 @@ def _serve(
 ) -> None:
     import asyncio
 
-    from smtp_edge.setup.enrollment.authority_service import AuthorityError, AuthorityService, authority_id
+    from smtp_edge.setup.enrollment.authority_service import AuthorityService, authority_id
     from smtp_edge.setup.enrollment.cluster_part import read_cluster_part, read_operators
     from smtp_edge.setup.enrollment.invitation import Token
     from smtp_edge.setup.enrollment.names import NodeNames
     from smtp_edge.setup.new_node.certificates import load_authority
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
     folder = parent or config.parent
     at = datetime.now(UTC)
-    try:
-        signer = load_authority(folder)
-        needs_node = invitation is not None or not listen  # the machine with ca.key may have no node
-        part, endpoint = read_cluster_part(config if needs_node else None, listen, port=PORT)
-        names = NodeNames(folder)
-        if invitation is not None:
-            own, members = _list_names(config)
-            names = NodeNames(folder, own=own, members=members, operators=read_operators(config), replace=replace)
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
+    signer = load_authority(folder)
+    needs_node = invitation is not None or not listen  # the machine with ca.key may have no node
+    part, endpoint = read_cluster_part(config if needs_node else None, listen, port=PORT)
+    names = NodeNames(folder)
+    if invitation is not None:
+        own, members = _list_names(config)
+        names = NodeNames(folder, own=own, members=members, operators=read_operators(config), replace=replace)
 
     def show_signed(signed: IssuedCertificate) -> None:
         if signed.renewed:
@@ -154,8 +150,6 @@ def _serve(
 
     try:
         done = asyncio.run(serve())
-    except AuthorityError as error:
-        fail(str(error), EXIT_NOT_DONE)
     except KeyboardInterrupt:
         done = invitation is None
     if not done and invitation is not None:
@@ -218,7 +212,7 @@ def join(
     Writes a key, a certificate and a working node.toml into FOLDER. Without FOLDER, the node is set up as a system
     service in /etc/smtpmesh and /var/lib/smtpmesh. Existing files are never overwritten.
     """
-    from smtp_edge.setup.enrollment.invitation import InvitationError, Token
+    from smtp_edge.setup.enrollment.invitation import Token
     from smtp_edge.setup.enrollment.join import is_member, join_cluster
     from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
     from smtp_edge.setup.new_node.system_service import (
@@ -246,8 +240,6 @@ def join(
             str(error) if folder is not None else f"{error}\nor name a folder for the node: smtpmesh join TOKEN FOLDER"
         )
         fail(text, EXIT_NOT_DONE)
-    except InvitationError as error:
-        fail(str(error), EXIT_NOT_DONE)
     click.echo(f"{node.plan.name} is a member of {node.plan.cluster} (node {node.node_id}).")
     for note in node.plan.notes:
         click.echo(note)
@@ -279,17 +271,12 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
 
     The other nodes are notified at once, and no longer expect it to return.
     """
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
     from smtp_edge.setup.new_node.system_service import STOP_COMMAND, stop_service
 
     context.invoke(
         drain_node, wait=True, timeout=timeout, until_restart=False, config=config, admin=None, as_json=False
     )
-    try:
-        stopped = config == SYSTEM_CONFIG and stop_service()
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
-    if stopped:
+    if config == SYSTEM_CONFIG and stop_service():
         click.echo(f"The node is empty, and its service is stopped and disabled (`{STOP_COMMAND}`).")
     else:
         click.echo("The node is empty. Stop it now (Ctrl-C or SIGTERM): the others learn at once that it has left.")
@@ -298,13 +285,8 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
 def start_service() -> None:
     """Start the service of a node that was just created on this machine."""
     from smtp_edge.setup.new_node import system_service
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
-    try:
-        started = system_service.start_service()
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
-    if started:
+    if system_service.start_service():
         click.echo("The service is running and starts at boot. Check it with `smtpmesh status`.")
     else:
         click.echo(

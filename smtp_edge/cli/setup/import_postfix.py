@@ -43,7 +43,6 @@ def postfix(copies: Path | None, folder: Path | None, instance: Path | None, rep
     Postfix is not changed. The exit code is 0 if the node will behave like Postfix, 1 if something was not taken or
     the node cannot start yet, and 78 if the configuration of Postfix cannot be read.
     """
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
     from smtp_edge.tools.postfix_import.node_folder import check_import, write_import
     from smtp_edge.tools.postfix_import.reading.machine import read_copies, read_installation
     from smtp_edge.tools.postfix_import.reading.syntax import PostfixError
@@ -64,8 +63,6 @@ def postfix(copies: Path | None, folder: Path | None, instance: Path | None, rep
             config = write_import(draft, report, name[:63] or "relay", replace=replace)
         except PostfixError as error:
             fail(str(error), EXIT_BAD_CONFIGURATION)
-        except ProvisionError as error:
-            fail(str(error), EXIT_NOT_DONE)
         problems, warnings = check_import(config)
     missed = report.select(Outcome.NOT_TAKEN)
     if as_json:

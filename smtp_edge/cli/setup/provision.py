@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
@@ -70,15 +71,13 @@ def init(
 
     Writes the files to FOLDER and shows the commands to run next. Existing files are never overwritten.
     """
-    from datetime import UTC, datetime
-
     from smtp_edge.config.workers import list_workers
     from smtp_edge.setup.enrollment.cluster_part import read_inheritance
     from smtp_edge.setup.enrollment.join import inherit
     from smtp_edge.setup.enrollment.names import NodeNames
     from smtp_edge.setup.enrollment.shared_settings import find_files
     from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
-    from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan, ProvisionError
+    from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE, NodePlan
     from smtp_edge.setup.new_node.provision import create_node
     from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, find_owner, give_files
 
@@ -94,27 +93,22 @@ def init(
     logins = [SmartHostLogin(user, PASSWORD_FILE if user else "", tls or "")] * len(smart_hosts)
     usual = folder.absolute().name if folder is not None else socket.gethostname().partition(".")[0]
     folder = folder or CONFIGURATION
-    try:
-        owner = find_owner() if system else None
-        state = STATE if system else None
-        exits = build_exits(smart_hosts, logins)
-        plan = NodePlan(
-            folder, name or usual, cluster or "mesh", address, parent, workers, state, exits, password=password
-        )
-        inheritance = read_inheritance(parent / "node.toml") if parent is not None else None
-        files = find_files(inheritance.shared) if inheritance is not None and not smart_hosts else []
-        if inheritance is not None:
-            plan = inherit(plan, inheritance)
-        elif parent is not None:
-            note = f'admin.peers is "none", because {parent} has no node.toml. Set it as on the other nodes.'
-            plan = replace(plan, peers="none", notes=(note,))
-        steps = create_node(plan, at=datetime.now(UTC))
-        if parent is not None:
-            NodeNames(parent).record([plan.name, *(worker.name_of(plan.name) for worker in list_workers(workers))])
-        if owner is not None:
-            give_files(plan, owner)
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
+    owner = find_owner() if system else None
+    state = STATE if system else None
+    exits = build_exits(smart_hosts, logins)
+    plan = NodePlan(folder, name or usual, cluster or "mesh", address, parent, workers, state, exits, password=password)
+    inheritance = read_inheritance(parent / "node.toml") if parent is not None else None
+    files = find_files(inheritance.shared) if inheritance is not None and not smart_hosts else []
+    if inheritance is not None:
+        plan = inherit(plan, inheritance)
+    elif parent is not None:
+        note = f'admin.peers is "none", because {parent} has no node.toml. Set it as on the other nodes.'
+        plan = replace(plan, peers="none", notes=(note,))
+    steps = create_node(plan, at=datetime.now(UTC))
+    if parent is not None:
+        NodeNames(parent).record([plan.name, *(worker.name_of(plan.name) for worker in list_workers(workers))])
+    if owner is not None:
+        give_files(plan, owner)
     for note in plan.notes:
         click.echo(note)
     if owner is not None and smart_hosts:
@@ -166,15 +160,9 @@ def renew(folder: Path, parent: Path, days: int) -> None:
 
     The node keeps its key and therefore its id. The certificates of its workers (node-2.crt, ...) are renewed too.
     """
-    from datetime import UTC, datetime
-
     from smtp_edge.setup.new_node.certificates import renew_node
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
-    try:
-        renewals = renew_node(folder, parent, at=datetime.now(UTC), days=days)
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
+    renewals = renew_node(folder, parent, at=datetime.now(UTC), days=days)
     for renewal in renewals:
         click.echo(f"{renewal.certificate}: node {renewal.node_id}, valid until {renewal.not_after:%Y-%m-%d}")
     click.echo("A running node uses it within seconds; no reload is needed.")
@@ -195,15 +183,9 @@ def workers(count: int, config: Path, parent: Path | None) -> None:
     Issues any missing certificates and writes `workers = N` into node.toml. The change takes effect after a restart. If
     you reduce the number, the extra workers deliver their remaining mail after the restart and then exit.
     """
-    from datetime import UTC, datetime
-
     from smtp_edge.setup.new_node.certificates import set_workers
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
-    try:
-        made = set_workers(config, parent, count, at=datetime.now(UTC))
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
+    made = set_workers(config, parent, count, at=datetime.now(UTC))
     for path in made:
         click.echo(f"created {path}")
     click.echo(f"{config}: workers = {count}. Run `smtpmesh check-config`, then restart the node.")
@@ -225,15 +207,9 @@ def revoke(node: str, parent: Path, output: Path | None, reason: str) -> None:
     Writes a revocation file that the other nodes need. This cannot be undone: to return, the machine must be set up as
     a new node.
     """
-    from datetime import UTC, datetime
-
     from smtp_edge.setup.new_node.certificates import revoke_node
-    from smtp_edge.setup.new_node.node_plan import ProvisionError
 
-    try:
-        revocation, file = revoke_node(node, parent, output, at=datetime.now(UTC), reason=reason)
-    except ProvisionError as error:
-        fail(str(error), EXIT_NOT_DONE)
+    revocation, file = revoke_node(node, parent, output, at=datetime.now(UTC), reason=reason)
     click.echo(f"{file} revokes the node {revocation.node_id} of the cluster {revocation.cluster}.")
     click.echo("Copy it into the folder `revocations` beside ca.crt (cluster.revocations) of one running node, and run")
     click.echo("`smtpmesh reload` there: that node informs the others.")

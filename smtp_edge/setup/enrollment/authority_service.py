@@ -28,6 +28,7 @@ from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, Identity, IdentityError, node_id_of
 from gossip.pki.revocation import Revocation, RevocationError
 from gossip.pki.revocation_files import load_revocations
+from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX, NAME_PATTERN
 from smtp_edge.config.workers import list_workers
@@ -44,7 +45,7 @@ NODE, AUTHORITY = "node", "authority"
 """The labels that the joining node and the authority put into their HMACs, so that neither can replay the other's."""
 
 
-class AuthorityError(Exception):
+class AuthorityError(ExplainedError):
     """The authority's service cannot start. The message gives the reason."""
 
 

@@ -19,13 +19,14 @@ from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 
 from gossip.linkstate import NodeId
+from smtp_edge.base.monitoring.error_text import ExplainedError
 
 PREFIX = "smi1-"
 AUTHORITY_BYTES, END_BYTES, SECRET_BYTES = 16, 4, 16
 _TOKEN = re.compile(rf"{PREFIX}([a-z2-7]+)@([^\s@]+:\d{{1,5}})")
 
 
-class InvitationError(Exception):
+class InvitationError(ExplainedError):
     """The invitation cannot be used. The message gives the reason and what to do."""
 
 

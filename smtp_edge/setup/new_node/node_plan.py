@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
 
+from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX, NAME_PATTERN
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
@@ -15,7 +16,7 @@ FILES = ("node.toml", "node.key", "node.crt", "ca.crt", "ca.key")
 PASSWORD_FILE = "smart-host.password"
 
 
-class ProvisionError(Exception):
+class ProvisionError(ExplainedError):
     """A node's files cannot be created or changed. `str()` says why and how to fix it."""
 
 
