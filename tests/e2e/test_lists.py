@@ -21,6 +21,7 @@ from tests.e2e.list_scenario import ANN, BOB, EVE, FIELDS, LIST, OWNER, Copy
 from tests.e2e.scene import admin_calls, wait_until
 from tests.e2e.test_drain import smtpmesh
 from tests.long_form import FULL
+from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
 SETTINGS = """\
 [[sink]]
@@ -171,7 +172,7 @@ def test_why_and_explain_tell_of_mail_whose_list_is_down(folder: Path) -> None:
 
 def test_a_post_that_its_client_sends_again_is_posted_once_also_after_a_kill(node: Node) -> None:
     store = Store(node.cluster.relays["relay A"].data_dir / "sinks" / "lists")
-    store.add_members(LIST, [ANN, BOB], time.time())
+    add_members(store, LIST, [ANN, BOB], time.time())
     store.close()
     for number in range(3):
         if number == 2:
@@ -193,7 +194,7 @@ def test_all_members_get_one_copy_each_through_kills_of_the_relay(node: Node) ->
     node.cluster.kill("relay A")
     members = [f"m{number}@people.test" for number in range(count)]
     store = Store(database)
-    store.add_members(LIST, [*members, ANN], time.time())
+    add_members(store, LIST, [*members, ANN], time.time())
     store.close()
     node.cluster.restart("relay A")
     with smtplib.SMTP(*relay.smtp, timeout=20) as client:

@@ -31,6 +31,7 @@ from tests.e2e.relay_row import settle_in
 from tests.e2e.scene import admin_calls, wait_until
 from tests.e2e.test_milter import Filter
 from tests.e2e.test_sinks_along_a_row import visited
+from tests.unit.smtp_edge.features.applications.lists.members import add_members
 from tests.unit.smtp_edge.features.applications.test_dkim import record_of, write
 
 pytestmark = pytest.mark.peer("ip", "opendkim", "dkimverify")
@@ -154,7 +155,7 @@ def run(folder: Path, signed: bytes) -> list[dict[str, bytes]]:
             wait_until(lambda: [calls.members(name) for name in cluster.relays] == [2, 3, 2], 30, "the row")
             relay = cluster.relays["relay A"]
             store = Store(relay.data_dir / "sinks" / "lists")
-            store.add_members("talk@lists.test", ["ann@people.test", "bob@box.test"], time.time())
+            add_members(store, "talk@lists.test", ["ann@people.test", "bob@box.test"], time.time())
             store.close()
             submit(relay, row, signed)
             wait_until(lambda: sum(len(kept.rcpts) for kept in keeper.messages) == 3, 60, "three copies")

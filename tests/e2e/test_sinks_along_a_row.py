@@ -27,6 +27,7 @@ from tests.e2e.keeper import Keeper, Kept
 from tests.e2e.relay_row import settle_in
 from tests.e2e.scene import admin_calls, wait_until
 from tests.e2e.test_sinks_in_mesh import MEMBERS, SINKS, Scene, expanded, kill_at_the_question, kill_at_the_scan
+from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
 pytestmark = pytest.mark.peer("ip")
 MORE_SINKS = """\
@@ -112,7 +113,7 @@ def test_a_message_is_scanned_marked_and_expanded_once_where_it_came_in(way: Way
 def test_a_list_that_all_three_know_posts_once(way: Way) -> None:
     relay = way.cluster.relays["relay A"]
     store = Store(relay.data_dir / "sinks" / "lists")
-    store.add_members("talk@lists.test", sorted(MEMBERS), time.time())
+    add_members(store, "talk@lists.test", sorted(MEMBERS), time.time())
     store.close()
     with way.client() as client:
         client.sendmail("sue@demo.test", ["talk@lists.test"], "Subject: post\r\n\r\nhello\r\n")

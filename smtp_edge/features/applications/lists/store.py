@@ -14,7 +14,7 @@ import json
 import secrets
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from router.addresses import canonical_address, list_spellings
@@ -181,25 +181,20 @@ class Store:
         )
         self._connection.execute("PRAGMA journal_mode = WAL")
         self._connection.execute("PRAGMA synchronous = FULL")
-        with self._lock:
+        with self._lock, self._connection:
             self._migrate()
 
     def _migrate(self) -> None:
         self._connection.execute("BEGIN IMMEDIATE")
-        try:
-            (version,) = self._connection.execute("PRAGMA user_version").fetchone()
-            if version > VERSION:
-                raise sqlite3.DatabaseError(f"lists.sqlite was written by a later release (version {version})")
-            if version == 0:
-                for statement in SCHEMA.split(";"):
-                    self._connection.execute(statement)
-            if version < VERSION:
-                self._connection.execute(SCHEMA_2)
-                self._connection.execute(f"PRAGMA user_version = {VERSION}")
-            self._connection.execute("COMMIT")
-        except BaseException:
-            self._connection.execute("ROLLBACK")
-            raise
+        (version,) = self._connection.execute("PRAGMA user_version").fetchone()
+        if version > VERSION:
+            raise sqlite3.DatabaseError(f"lists.sqlite was written by a later release (version {version})")
+        if version == 0:
+            for statement in SCHEMA.split(";"):
+                self._connection.execute(statement)
+        if version < VERSION:
+            self._connection.execute(SCHEMA_2)
+            self._connection.execute(f"PRAGMA user_version = {VERSION}")
 
     def close(self) -> None:
         """Close the database. The store cannot be used afterwards."""
@@ -213,15 +208,9 @@ class Store:
 
         If the message `identity` was handled before, return the actions that were stored then, and change nothing.
         """
-        with self._lock:
+        with self._lock, self._connection:
             self._connection.execute("BEGIN IMMEDIATE")
-            try:
-                effects = self._decide_once(State(self._connection, list_id, now), identity, decide)
-                self._connection.execute("COMMIT")
-            except BaseException:
-                self._connection.execute("ROLLBACK")
-                raise
-        return effects
+            return self._decide_once(State(self._connection, list_id, now), identity, decide)
 
     def _decide_once(self, state: State, identity: str, decide: Callable[[State], Sequence[Effect]]) -> list[Effect]:
         known = self._connection.execute("SELECT effects FROM journal WHERE identity = ?", (identity,)).fetchone()
@@ -231,20 +220,6 @@ class Store:
         row = (identity, json.dumps(effects), state.now)
         self._connection.execute("INSERT INTO journal VALUES (?, ?, ?)", row)
         return effects
-
-    def add_members(self, list_id: str, addresses: Iterable[str], now: float) -> None:
-        """Add several members to a list in one transaction, skipping existing ones."""
-        with self._lock:
-            self._connection.execute("BEGIN IMMEDIATE")
-            state = State(self._connection, list_id, now)
-            rows = ((list_id, state.find_key(address), address, now) for address in addresses)
-            statement = "INSERT OR IGNORE INTO members VALUES (?, ?, ?, ?, NULL)"
-            try:
-                self._connection.executemany(statement, rows)
-                self._connection.execute("COMMIT")
-            except BaseException:
-                self._connection.execute("ROLLBACK")
-                raise
 
     def recipients(self, list_id: str) -> list[str]:
         """Return the sorted addresses of a list's members who are not suspended."""

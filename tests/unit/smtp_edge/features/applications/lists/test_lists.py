@@ -23,6 +23,7 @@ from smtp_edge.features.applications.lists.sink import Lists
 from smtp_edge.features.applications.lists.store import DAY_S, HELD_LIFE_S, SCHEMA, TOKEN_LIFE_S, Store
 from smtp_edge.sinks.api import NodeServices, verp_tag
 from tests.unit.smtp_edge.features.applications.lists.expanding import Arrival, Services, World
+from tests.unit.smtp_edge.features.applications.lists.members import add_members
 
 TALK, OWNER, ANN, BOB, EVE = "talk@l.test", "owner@x.test", "ann@x.test", "bob@x.test", "eve@x.test"
 
@@ -268,7 +269,7 @@ async def test_nobody_makes_up_a_bounce_for_another_member(open_village: Make) -
 )
 async def test_a_bounce_finds_its_member_whatever_the_address(open_village: Make, member: str) -> None:
     village = await make_of(open_village, bounces_max=1, posts="anyone")
-    village.lists.store.add_members(TALK, [ANN, member], village.now)
+    add_members(village.lists.store, TALK, [ANN, member], village.now)
     await village.write(EVE, TALK, "hello")
     (copy,) = village.take(member)
     assert re.fullmatch(r"talk-bounces\+[a-z2-7]{16}@l\.test", copy.sender)
