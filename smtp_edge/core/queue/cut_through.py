@@ -129,16 +129,6 @@ class CutThroughMessage(msgspec.Struct, eq=False):
             if self.on_answer is not None:
                 self.on_answer(outcome)
 
-    async def wait(self) -> bool:
-        """Wait for the outcome, in place of `on_answer`. Raises StoreError if the client keeps the message."""
-        if self.outcome is None:
-            told = asyncio.Event()
-            self.on_answer = lambda _outcome: told.set()
-            await told.wait()
-        if isinstance(self.outcome, StoreError):
-            raise self.outcome
-        return bool(self.outcome)
-
 
 @value
 class CutThroughResult:

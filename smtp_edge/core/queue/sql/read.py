@@ -15,7 +15,6 @@ from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.insert import accept_key, find_transfers
 from smtp_edge.core.queue.sql.moved import count_moved
 from smtp_edge.core.queue.sql.rows import (
-    BODY_COLUMNS,
     CORRUPT,
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
@@ -25,13 +24,11 @@ from smtp_edge.core.queue.sql.rows import (
     DeliveryRow,
     FindFile,
     Row,
-    decode_body,
     decode_entry,
     from_us,
 )
 from smtp_edge.core.queue.sql.totals import TotalsChange, TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import decode_delivery
-from smtp_edge.envelope import MailData
 
 
 def next_due_at(connection: Connection) -> datetime | None:
@@ -47,20 +44,6 @@ def find_accepted(connection: Connection, new: NewEntry, accept_token: str) -> s
     key = accept_key(accept_token, new.entry.envelope.recipients)
     known = find_transfers(connection, [key]).get(key)
     return known.queue_id if known is not None and known.covers(new.entry) else ""
-
-
-def mail_data(connection: Connection, queue_id: str, find_file: FindFile) -> MailData:
-    """Return the mail data of an unfinished entry. Raises StoreError."""
-    row = connection.execute(
-        f"SELECT e.size_bytes, e.spool, {BODY_COLUMNS} FROM entry e JOIN body b USING (queue_id) WHERE e.queue_id = ?",
-        (queue_id,),
-    ).fetchone()
-    if row is None:
-        raise StoreError(f"{queue_id}: no mail data is stored under this queue id")
-    try:
-        return decode_body(row[0], row[1], row[2:], find_file)
-    except CorruptRow as error:
-        raise StoreError(f"{queue_id}: {error}") from error
 
 
 def list_deliveries(

@@ -562,10 +562,6 @@ class DatabaseStore:
         """Return the HTTP request that was accepted with this key (`sql/requests.py`), or None. Raises StoreError."""
         return await self._ask(lambda connection: requests.find_request(connection, key_digest))
 
-    async def data(self, queue_id: str) -> MailData:
-        """Return the mail data of a message. Raises StoreError if the message is unknown, finished or damaged."""
-        return await self._ask(lambda connection: sql_read.mail_data(connection, queue_id, self._find_file))
-
     async def page(self, after: Key, limit: int) -> list[Claim]:
         """Return unclaimed deliveries after a given one, ordered by queue id and copy, without mail data or token.
 

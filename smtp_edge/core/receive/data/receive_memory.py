@@ -37,11 +37,6 @@ class ReceiveMemory:
         return self.kept_bytes + sum(self.unread_bytes.values())
 
     @property
-    def high(self) -> bool:
-        """True if so much memory is in use that no more mail is accepted."""
-        return self.used_bytes >= self.bytes_max * HIGH_SHARE
-
-    @property
     def full(self) -> bool:
         """True if so much memory is in use that no more connections are accepted."""
         return self.used_bytes >= self.bytes_max

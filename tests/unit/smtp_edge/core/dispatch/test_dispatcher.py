@@ -24,7 +24,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, refused, until
-from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
 
 
 async def states(bench: Bench) -> list[DeliveryState]:
@@ -125,7 +125,7 @@ async def test_mail_that_no_exit_takes_for_its_size_is_reported_as_such(tmp_path
         bench.dispatcher.note_unclaimed()
         await until(lambda: bench.counters.failed == 1)
         (report,) = await bench.store.list()
-        text = (await bench.store.data(report.entry.queue_id)).inline or b""
+        text = (await read_data(bench.store, report.entry.queue_id)).inline or b""
         assert b"Status: 5.3.4" in text
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from datetime import UTC, datetime, timedelta
 
 from router.priority import NORMAL, Priority
 from router.reading import About, Reading, Stage
 from router.waiting import WaitReason
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.cut_through import CutThroughMessage
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
@@ -20,6 +23,7 @@ from smtp_edge.core.queue.entry import (
 )
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.sql.rows import BODY_COLUMNS, decode_body
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import BY_OPERATOR, NO_WAIT, Hold, Holder, RefusalNote, Wait
 from smtp_edge.envelope import Envelope, MailData, Recipient
@@ -124,3 +128,23 @@ async def _order(store: DatabaseStore, queue_id: str, before: tuple[DeliveryStat
         for claim in page.found
     ]
     return sum(await store.change(decided))
+
+
+async def wait_outcome(message: CutThroughMessage) -> bool:
+    """Wait for the outcome, in place of `on_answer`. Raises StoreError if the client keeps the message."""
+    if message.outcome is None:
+        told = asyncio.Event()
+        message.on_answer = lambda _outcome: told.set()
+        await told.wait()
+    if isinstance(message.outcome, StoreError):
+        raise message.outcome
+    return bool(message.outcome)
+
+
+async def read_data(store: DatabaseStore, queue_id: str) -> MailData | None:
+    """Return the stored mail data of a message, or None if it has none."""
+    query = (
+        f"SELECT e.size_bytes, e.spool, {BODY_COLUMNS} FROM entry e JOIN body b USING (queue_id) WHERE e.queue_id = ?"
+    )
+    row = await store._ask(lambda connection: connection.execute(query, (queue_id,)).fetchone())
+    return None if row is None else decode_body(row[0], row[1], row[2:], store._find_file)

@@ -42,6 +42,7 @@ from tests.unit.smtp_edge.core.queue.builders import (
     build_new,
     build_note,
     hold,
+    read_data,
     release,
 )
 
@@ -345,10 +346,9 @@ class StoreContract:
         new = build_new("one", "two")
         one, two = (await store.put(new)).claims
         await store.settle([build_end(one)])
-        assert await store.data(new.entry.queue_id) == new.entry.data
+        assert await read_data(store, new.entry.queue_id) == new.entry.data
         await store.settle([build_end(two)])
-        with pytest.raises(StoreError):
-            await store.data(new.entry.queue_id)
+        assert await read_data(store, new.entry.queue_id) is None
 
     # -- operators -----------------------------------------------------------------------------------------------------
 

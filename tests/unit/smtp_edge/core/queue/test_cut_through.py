@@ -27,7 +27,15 @@ from smtp_edge.core.queue.sql.rows import ROWS_TOGETHER
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.dispatch.fakes import until
-from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new, build_note
+from tests.unit.smtp_edge.core.queue.builders import (
+    AT,
+    build_deferral,
+    build_end,
+    build_new,
+    build_note,
+    read_data,
+    wait_outcome,
+)
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import spooled
 
 
@@ -69,7 +77,7 @@ async def test_relayed_in_time_it_is_never_on_disk_but_for_its_history(store: SQ
     assert passage.claims[0].delivery.state is DeliveryState.CLAIMED
     end = build_end(passage.claims[0], hop="host:a", reply="250 ok", notes=(build_note("relayed"),))
     await store.settle([end])
-    assert await passage.wait() is True
+    assert await wait_outcome(passage) is True
     assert (store.commits_count, rows(tmp_path)) == (commits, [])
     history = await store.history(new.entry.queue_id)
     assert history is not None
@@ -105,7 +113,7 @@ async def test_what_passes_for_a_peer_counts_there_until_it_is_stored(store: SQL
     relayed, stored = store.begin(build_new(), "n/q/0"), store.begin(build_new(), "n/r/0")
     assert dict(store.moving()) == {}
     await store.settle([build_end(relayed.claims[0])])
-    assert await stored.wait() is False
+    assert await wait_outcome(stored) is False
     assert dict(store.moving()) == {"default": 1}
 
 
@@ -141,7 +149,7 @@ async def test_what_takes_too_long_is_stored_and_goes_on(
 ) -> None:
     monkeypatch.setattr(cut_through, "PASS_S", 0.01)
     passage = begin(store)
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     assert [state for _, state in rows(tmp_path)] == ["claimed"]
     await store.settle([build_end(passage.claims[0])])
     assert [state for _, state in rows(tmp_path)] == ["relayed"]
@@ -153,14 +161,14 @@ async def test_what_is_not_relayed_is_stored(store: SQLiteStore, tmp_path: Path,
     claim = passage.claims[0]
     deferred = state is DeliveryState.DEFERRED
     await store.settle([build_deferral(claim, 10) if deferred else build_end(claim, state)])
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     assert [found for _, found in rows(tmp_path)] == [state.value]
 
 
 async def test_what_is_relayed_with_a_report_is_stored_with_it(store: SQLiteStore, tmp_path: Path) -> None:
     passage, report = begin(store), build_new("reports")
     await store.settle([build_end(passage.claims[0], reports=(report,))])
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     assert sorted(found for _, found in rows(tmp_path)) == ["queued", "relayed"]
 
 
@@ -168,7 +176,7 @@ async def test_what_a_peer_may_have_is_stored_with_its_name(store: SQLiteStore, 
     passage = begin(store)
     store.note_offer(passage.new.entry.queue_id, 0, "peer:b")
     await store.settle([build_deferral(passage.claims[0], 1, in_doubt_hop="peer:b")])
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     (claim,) = await store.list()
     assert claim.delivery.in_doubt_hop == "peer:b"
 
@@ -179,7 +187,7 @@ async def test_what_gets_another_class_is_stored_first(store: SQLiteStore) -> No
     groups = (ClassGroup("other", delivery.recipients, "token"),)
     item = Reclassification(delivery.queue_id, 0, passage.claims[0].token, delivery.recipients, groups)
     assert await store.regroup([item]) == 1
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     assert [claim.delivery.class_id for claim in await store.list()] == ["other"]
 
 
@@ -188,7 +196,7 @@ async def test_a_store_that_closes_keeps_what_is_passing(tmp_path: Path) -> None
     await store.open()
     passage = begin(store)
     await store.close()
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     again = build_store(tmp_path)
     await again.open()
     (claim,) = await again.claim(1, AT)
@@ -210,7 +218,7 @@ async def test_refused_by_the_disk_and_not_relayed_it_is_nobodys(
     passage = begin(store)
     await store.settle([build_deferral(passage.claims[0], 10)])
     with pytest.raises(StoreError):
-        await passage.wait()
+        await wait_outcome(passage)
     assert rows(tmp_path) == []
 
 
@@ -225,7 +233,7 @@ async def test_refused_by_the_disk_and_relayed_yet_it_is_the_next_hops(
             await asyncio.sleep(0.001)
     assert passage.outcome is None, "the next hop may take it yet"
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.wait() is True
+    assert await wait_outcome(passage) is True
 
 
 async def test_refused_by_the_disk_with_its_report_it_is_nobodys(
@@ -236,7 +244,7 @@ async def test_refused_by_the_disk_with_its_report_it_is_nobodys(
     passage = begin(store)
     await store.settle([build_end(passage.claims[0], reports=(build_new("reports"),))])
     with pytest.raises(StoreError):
-        await passage.wait()
+        await wait_outcome(passage)
     assert rows(tmp_path) == []
 
 
@@ -249,7 +257,7 @@ async def test_refused_by_the_disk_it_is_not_regrouped(store: SQLiteStore, monke
         await store.regroup([item])
     await store.settle([build_deferral(passage.claims[0], 1)])
     with pytest.raises(StoreError):
-        await passage.wait()
+        await wait_outcome(passage)
 
 
 async def test_a_store_that_closes_on_a_bad_disk_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,7 +267,7 @@ async def test_a_store_that_closes_on_a_bad_disk_says_so(tmp_path: Path, monkeyp
     passage = begin(store)
     await store.close()
     with pytest.raises(StoreError):
-        await passage.wait()
+        await wait_outcome(passage)
 
 
 async def test_history_that_cannot_be_written_is_lost_and_its_file_goes(
@@ -269,7 +277,7 @@ async def test_history_that_cannot_be_written_is_lost_and_its_file_goes(
     data = await spooled(tmp_path)
     passage = begin(store, build_new(data=data))
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.wait() is True
+    assert await wait_outcome(passage) is True
     assert await store.history(passage.new.entry.queue_id) is None
     assert not data.path.exists()
 
@@ -288,7 +296,7 @@ async def test_a_file_passes_without_a_sync_and_is_stored_with_one(
     passing, staying = await spooled(tmp_path), await spooled(tmp_path)
     passage = begin(store, build_new(data=passing))
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.wait() is True
+    assert await wait_outcome(passage) is True
     await store.history("")
     assert synced == []
     passage = begin(store, build_new(data=staying))
@@ -308,7 +316,7 @@ async def test_large_mail_passes_from_memory_and_is_let_go(store: SQLiteStore, t
     gone = weakref.ref(new.entry.data)
     passage = begin(store, new)
     await store.settle([build_end(passage.claims[0])])
-    assert await passage.wait() is True
+    assert await wait_outcome(passage) is True
     del new
     gc.collect()
     assert gone() is None, "its history is not written yet, and has no need of it"
@@ -321,9 +329,9 @@ async def test_large_mail_passes_from_memory_and_is_let_go(store: SQLiteStore, t
 async def test_large_mail_in_memory_that_is_stored_becomes_a_file(store: SQLiteStore, tmp_path: Path) -> None:
     passage = begin(store, build_new(data=in_memory()))
     await store.settle([build_deferral(passage.claims[0], 10)])
-    assert await passage.wait() is False
+    assert await wait_outcome(passage) is False
     (file,) = (path for path in (tmp_path / "spool").glob("*") if path.is_file())
-    assert (await store.data(passage.new.entry.queue_id)).path == file
+    assert (await read_data(store, passage.new.entry.queue_id)).path == file
     assert file.read_bytes() == b"x" * 300_000
 
 
@@ -365,7 +373,7 @@ async def test_a_class_that_was_too_slow_pauses_longer_each_time(
 ) -> None:
     monkeypatch.setattr(cut_through, "PASS_S", 0.001)
     for pause in (1, 2, 4, 8):
-        assert await begin(store).wait() is False
+        assert await wait_outcome(begin(store)) is False
         assert [store.begin(build_new()) for _ in range(pause)] == [None] * pause
     other = begin(store, build_new("quick"))
     await store.settle([build_end(other.claims[0])])
@@ -380,10 +388,10 @@ async def test_large_mail_has_more_time(store: SQLiteStore, tmp_path: Path, monk
     monkeypatch.setattr(cut_through, "PASS_BYTES_PER_S", 10_000)
     large = begin(store, build_new(data=await spooled(tmp_path)))
     small = begin(store)
-    assert await small.wait() is False, "it does not stand behind the large one"
+    assert await wait_outcome(small) is False, "it does not stand behind the large one"
     assert large.outcome is None
     await store.settle([build_end(large.claims[0])])
-    assert await large.wait() is True
+    assert await wait_outcome(large) is True
 
 
 def test_a_loop_that_is_late_is_no_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -395,7 +403,7 @@ def test_a_loop_that_is_late_is_no_fault(tmp_path: Path, monkeypatch: pytest.Mon
         store = build_store(tmp_path)
         await store.open()
         passages = [begin(store, build_new(f"class-{number}")) for number in range(5)]
-        answers = [await passage.wait() for passage in passages]
+        answers = [await wait_outcome(passage) for passage in passages]
         await store.close()
         return answers
 
@@ -470,7 +478,7 @@ async def test_a_repeat_of_what_a_peer_sent_is_recognised_while_it_passes(store:
     passage = store.begin(new, "n/q/0")
     assert passage is not None
     assert (await store.put(build_new(), accept_token="n/q/0")).duplicate_of == new.entry.queue_id
-    assert await passage.wait() is False, "the repeat has it stored"
+    assert await wait_outcome(passage) is False, "the repeat has it stored"
 
 
 @pytest.mark.usefixtures("trusting")
@@ -504,7 +512,7 @@ async def test_a_peer_that_may_have_what_is_stored_after_all_is_on_record(store:
     passage = begin(store)
     queue_id = passage.new.entry.queue_id
     store.note_offer(queue_id, 0, "peer:b")
-    assert await passage.wait() is False, "it took too long"
+    assert await wait_outcome(passage) is False, "it took too long"
     assert (tmp_path / "offers").read_text() == f"{queue_id} 0 peer:b\n"
 
 
@@ -512,10 +520,10 @@ async def test_a_peer_has_the_time_to_store_what_its_own_next_hop_is_too_slow_fo
     monkeypatch.setattr(cut_through, "PEER_S", 60)
     to_peer, to_host = begin(store), begin(store)
     store.note_offer(to_peer.new.entry.queue_id, 0, "peer:b")
-    assert await to_host.wait() is False
+    assert await wait_outcome(to_host) is False
     assert rows(tmp_path) == [(to_host.new.entry.queue_id, "claimed")]
     await store.settle([build_end(to_peer.claims[0])])
-    assert await to_peer.wait() is True
+    assert await wait_outcome(to_peer) is True
 
 
 async def test_clients_do_not_go_on_waiting_for_a_peer_that_is_far_away(store, monkeypatch):
@@ -524,7 +532,7 @@ async def test_clients_do_not_go_on_waiting_for_a_peer_that_is_far_away(store, m
         passages = [begin(store) for _ in range(count)]
         for passage in passages:
             store.note_offer(passage.new.entry.queue_id, 0, "peer:b")
-        assert await begin(store, build_new(f"clock{count}")).wait() is False, "the usual time is over"
+        assert await wait_outcome(begin(store, build_new(f"clock{count}"))) is False, "the usual time is over"
         await store.settle([build_end(passage.claims[0]) for passage in passages])
     assert store.begin(build_new()) is None
 
@@ -546,5 +554,5 @@ async def test_a_search_that_is_given_up_cancels_no_write(store: SQLiteStore, tm
     await asyncio.sleep(0)
     search.cancel()
     async with asyncio.timeout(10):
-        assert await passage.wait() is False
+        assert await wait_outcome(passage) is False
     assert rows(tmp_path) == [(passage.new.entry.queue_id, "claimed")]

@@ -28,7 +28,15 @@ from smtp_edge.features.postgres.connection import connect
 from smtp_edge.node.world import create_store
 from smtp_edge.setup.retired_workers import count_mail
 from tests.e2e.postgresql import PostgreSQL, postgresql
-from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_deferral, build_end, build_new, build_note
+from tests.unit.smtp_edge.core.queue.builders import (
+    AT,
+    HEADER,
+    build_deferral,
+    build_end,
+    build_new,
+    build_note,
+    wait_outcome,
+)
 from tests.unit.smtp_edge.core.queue.custody_contract import CustodyContract
 from tests.unit.smtp_edge.core.queue.finding_contract import FindingContract
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store as build_sqlite_store
@@ -341,7 +349,7 @@ async def test_while_the_server_is_away_clients_wait_and_mail_still_passes(
         message = store.begin(build_new())
         assert message is not None
         await store.settle([build_end(message.claims[0])])
-        assert await message.wait()
+        assert await wait_outcome(message)
         monkeypatch.setattr(postgres_writer, "PUT_WAIT_S", LIMIT_S)
         waiting = asyncio.create_task(store.put(build_new()))
         await asyncio.sleep(0)

@@ -8,7 +8,7 @@ from pathlib import Path
 from smtp_edge.control.queue_transitions import OrderAction
 from tests.unit.smtp_edge.control.test_queue_commands import Nowhere, order
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
-from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
 
 BODY = "Subject: x\r\n\r\ngrüne Wiese\r\n".encode()
 RETURNED = b"gr=C3=BCne Wiese"
@@ -33,4 +33,4 @@ async def test_bounce_by_the_operator_returns_the_converted_body(tmp_path: Path)
         await store_mail(bench)
         await order(bench, OrderAction.BOUNCE)
         (bounce,) = await bench.store.list()
-        assert RETURNED in (await bench.store.data(bounce.entry.queue_id)).inline
+        assert RETURNED in (await read_data(bench.store, bounce.entry.queue_id)).inline

@@ -108,7 +108,6 @@ def test_memory_is_given_up_to_nine_tenths_and_counts_what_is_unread() -> None:
     memory = ReceiveMemory(1000)
     assert memory.take(900)
     assert not memory.take(1)
-    assert memory.high
     assert not memory.full
     memory.give_back(900)
     memory.unread_bytes[1] = 1000
