@@ -63,14 +63,15 @@ def _split(text: str) -> Iterator[tuple[str, int]]:
         if match[0] == '"':  # no later quotation mark has its other half either, so searching again would be wasted
             text = text[:at] + text[at:].replace('"', " ")
         elif match[0] == "(":
-            at = _skip_comment(text, at)
+            at = find_comment_end(text, match.start())
         else:
             yield match[0], match.start()
 
 
-def _skip_comment(text: str, at: int) -> int:
-    depth = 1
-    for match in _IN_COMMENT.finditer(text, at):
+def find_comment_end(text: str, start: int) -> int:
+    """Return the index after the comment that opens at `start`, or the length of the text if it is never closed."""
+    depth = 0
+    for match in _IN_COMMENT.finditer(text, start):
         depth += (match[0] == "(") - (match[0] == ")")
         if not depth:
             return match.end()

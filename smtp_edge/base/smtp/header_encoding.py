@@ -23,6 +23,8 @@ from urllib.parse import quote, unquote_to_bytes
 
 import idna
 
+from smtp_edge.base.smtp.address_list import find_comment_end
+
 LINE_BYTES_MAX = 998
 """The longest line that a message may have, without its CRLF (RFC 5322 section 2.1.1)."""
 FOLD_AT = 76
@@ -51,7 +53,6 @@ _STRUCTURED_FIELDS = frozenset(
 _QUOTED = r'"(?:[^"\\]+|\\.)*"?'
 _TOKEN = re.compile(rf'<(?:{_QUOTED}|[^"<>]+)*>?|[,;:]|(?:{_QUOTED}|\[[^][ "(<,;]*\]|\[|[^"(<,;:[]+)+', re.DOTALL)
 """Matches what is not a comment in a structured field: text in angle brackets, a separator, or a run of words."""
-_COMMENT_MARK = re.compile(r"\\.|[()]", re.DOTALL)
 _VALUE_BEFORE_COMMENT = r"[!#-'*-:<-~]+(?=[ \t]+\([^()]*\)[ \t]*(?:;|\Z))"
 _PARAMETER = re.compile(rf';\s*([^\s=;"]+)\s*=\s*({_QUOTED}|{_VALUE_BEFORE_COMMENT}|[^;]*)', re.DOTALL)
 _QUOTING = re.compile(r'\\(.)|"', re.DOTALL)
@@ -134,18 +135,9 @@ def _split_tokens(text: str) -> Iterator[str]:
     start = 0
     while start < len(text):
         found = _TOKEN.match(text, start)
-        end = found.end() if found else _find_comment_end(text, start)
+        end = found.end() if found else find_comment_end(text, start)
         yield text[start:end]
         start = end
-
-
-def _find_comment_end(text: str, start: int) -> int:
-    depth = 0
-    for mark in _COMMENT_MARK.finditer(text, start):
-        depth += (mark[0] == "(") - (mark[0] == ")")
-        if not depth:
-            return mark.end()
-    return len(text)
 
 
 def _encode_addresses(text: str) -> Iterator[str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.wording import duration
+from smtp_edge.admin.wording import count_of, duration
 from smtp_edge.cli.shared.all_nodes import (
     CALL_MANY,
     ask_cluster,
@@ -171,4 +171,4 @@ def _describe_rest(still_held: int) -> str:
 
 
 def _count(deliveries: int) -> str:
-    return f"{deliveries} {'delivery' if deliveries == 1 else 'deliveries'}"
+    return count_of(deliveries, "delivery", "deliveries")

@@ -111,12 +111,8 @@ class ClusterFiles:
 
 def is_loopback(host: str) -> bool:
     """Return True if `host` is `localhost` or a loopback address."""
-    if host == "localhost":
-        return True
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return False
+    address = Endpoint(host).address
+    return host == "localhost" if address is None else address.is_loopback
 
 
 def check_host(host: str) -> None:

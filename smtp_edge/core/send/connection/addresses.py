@@ -20,7 +20,6 @@ import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from ipaddress import ip_address
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -30,6 +29,7 @@ from router.patterns import DOMAINS, PatternMap
 from router.policy import RouteTable
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings, TlsSettings
+from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.core.send.connection.connector import ServerAddress
 from smtp_edge.core.send.dns.answer import LookupFailed, Tlsa
@@ -214,7 +214,7 @@ class AddressFinder:
 
     async def _by_machine(self, host: str) -> ResolvedAddresses | Unresolved:
         try:
-            addresses = [host] if _is_address(host) else await self._system_resolver.addresses(host)
+            addresses = [host] if Endpoint(host).address is not None else await self._system_resolver.addresses(host)
         except OSError as error:
             return Unresolved(host, f"it has no address: {error.strerror}")
         families: dict[bool, list[str]] = {}
@@ -292,14 +292,14 @@ class AddressFinder:
                     resolved[host] = await self._resolve_exchanger(host, exchangers)
 
     async def _resolve_exchanger(self, host: str, exchangers: Exchangers) -> ResolvedAddresses | Unresolved:
-        if not exchangers.literal and _is_address(host) and not self._resolver.permits(host):
+        if not exchangers.literal and Endpoint(host).address is not None and not self._resolver.permits(host):
             return Unresolved(host, REFUSED, for_good=True)
         if exchangers.literal:
             return ResolvedAddresses(host, host, (host,))
         return await self._resolve(host)
 
     async def _resolve(self, host: str, *, anywhere: bool = False) -> ResolvedAddresses | Unresolved:
-        if _is_address(host):
+        if Endpoint(host).address is not None:
             return ResolvedAddresses(host, host, (host,))
         try:
             found = await self._resolver.addresses(host, anywhere=anywhere)
@@ -396,14 +396,6 @@ def _each_untried(server: ServerAddress, tried: Collection[tuple[str, str]]) -> 
     for _ in server.addresses:
         if untried := [address for address in server.addresses if (server.host, address) not in tried]:
             yield replace(server, address=untried[0], others=tuple(untried[1:]))
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def find_floor(table: RouteTable, domain: str) -> Level:
