@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.simulation.report import Report
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ STEPS: Any = {"drawstyle": "steps-mid"}
 STYLE = "body{font:16px sans-serif;margin:2em auto;max-width:60em}pre{font-size:13px;overflow-x:auto}"
 
 
-class PlotError(ValueError):
+class PlotError(ExplainedError, ValueError):
     """Raised when a plot cannot be drawn or saved. The message gives the reason."""
 
 

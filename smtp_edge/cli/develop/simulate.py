@@ -8,10 +8,11 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from smtp_edge.cli.shared.common import EXIT_UNREACHABLE, fail
 from smtp_edge.cli.watch.what_if import Rate
 
 if TYPE_CHECKING:
@@ -106,17 +107,14 @@ def simulate(
 
     from smtp_edge.config.load import ConfigurationError
     from smtp_edge.simulation import MeshError
-    from smtp_edge.simulation.plot import PlotError, check_plots
+    from smtp_edge.simulation.plot import check_plots
     from smtp_edge.simulation.scenario import ScenarioFile, build, load_mesh, load_scenario
     from smtp_edge.simulation.search import Experiment
 
     click.get_current_context().with_resource(warnings.catch_warnings())
     warnings.showwarning = lambda message, *_: click.echo(f"smtpmesh: warning: {message}", err=True)
     if plots:
-        try:
-            check_plots(plots)
-        except PlotError as error:
-            _fail(str(error), EXIT_NOT_DONE)
+        check_plots(plots)
     try:
         topology, events = (load_mesh(mesh), ()) if mesh is not None else _take(live or "", config, load_mps, write)
         story = load_scenario(scenario) if scenario is not None else ScenarioFile()
@@ -137,7 +135,7 @@ def simulate(
             experiment = Experiment(make, random_faults, duration_s, kinds.split(",") if kinds else ())
             _play(experiment, number, only, command, show if seeds in (None, 1) else None)
     except (ConfigurationError, MeshError) as error:
-        _fail(str(error), EXIT_BAD_CONFIGURATION)
+        fail(str(error), EXIT_BAD_CONFIGURATION)
 
 
 def _play(
@@ -152,7 +150,7 @@ def _play(
     trial = experiment.run(None if only is None else [int(number) for number in only.split(",")], show)
     if trial.broken:
         text = describe_failure(seed, experiment.shrink(trial), f"{command} --seed {seed}")
-        _fail(f"{text}\nthis is a bug in smtpmesh", EXIT_NOT_DONE)
+        fail(f"{text}\nthis is a bug in smtpmesh", EXIT_NOT_DONE)
     if show is None:
         click.echo(f"seed {seed}: {len(trial.faults)} faults, {trial.accepted} messages, no guarantee broken")
 
@@ -168,9 +166,9 @@ def _show(mesh: Mesh, *, plots: tuple[Path, ...], title: str, as_json: bool) -> 
         try:
             save(build_report(mesh, PLOT_WINDOW_S), path, title, render(report))
         except OSError as error:
-            _fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
+            fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
     if report.lost > report.destroyed:
-        _fail(f"{report.lost - report.destroyed} messages were lost: this is a bug in smtpmesh", EXIT_NOT_DONE)
+        fail(f"{report.lost - report.destroyed} messages were lost: this is a bug in smtpmesh", EXIT_NOT_DONE)
 
 
 def _take(address: str, config: Path, load_mps: float | None, write: Path | None) -> tuple[MeshFile, tuple[Any, ...]]:
@@ -179,7 +177,6 @@ def _take(address: str, config: Path, load_mps: float | None, write: Path | None
     Return the topology, and the scenario events that take down the links that are down now.
     """
     from smtp_edge.admin.client.connection import CallError, UnreachableError
-    from smtp_edge.cli.shared.common import EXIT_UNREACHABLE
     from smtp_edge.cli.shared.endpoints import open_client
     from smtp_edge.simulation.live import LiveError, read_live, write_toml
 
@@ -190,16 +187,11 @@ def _take(address: str, config: Path, load_mps: float | None, write: Path | None
         if write is not None:
             write.write_text(write_toml(found), "utf-8")
     except UnreachableError as error:
-        _fail(str(error), EXIT_UNREACHABLE)
+        fail(str(error), EXIT_UNREACHABLE)
     except (CallError, LiveError) as error:
-        _fail(str(error), EXIT_NOT_DONE)
+        fail(str(error), EXIT_NOT_DONE)
     except OSError as error:
-        _fail(f"{write}: {error.strerror}", EXIT_NOT_DONE)
+        fail(f"{write}: {error.strerror}", EXIT_NOT_DONE)
     click.echo(f"taken from {address}: {found.summary()}", err=True)
     click.echo(found.assumptions(), err=True)
     return found.mesh, found.events
-
-
-def _fail(text: str, code: int) -> NoReturn:
-    click.echo("\n".join(f"smtpmesh: {line}" for line in text.splitlines()), err=True)
-    raise SystemExit(code)

@@ -16,7 +16,6 @@ from smtp_edge.admin.client.queue_pages import COUNTED, change_queue, list_queue
 from smtp_edge.cli.mail.queue_tables import show_done, show_message, show_queue, show_reasons, show_shape
 from smtp_edge.cli.shared.all_nodes import (
     CALL_MANY,
-    NODES,
     ask_cluster,
     build_call,
     describe_cluster,
@@ -26,11 +25,9 @@ from smtp_edge.cli.shared.all_nodes import (
     show_answers,
 )
 from smtp_edge.cli.shared.common import (
-    ADMIN,
     CONFIG,
     EXIT_NOT_DONE,
     EXIT_TRY_AGAIN,
-    JSON,
     Duration,
     combine,
     to_dict,
@@ -280,36 +277,30 @@ def queue_import(file: Path, worker: int, config: Path) -> None:
 # -- changes -----------------------------------------------------------------------------------------------------------
 
 
-def change_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the arguments and options that all commands that change the queue have in common."""
-    for option in (
-        click.option(
-            "--reason",
-            default="",
-            help="The reason to record in the message's history. A bounce shows it to the sender.",
-        ),
-        click.option("--dry-run", is_flag=True, help="Only count the deliveries that would change."),
-        click.option(
-            "--all", "everything", is_flag=True, help="Change all deliveries. Needed if no id or option selects any."
-        ),
-        JSON,
-        ADMIN,
-        CONFIG,
-        NODES,
-    ):
-        command = option(command)
-    return click.argument("queue_ids", metavar="[QUEUE-ID]...", nargs=-1)(SELECTION(command))
+CHANGE = combine(
+    click.argument("queue_ids", metavar="[QUEUE-ID]...", nargs=-1),
+    SELECTION,
+    CALL_MANY,
+    click.option(
+        "--all", "everything", is_flag=True, help="Change all deliveries. Needed if no id or option selects any."
+    ),
+    click.option("--dry-run", is_flag=True, help="Only count the deliveries that would change."),
+    click.option(
+        "--reason", default="", help="The reason to record in the message's history. A bounce shows it to the sender."
+    ),
+)
+"""The arguments and options of all commands that change the queue."""
 
 
 @queue_group.command("hold")
-@change_options
+@CHANGE
 def queue_hold(**values: Any) -> None:
     """Put mail on hold: stop delivery attempts until `queue release`."""
     _change("hold", **values)
 
 
 @queue_group.command("release")
-@change_options
+@CHANGE
 def queue_release(**values: Any) -> None:
     """Release held mail and deliver it now.
 
@@ -319,7 +310,7 @@ def queue_release(**values: Any) -> None:
 
 
 @queue_group.command("retry")
-@change_options
+@CHANGE
 def queue_retry(**values: Any) -> None:
     """Retry deferred mail now (flush the queue).
 
@@ -333,7 +324,7 @@ YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 @queue_group.command("bounce")
 @YES
-@change_options
+@CHANGE
 def queue_bounce(yes: bool, **values: Any) -> None:
     """Bounce mail: return it to its senders as undeliverable."""
     _change("bounce", confirm=not yes, **values)
@@ -341,7 +332,7 @@ def queue_bounce(yes: bool, **values: Any) -> None:
 
 @queue_group.command("remove")
 @YES
-@change_options
+@CHANGE
 def queue_remove(yes: bool, **values: Any) -> None:
     """Delete mail without sending a bounce.
 
@@ -357,7 +348,7 @@ def queue_remove(yes: bool, **values: Any) -> None:
 @click.option(
     "--to-node", default="", metavar="NODE", help="Hand the mail to this node. It keeps its age and count of attempts."
 )
-@change_options
+@CHANGE
 def queue_move(to_class: str, to_node: str, **values: Any) -> None:
     """Reroute mail to other exits, or through another node.
 
