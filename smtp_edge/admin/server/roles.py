@@ -11,7 +11,7 @@ The permission depends on the address at which a call arrives:
 from __future__ import annotations
 
 import ssl
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -32,17 +32,6 @@ class NotAllowedError(CallError):
 
     def __init__(self, text: str) -> None:
         super().__init__(text, PERMISSION_DENIED)
-
-
-class Roles(Protocol):
-    """Decides which of the callers at one address may read, and which may make changes."""
-
-    def admit(self, context: Context) -> None:
-        """Raise CallError if the caller may not make any call now."""
-
-    def demand_operator(self, context: Context) -> str:
-        """Return the caller's name for the log. Raises NotAllowedError if the caller may not make changes."""
-        ...
 
 
 class ListenerRoles:
@@ -108,6 +97,9 @@ class PeerRoles:
         if not any(known.node_id == member.node_id for known in self._node.gossip.members()):
             raise NotAllowedError(f"accepts no changes from {member.name}, which does not run a node")
         return _name_caller(member, context)
+
+
+Roles = ListenerRoles | PeerRoles
 
 
 def demand_member(node: Node, context: Context) -> Member:

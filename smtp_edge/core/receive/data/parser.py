@@ -12,7 +12,6 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from io import IncrementalNewlineDecoder
-from typing import Protocol
 
 from smtp_edge.base.smtp.dot_stuffing import DOT_LINE, DotStuffing
 
@@ -123,26 +122,6 @@ def _as_crlf(match: re.Match[bytes]) -> bytes:
     return b"\r\n.." if match.group(1) else b"\r\n"
 
 
-class BdatConversion(Protocol):
-    """Converts the octets of BDAT chunks to the dot-stuffed form in which the queue keeps mail.
-
-    CRLF.CRLF inside a chunk does not end the message: it is a line with a dot, and is stuffed like any other.
-    """
-
-    @property
-    def bare(self) -> bool:
-        """True if the data had a bare CR or LF."""
-        ...
-
-    def feed(self, chunk: bytes) -> bytes:
-        """Add octets and return those that can be stored now."""
-        ...
-
-    def finish(self) -> bytes:
-        """Return the octets that were held back, at the end of the message."""
-        ...
-
-
 class TextChunks:
     """Converts chunks of 7-bit and 8-bit text. Line ends are checked or repaired as for DATA, then dots are stuffed."""
 
@@ -187,3 +166,10 @@ class BinaryChunks:
     def finish(self) -> bytes:
         """Return no octets, because none are held back."""
         return b""
+
+
+BdatConversion = TextChunks | BinaryChunks
+"""Converts the octets of BDAT chunks to the dot-stuffed form in which the queue keeps mail.
+
+CRLF.CRLF inside a chunk does not end the message: it is a line with a dot, and is stuffed like any other.
+"""
