@@ -198,12 +198,19 @@ class MailDataLost(Exception):
     """Stored mail data cannot be read; `str()` says why. This is not the next hop's fault."""
 
 
-async def read_spooled(data: MailData, path: Path, chunk_bytes: int) -> AsyncGenerator[bytes, None]:
-    """Yield the mail data of a spool file in chunks.
+async def read_stored(data: MailData, chunk_bytes: int) -> AsyncGenerator[bytes, None]:
+    """Yield mail data in chunks, from memory or from its spool file, and let other tasks run in between.
 
     Raises MailDataLost if the file is unreadable or has the wrong size. That may happen after the last chunk, so do not
     send the final dot before the generator has ended: the next hop would accept a damaged message.
     """
+    if (path := data.path) is None:
+        inline = data.inline or b""
+        for at in range(0, len(inline), chunk_bytes):
+            if at:  # a fast receiver never makes the caller wait
+                await asyncio.sleep(0)
+            yield inline[at : at + chunk_bytes]
+        return
     try:
         with path.open("rb", buffering=0) as file:
             number, at = file.fileno(), 0

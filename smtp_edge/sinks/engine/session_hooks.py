@@ -34,8 +34,8 @@ from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSession, HandlerSink
 from smtp_edge.sinks.engine.chain import ACCEPT, QUARANTINE, Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
-from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, read, remove, rewrite
-from smtp_edge.sinks.message.new_body import Scratch
+from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, read, rewrite
+from smtp_edge.sinks.message.new_body import Scratch, remove
 from smtp_edge.sinks.message.protection import detect, find_broken
 
 log = structlog.get_logger()

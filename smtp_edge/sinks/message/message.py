@@ -482,9 +482,3 @@ def _fold_mailbox(address: str) -> str:
 def narrowed(envelope: Envelope, recipients: tuple[Recipient, ...]) -> Envelope:
     """Return a copy of the envelope that has only `recipients`, for a sink whose rule matches only those."""
     return envelope if recipients == envelope.recipients else replace(envelope, recipients=recipients)
-
-
-async def remove(data: MailData) -> None:
-    """Delete the spool file of a message that will not be queued, if the message has such a file."""
-    if data.path is not None:
-        await asyncio.to_thread(data.path.unlink, missing_ok=True)

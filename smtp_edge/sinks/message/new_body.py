@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
 from smtp_edge.base.smtp.transfer_encoding import split_pieces
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.base.storage.spool import SpoolWriter, read_spooled
+from smtp_edge.base.storage.spool import SpoolWriter, read_stored
 from smtp_edge.envelope import BodyType, MailData
 
 CHUNK_BYTES = 64 * 1024
@@ -77,14 +77,7 @@ async def read_stuffed(data: MailData, start: int = 0) -> AsyncGenerator[bytes, 
 
     Raises MailDataLost.
     """
-    if data.path is None:
-        whole = data.inline or b""
-        for at in range(start, len(whole), CHUNK_BYTES):
-            if at > start:
-                await asyncio.sleep(0)
-            yield whole[at : at + CHUNK_BYTES]
-        return
-    async with aclosing(read_spooled(data, data.path, CHUNK_BYTES)) as chunks:
+    async with aclosing(read_stored(data, CHUNK_BYTES)) as chunks:
         async for chunk in chunks:
             if start < len(chunk):
                 yield chunk[start:]
@@ -182,13 +175,14 @@ class Scratch:
         self._kept.append(data)
         return data
 
-    async def drop(self, data: MailData) -> None:
-        """Remove the file of stored data, if it has one."""
-        if data.path is not None:
-            await asyncio.to_thread(data.path.unlink, missing_ok=True)
-
     async def close(self) -> None:
         """Remove all files, and refuse further bodies."""
         self._closed = True
         for data in self._kept:
-            await self.drop(data)
+            await remove(data)
+
+
+async def remove(data: MailData) -> None:
+    """Delete the spool file of mail data that will not be queued, if the data has such a file."""
+    if data.path is not None:
+        await asyncio.to_thread(data.path.unlink, missing_ok=True)

@@ -24,7 +24,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
 from smtp_edge.sinks.message.fields import Field, join_header, split_header
 from smtp_edge.sinks.message.mime import MediaType, PieceKind, Walker, content_of, find_value, with_content
-from smtp_edge.sinks.message.new_body import NewBody, Scratch, unstuffed
+from smtp_edge.sinks.message.new_body import NewBody, Scratch, remove, unstuffed
 from smtp_edge.sinks.message.protection import ProtectedError
 
 if TYPE_CHECKING:  # it imports the library for cryptography, which is large
@@ -120,7 +120,7 @@ async def sign(
     try:
         signature = await asyncio.to_thread(_sign, plain, key)
     finally:
-        await scratch.drop(plain)
+        await remove(plain)
     boundary = f"smtpmesh-{secrets.token_hex(16)}"
 
     async def wrapped() -> AsyncIterator[bytes]:
@@ -134,7 +134,7 @@ async def sign(
         f' micalg=sha-256; boundary="{boundary}"\r\n'
     )
     signed = await scratch.keep(wrapped())
-    await scratch.drop(body.data)
+    await remove(body.data)
     return with_content(fields, [Field(value.encode())]), signed
 
 

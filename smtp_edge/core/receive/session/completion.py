@@ -14,7 +14,8 @@ from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field
-from smtp_edge.sinks.message.message import Content, parse_header, remove, rewrite
+from smtp_edge.sinks.message.message import Content, parse_header, rewrite
+from smtp_edge.sinks.message.new_body import remove
 
 BLIND_FIELDS = frozenset({"bcc", "resent-bcc"})
 ADDRESS_FIELDS = BLIND_FIELDS | {

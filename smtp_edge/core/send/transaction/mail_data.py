@@ -6,14 +6,12 @@ constant memory. If the file cannot be read completely, MailDataLost is raised b
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from smtp_edge.base.smtp.dot_stuffing import Unstuff
-from smtp_edge.base.storage.spool import read_spooled
+from smtp_edge.base.storage.spool import read_stored
 from smtp_edge.core.send.attempt import DeliveryJob
-from smtp_edge.envelope import MailData
 
 CHUNK_BYTES = 256 * 1024
 FINAL_DOT = b".\r\n"
@@ -30,7 +28,7 @@ def build_chunk(content: bytes, *, last: bool) -> bytes:
 async def read_stuffed(job: DeliveryJob) -> Pieces:
     """Yield the trace fields, the stored mail data and the final dot."""
     yield job.prefix, False
-    async with aclosing(_read(job.data)) as blocks:
+    async with aclosing(read_stored(job.data, CHUNK_BYTES)) as blocks:
         async for block in blocks:
             yield block, False
     yield FINAL_DOT, True
@@ -39,7 +37,7 @@ async def read_stuffed(job: DeliveryJob) -> Pieces:
 async def read_chunks(job: DeliveryJob) -> Pieces:
     """Yield the trace fields and the unstuffed mail data as BDAT chunks."""
     dots, pending = Unstuff(), job.prefix
-    async with aclosing(_read(job.data)) as blocks:
+    async with aclosing(read_stored(job.data, CHUNK_BYTES)) as blocks:
         async for block in blocks:
             content = dots.feed(block)
             if pending and len(pending) + len(content) > CHUNK_BYTES:
@@ -52,17 +50,6 @@ async def read_chunks(job: DeliveryJob) -> Pieces:
 async def read_content(job: DeliveryJob) -> bytes:
     """Return the trace fields and the unstuffed mail data in one piece. Raises MailDataLost."""
     dots = Unstuff()
-    return b"".join([job.prefix, *[dots.feed(block) async for block in _read(job.data)], dots.finish()])
-
-
-async def _read(data: MailData) -> AsyncGenerator[bytes, None]:
-    """Yield the stored mail data in blocks. Raises MailDataLost."""
-    if data.path is None:
-        whole = data.inline or b""
-        for start in range(0, len(whole), CHUNK_BYTES):
-            yield whole[start : start + CHUNK_BYTES]
-            await asyncio.sleep(0)  # a fast receiver never makes the caller wait
-        return
-    async with aclosing(read_spooled(data, data.path, CHUNK_BYTES)) as blocks:
-        async for block in blocks:
-            yield block
+    return b"".join(
+        [job.prefix, *[dots.feed(block) async for block in read_stored(job.data, CHUNK_BYTES)], dots.finish()]
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.storage.spool import MailDataLost, read_spooled
+from smtp_edge.base.storage.spool import MailDataLost, read_stored
 from smtp_edge.envelope import MailData
 
 CONTENT = os.urandom(100_000)
@@ -22,7 +22,7 @@ def spooled(folder: Path, size_bytes: int = len(CONTENT)) -> MailData:
 
 async def read(data: MailData) -> list[bytes]:
     assert data.path is not None
-    return [chunk async for chunk in read_spooled(data, data.path, 30_000)]
+    return [chunk async for chunk in read_stored(data, 30_000)]
 
 
 @pytest.mark.parametrize("number", [0, errno.EAGAIN, errno.EOPNOTSUPP])
@@ -46,7 +46,7 @@ async def test_another_size_than_was_stored_is_damage(tmp_path: Path, size_bytes
 async def test_a_file_that_shrinks_while_it_is_read_is_damage(tmp_path: Path) -> None:
     data = spooled(tmp_path)
     assert data.path is not None
-    chunks = read_spooled(data, data.path, 30_000)
+    chunks = read_stored(data, 30_000)
     await anext(chunks)
     os.truncate(data.path, 40_000)
     with pytest.raises(MailDataLost, match="damaged"):
@@ -70,4 +70,4 @@ async def test_a_python_without_preadv2_reads_the_file(tmp_path: Path, monkeypat
     monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
     path = tmp_path / "mail"
     path.write_bytes(b"abcde")
-    assert [chunk async for chunk in read_spooled(MailData(5, path=path), path, 3)] == [b"abc", b"de"]
+    assert [chunk async for chunk in read_stored(MailData(5, path=path), 3)] == [b"abc", b"de"]
