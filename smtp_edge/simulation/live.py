@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from router.decision import HopKind
+from smtp_edge.admin.wording import count_of
 from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.simulation.scenario import (
@@ -67,8 +68,12 @@ class LiveMesh:
         """Return one line that describes the mesh to people."""
         mesh = self.mesh
         total = sum(load.rate_mps for load in mesh.load)
-        parts = [_count(mesh.relay, "relay"), _count(mesh.host, "host"), _count(mesh.route, "class", "classes")]
-        parts += [f"{_count(self.events, 'link')} down"] if self.events else []
+        parts = [
+            count_of(len(mesh.relay), "relay"),
+            count_of(len(mesh.host), "host"),
+            count_of(len(mesh.route), "class", "classes"),
+        ]
+        parts += [f"{count_of(len(self.events), 'link')} down"] if self.events else []
         return f"{', '.join(parts)}, {total:.1f} messages/s"
 
     def assumptions(self) -> str:
@@ -196,7 +201,3 @@ def _write_keys(section: Section) -> Iterable[str]:
     for key, field in list_keys(type(section)).items():
         if (value := getattr(section, field.name)) != field.default:
             yield f"{key} = {value:.6g}" if isinstance(value, float) else f"{key} = {format_value(value)}"
-
-
-def _count(items: Sequence[object], one: str, many: str = "") -> str:
-    return f"{len(items)} {one if len(items) == 1 else many or one + 's'}"

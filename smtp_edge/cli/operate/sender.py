@@ -14,13 +14,13 @@ from smtp_edge.admin.wording import count_of, duration
 from smtp_edge.cli.shared.all_nodes import (
     CALL_MANY,
     ask_cluster,
+    ask_first,
     combine_json,
     exit_on_failure,
     show_answers,
     show_one,
 )
 from smtp_edge.cli.shared.common import CALL, EXIT_NOT_DONE, combine, to_json_object
-from smtp_edge.cli.shared.endpoints import find_endpoints
 from smtp_edge.cli.shared.tables import table
 
 ORDER = combine(
@@ -118,11 +118,7 @@ def _order(
     config: Path, admin: str | None, as_json: bool, method: str, request: dict[str, Any], describe: Callable[[Any], str]
 ) -> None:
     """Give an order to one node, which tells the others. Fail if a running node has not carried it out."""
-    from smtp_edge.admin.client.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
-
-    first = find_endpoints(config, admin)[0]
-    with Cluster([Entry(first.address, first.cluster)]) as cluster:
-        answers = cluster.ask_entries(lambda client: client.call(method, request, timeout_s=TIMEOUT_S))
+    answers = ask_first(config, admin, lambda client: client.call(method, request, timeout_s=TIMEOUT_S))
     show_answers(answers, as_json, describe)
     missing = answers[0].value.missing
     for line in missing:

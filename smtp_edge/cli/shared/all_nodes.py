@@ -77,6 +77,15 @@ def open_cluster(config: Path, admin: str | None, *, with_certificate: bool = Tr
     return Cluster(entries, files)
 
 
+def ask_first(config: Path, admin: str | None, ask: Ask) -> list[NodeAnswer]:
+    """Call `ask` for this machine's first worker, or for the one that an option names."""
+    from smtp_edge.admin.client.cluster import Cluster, Entry  # imports gRPC, which `--help` does not need
+
+    first = find_endpoints(config, admin)[0]
+    with Cluster([Entry(first.address, first.cluster)]) as cluster:
+        return cluster.ask_entries(ask)
+
+
 def ask_all(config: Path, admin: str | None, ask: Ask) -> list[NodeAnswer]:
     """Call `ask` for each worker of this machine, or for the nodes that --node or --everywhere select."""
     if read_option(NAMED) or read_option(EVERYWHERE):
@@ -150,15 +159,8 @@ def show_one(
 
     Set `keep_ids` if the text is for programs, so that the ids of peers are not replaced with names.
     """
-    from smtp_edge.admin.client.cluster import Cluster, Entry
-
     call = build_call(method, request, keep_ids=as_json or keep_ids)
-    if read_option(NAMED):
-        answers = ask_cluster(config, admin, call)
-    else:
-        first = find_endpoints(config, admin)[0]
-        with Cluster([Entry(first.address, first.cluster)]) as cluster:
-            answers = cluster.ask_entries(call)
+    answers = ask_cluster(config, admin, call) if read_option(NAMED) else ask_first(config, admin, call)
     show_answers(answers, as_json, render)
 
 

@@ -145,12 +145,12 @@ def write_container_config(config: Path, *, trial: bool = False) -> Path:
     return config
 
 
-def load_settings(config: Path, *, warn: bool = True) -> Any:
-    """Load the settings for running a node, and check the files that they name. Exit with 78 on a mistake."""
+def load_settings(config: Path, *, warn: bool = True, files: bool = True) -> Any:
+    """Load the settings, and with `files` check the files that they name. Exit with 78 on a mistake."""
     from smtp_edge.config.load import ConfigurationError, load_configuration
 
     try:
-        settings, warnings = load_configuration(config)
+        settings, warnings = load_configuration(config, files=files)
     except ConfigurationError as error:
         fail(str(error), EXIT_BAD_CONFIGURATION)
     for warning in warnings if warn else ():
@@ -160,12 +160,7 @@ def load_settings(config: Path, *, warn: bool = True) -> Any:
 
 def load_for_reading(config: Path) -> Any:
     """Load the settings without checking the files that they name, which this user may be unable to read."""
-    from smtp_edge.config.load import ConfigurationError, load_configuration
-
-    try:
-        return load_configuration(config, files=False)[0]
-    except ConfigurationError as error:
-        fail(str(error), EXIT_BAD_CONFIGURATION)
+    return load_settings(config, warn=False, files=False)
 
 
 def fail(text: str, code: int) -> NoReturn:
