@@ -22,6 +22,7 @@ from gossip.linkstate import NodeId
 from gossip.status import Standing
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers
 from smtp_edge.features.copies.cluster import Cluster, Connection, RefusedError, ask, ask_transfers, connect_all
 from smtp_edge.features.copies.kept_queue import (
@@ -94,15 +95,6 @@ class Heir(Protocol):
         again.
         """
 
-    async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
-        """Return those of the given messages that this relay has already taken over, even if they have ended since.
-
-        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
-        """
-
-    async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
-        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
-
     async def wait_copied(self) -> None:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
 
@@ -153,8 +145,11 @@ class Keeper:
     `name` is the name of this relay.
     """
 
-    def __init__(self, folder: Path, cluster: Cluster, heir: Heir, problems: Problems, *, name: str) -> None:
+    def __init__(
+        self, folder: Path, cluster: Cluster, store: DatabaseStore, heir: Heir, problems: Problems, *, name: str
+    ) -> None:
         self._folder, self._cluster, self._heir, self._problems, self._name = folder, cluster, heir, problems, name
+        self._store = store
         self._shelves: dict[str, _Shelf] = {}
         self._files = asyncio.Lock()
         """Held while a file is opened, deleted or set aside."""
@@ -241,7 +236,7 @@ class Keeper:
                     continue
                 if kept.state.phase is KeeperState.TAKING:  # the last step may have reached the queue, but not the file
                     step = _count_adoptions(await shelf.run(kept.read))
-                    await shelf.run(kept.finish_step, await self._heir.find_adopted(step))
+                    await shelf.run(kept.finish_step, await self._store.find_adopted(step))
                 taken = await shelf.run(kept.open, owner, opening)
                 shelf.opening, shelf.ask_at = opening, _now() + QUIET_S
                 self._problems.clear(f"copies:{kept.queue}")
@@ -301,8 +296,8 @@ class Keeper:
         shelf, mark = self._shelves.get(request.queue), decode_mark(request.mark)
         try:
             newer = await shelf.run(shelf.kept.find_newer, request.sessions, mark) if shelf is not None else []
-            newer += await self._heir.find_adopted(request.adoptions)
-            return pb.Received(queue_ids=await self._heir.find_received(request.relays), newer=newer)
+            newer += await self._store.find_adopted(request.adoptions)
+            return pb.Received(queue_ids=await self._store.find_received(request.relays), newer=newer)
         except _DISK_ERRORS as error:
             raise RefusedError(str(error)) from error
 

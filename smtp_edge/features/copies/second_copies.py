@@ -59,7 +59,7 @@ class SecondCopies:
     ) -> None:
         self._cluster, self._store, self._observer = cluster, store, observer
         self._record, self._settings, self._clock = record, settings, clock
-        self.keeper = Keeper(data_dir / FOLDER, cluster, self, problems, name=name)
+        self.keeper = Keeper(data_dir / FOLDER, cluster, store, self, problems, name=name)
         self.feed: Feed | None = None
         if isinstance(store, CopiedStore):
             assert record is not None
@@ -142,17 +142,6 @@ class SecondCopies:
         self._observer.taken_over(state.owner_name, added, done=False)
         if self.feed is not None:
             await self.feed.wait_room()
-
-    async def find_adopted(self, adoptions: Mapping[str, int]) -> Mapping[str, int]:
-        """Return those of the given messages that this relay has already taken over, even if they have ended since.
-
-        `adoptions` maps queue ids to a number of takeovers. A message counts only if it had at least that many.
-        """
-        return await self._store.find_adopted(adoptions)
-
-    async def find_received(self, transfers: Mapping[str, int]) -> Mapping[str, str]:
-        """Look up which of the given relay-to-relay transfers this relay has accepted, and return their queue ids."""
-        return await self._store.find_received(transfers)
 
     async def wait_copied(self) -> None:
         """Wait, for a few seconds at most, until the mail in the queue has a second copy."""
