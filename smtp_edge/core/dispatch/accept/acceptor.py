@@ -32,7 +32,6 @@ from smtp_edge.core.queue.entry import (
     DeliveryState,
     NewEntry,
     Settlement,
-    Stored,
 )
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.core.queue.wait import Hold
@@ -233,7 +232,8 @@ class QueueAcceptor:
             closed = self._close_to_peers(message) if message.client.peer_id else None
             if closed is not None and not await self._is_repeat(new, message.transfer):
                 return await self._give_up(message, closed)
-            stored = await self._put(new, message.request_token or _token(message.transfer), claim=claim)
+            token = message.request_token or _token(message.transfer)
+            stored = await self._store.put(new, accept_token=token, claim=claim)
         except StoreError as error:
             return await self._refuse_for(error, message)
         finally:
@@ -258,7 +258,7 @@ class QueueAcceptor:
                 claim = Claim(new.entry, item.but(state=DeliveryState.QUEUED), 0)
                 held = Settlement(item.queue_id, item.copy, 0, item.state, reply=item.wait.summary)
                 for report in context.hooks.complete(claim, held, context.clock()).reports:
-                    await self._put(report, "", claim=False)
+                    await self._store.put(report, claim=False)
         except StoreError as error:
             log.warning("events.dropped", queue_id=new.entry.queue_id, reason=str(error))
 
@@ -298,7 +298,7 @@ class QueueAcceptor:
             raise StoreError(str(failure)) from failure
         try:
             at_once = self._dispatcher.has_room([(item.class_id, item.priority, item.lane) for item in new.deliveries])
-            stored = await self._put(new, "", claim=at_once)
+            stored = await self._store.put(new, claim=at_once)
         except StoreError as error:
             if not isinstance(error, StoreDoubt):
                 await self._context.spool.discard(new.entry.data)
@@ -317,9 +317,6 @@ class QueueAcceptor:
         Such a repeat must be confirmed, or the peer would send the message elsewhere and it would arrive twice.
         """
         return transfer is not None and bool(await self._store.find_accepted(new, _token(transfer)))
-
-    async def _put(self, new: NewEntry, accept_token: str, *, claim: bool) -> Stored:
-        return await self._store.put(new, accept_token=accept_token, claim=claim)
 
     def _take_over(self, new: NewEntry, claims: Sequence[Claim], *, submitted: bool) -> None:
         for delivery in new.deliveries:
