@@ -148,20 +148,11 @@ class TextChunks:
         return self._dot_stuffing.feed(text)
 
 
-class BinaryChunks:
+class BinaryChunks(DotStuffing):
     """Converts chunks of BODY=BINARYMIME. Only dots after CRLF are doubled, so unstuffing restores every octet."""
 
-    def __init__(self) -> None:
-        self._dot_stuffing = DotStuffing()
-
-    @property
-    def bare(self) -> bool:
-        """Always False, because CR and LF may occur alone in binary data."""
-        return False
-
-    def feed(self, chunk: bytes) -> bytes:
-        """Return the octets with their dots stuffed."""
-        return self._dot_stuffing.feed(chunk)
+    bare = False
+    """CR and LF may occur alone in binary data."""
 
     def finish(self) -> bytes:
         """Return no octets, because none are held back."""
