@@ -107,6 +107,10 @@ Python 3.11 looks up a constant faster than an enum member.
 
 OVER_QUOTA = Obstacle("hold: the quota of its hosts is used up", WaitReason.OVER_QUOTA)
 """The reason why a message waits if no exit has room for it in its quota."""
+NO_PATH = Obstacle("hold: no path", WaitReason.NO_PATH)
+EVERY_WAY_BACK = Obstacle("hold: every way leads back", WaitReason.EVERY_WAY_BACK)
+TOO_MANY_HOPS = Obstacle("hold: too many transfers", WaitReason.TOO_MANY_HOPS)
+ADDRESS_BLOCKED = Obstacle("hold: its MX hosts refuse this relay's address", WaitReason.ADDRESS_BLOCKED)
 EXITS_REFUSE: Final = "hold: refused"
 """The beginning of the router's reason for letting a message wait because its exits refuse such mail."""
 

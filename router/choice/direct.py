@@ -23,7 +23,7 @@ from itertools import pairwise
 from gossip.linkstate import NodeInfo, NodeRecord
 from router.choice.class_views import ClassViews
 from router.choice.forwarding import BACKING_OFF, NO_SLOT, PIN_BACKING_OFF, ClassView, ForwardingRule
-from router.decision import MX, Candidate, CandidateVerdict, Hop, RouteQuery
+from router.decision import ADDRESS_BLOCKED, MX, Candidate, CandidateVerdict, Hop, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
@@ -35,7 +35,6 @@ LOOKING_UP = Obstacle("hold: its MX hosts are being looked up", WaitReason.LOOKI
 SITE_BUSY = Obstacle("hold: its turn for a connection to the MX hosts has not come", WaitReason.SITE_BUSY)
 SITE_THROTTLED = Obstacle("hold: its MX hosts throttle this relay", WaitReason.SITE_THROTTLED)
 SITE_CLOSED = "hold: its MX hosts have throttled this relay for more than an hour"
-ADDRESS_BLOCKED = Obstacle("hold: its MX hosts refuse this relay's address", WaitReason.ADDRESS_BLOCKED)
 
 
 Choice = tuple[MeasuredLink | None, str]

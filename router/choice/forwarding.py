@@ -33,7 +33,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from router.choice.backlog import Backlogs
-from router.decision import BACKUP_COST, Hop, HopState, Pin, RouteQuery
+from router.decision import BACKUP_COST, EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS, Hop, HopState, Pin, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.planning.plan_refresh import ClassPlan
 from router.policy import DestinationClass, PolicyRefusal
@@ -49,10 +49,7 @@ OPINIONS_MAX = 3
 """Most relays whose exits are tried for one refused message. If so many refuse it, the message itself is the cause."""
 NO_SLOT = Obstacle("hold: no slot", WaitReason.NO_SLOT)
 BACKING_OFF = Obstacle("hold: backing off", WaitReason.BACKING_OFF)
-NO_PATH = Obstacle("hold: no path", WaitReason.NO_PATH)
 OVER_RATE = Obstacle("hold: its hosts take no more at this moment", WaitReason.OVER_RATE)
-EVERY_WAY_BACK = Obstacle("hold: every way leads back", WaitReason.EVERY_WAY_BACK)
-TOO_MANY_HOPS = Obstacle("hold: too many transfers", WaitReason.TOO_MANY_HOPS)
 PIN_NO_SLOT = Obstacle("hold: pinned, no slot", WaitReason.NO_SLOT)
 PIN_BACKING_OFF = Obstacle("hold: pinned, backing off", WaitReason.BACKING_OFF)
 PIN_DOWN = Obstacle("hold: pinned, its hop takes nothing", WaitReason.PIN_DOWN)

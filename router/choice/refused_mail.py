@@ -5,16 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from router.choice.forwarding import (
-    BACKING_OFF,
-    EVERY_WAY_BACK,
-    NO_PATH,
-    NO_SLOT,
-    TOO_MANY_HOPS,
-    ClassView,
-)
+from router.choice.forwarding import BACKING_OFF, NO_SLOT, ClassView
 from router.choice.held_exits import HeldExits
-from router.decision import BACKUP_COST, EXITS_REFUSE, Hop, HopState, RouteQuery
+from router.decision import BACKUP_COST, EVERY_WAY_BACK, EXITS_REFUSE, NO_PATH, TOO_MANY_HOPS, Hop, HopState, RouteQuery
 from router.links.measured_link import MeasuredLink
 from router.reading import About
 from router.refusals import Run

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
@@ -20,39 +19,13 @@ from gossip.pki.identity import Identity, IdentityError, certificate_der, node_i
 from gossip.transport.service import GossipService
 from router.engine import RoutingEngine
 from smtp_edge.base.monitoring.overload_monitor import read_machine
-from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import utc_now
-from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.core.send.outbound import Outbound
-from smtp_edge.features.copies.store import CopiedStore
-from smtp_edge.features.postgres.waiting_mail import count_remote_mail
+from smtp_edge.node.stores import create_store
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
-
-
-def create_store(
-    directory: Path,
-    settings: QueueSettings,
-    *,
-    name: str,
-    copied: bool = False,
-    observer: OwnershipObserver | None = None,
-) -> DatabaseStore:
-    """Create the SQLite or PostgreSQL store that `queue.store` selects, without opening it.
-
-    `name` identifies the queue of this process in a shared database, and `observer` learns of the takeovers there. Set
-    `copied` if another relay keeps copies of the waiting mail, or has kept them.
-    """
-    incarnation = uuid.uuid4().hex
-    if not settings.store:
-        kind = CopiedStore if copied else SQLiteStore
-        return kind(directory, settings, incarnation=incarnation, clock=utc_now, count_remote=count_remote_mail)
-    from smtp_edge.features.postgres.store import PostgresStore  # psycopg is optional
-
-    return PostgresStore(directory, settings, name=name, incarnation=incarnation, clock=utc_now, observer=observer)
 
 
 def read_node_ids(certificates: Iterable[Path]) -> Iterator[NodeId]:

@@ -38,7 +38,7 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.tally import QUARTER_S, Quarter
 from smtp_edge.envelope import Client, RefusedMail
 from smtp_edge.features.postgres.connection import connect
-from smtp_edge.node.world import create_store
+from smtp_edge.node.stores import create_store
 from smtp_edge.reply import Reply
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.bench.lab.figures import table

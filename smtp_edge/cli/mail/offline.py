@@ -23,7 +23,7 @@ from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sqlite.repair import check, repair
 from smtp_edge.features.copies.record import load_record
-from smtp_edge.node.world import create_store
+from smtp_edge.node.stores import create_store
 from smtp_edge.setup.new_node.file_owner import for_owner_of
 
 T = TypeVar("T")

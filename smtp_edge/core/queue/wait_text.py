@@ -14,9 +14,7 @@ import re
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from router.choice.direct import ADDRESS_BLOCKED
-from router.choice.forwarding import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS
-from router.decision import EXITS_REFUSE, OVER_QUOTA
+from router.decision import ADDRESS_BLOCKED, EVERY_WAY_BACK, EXITS_REFUSE, NO_PATH, OVER_QUOTA, TOO_MANY_HOPS
 from router.reading import About, Reading, Stage
 from router.waiting import WaitReason
 from smtp_edge.config.own_classes import REFUSED

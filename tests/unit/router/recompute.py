@@ -13,11 +13,9 @@ from collections.abc import Iterable
 from router.choice.forwarding import (
     BACKING_OFF,
     DETOUR,
-    EVERY_WAY_BACK,
     IN_DOUBT,
     LARGEST_GAIN,
     NO_GAIN,
-    NO_PATH,
     NO_SLOT,
     PANIC_SHARE,
     PIN_BACKING_OFF,
@@ -28,11 +26,10 @@ from router.choice.forwarding import (
     PLANNED,
     PLANNED_PEER,
     STEP_BACK,
-    TOO_MANY_HOPS,
     TRIAL,
     TRUSTED,
 )
-from router.decision import Candidate, Decision, Hop, HopKind, HopState, Pin
+from router.decision import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS, Candidate, Decision, Hop, HopKind, HopState, Pin
 
 
 def recompute(decision: Decision) -> tuple[Hop | None, str]:

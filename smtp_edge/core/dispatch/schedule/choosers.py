@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from router.choice.forwarding import NO_PATH
+from router.decision import NO_PATH
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION, REFUSED
 from smtp_edge.core.dispatch.class_queues import Blocked, ClassQueue, ClassQueues, Constraints, WaitingDelivery
 from smtp_edge.core.dispatch.context import Context

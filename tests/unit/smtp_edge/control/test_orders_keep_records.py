@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from router.choice.forwarding import NO_PATH
+from router.decision import NO_PATH
 from router.policy import RoutePolicy, RouteRule, RouteTable
 from router.waiting import WaitReason
 from smtp_edge.config.values.sender_names import SenderNames

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from router.choice.forwarding import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS
-from router.decision import ExitHop, Hop, HopKind, OutcomeKind
+from router.decision import EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS, ExitHop, Hop, HopKind, OutcomeKind
 from router.engine import RoutingEngine
 from router.policy import RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings

@@ -13,8 +13,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from router.choice.forwarding import NO_PATH
-from router.decision import OutcomeKind
+from router.decision import NO_PATH, OutcomeKind
 from router.policy import RouteRule, RouteTable
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.routing.reclassify import Reclassifier
