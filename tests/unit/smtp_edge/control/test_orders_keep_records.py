@@ -130,7 +130,7 @@ async def test_an_internal_error_leaves_the_refusal(idle: Bench) -> None:
     new = build_new()
     waiting = WaitingDelivery(Claim(new.entry, new.deliveries[0].but(wait=UNHELD), 1), 0.0)
     wait = plan_fault(waiting, ValueError(), None, idle.reporting.policy, AT).wait
-    assert (wait.refusal, wait.own_failures, wait.sink_failures, wait.chosen_class) == (NOTE, 2, 3, "spare")
+    assert (wait.refusal, wait.own_failures, wait.sink_failures, wait.chosen_class) == (NOTE, 2, 3, "default")
 
 
 def refused_message():
