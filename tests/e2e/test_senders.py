@@ -149,13 +149,13 @@ async def test_a_stop_holds_mail_everywhere_and_resume_releases_only_that(folder
         await asyncio.gather(send(c, "alice"), send(c, "bob"))
         await until(lambda: host.recipients["bob.test"] == 2, 60)
         await asyncio.to_thread(wait_members, cluster, admin_calls(cluster), 60)
-        assert (await call(c, "StopSender", name="alice")).deliveries == 7
+        assert (await call(c, "StopSender", name="alice")).deliveries == 8
         listed = await run(b, "sender", "list")
-        assert listed.splitlines()[1].split()[:2] == ["user:alice", "7"]
+        assert listed.splitlines()[1].split()[:2] == ["user:alice", "8"]
         assert listed.splitlines()[1].endswith("leaked password")
         assert host.recipients["alice.test"] == 0
 
-        assert await run(b, "sender", "resume", "alice") == "user:alice is resumed; 7 deliveries released\n"
+        assert await run(b, "sender", "resume", "alice") == f"user:alice is resumed; 7 deliveries released; 1 {STAY}\n"
         await until(lambda: host.recipients["alice.test"] >= 7, 60)
         assert (await call(b, "GetQueue")).held == 1
         assert "B0@alice.test" not in host.taken
