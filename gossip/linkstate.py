@@ -217,6 +217,13 @@ class ClassLoad:
     backlog_count: int
     oldest_s: int
     ingress_mmps: int = 0
+    """The rate at which clients submit the mail, in messages per 1000 s."""
+    exit_mmps: int = 0
+    """The rate at which the node's own exits accept the mail, in messages per 1000 s."""
+    onward_mmps: int = 0
+    """The rate at which other relays accept the mail from the node, in messages per 1000 s."""
+    waiting_count: int = 0
+    """How many messages of the backlog are not being sent now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +282,8 @@ class Load:
     """The node's use of the sending limits that it shares with other relays."""
     beat: int = 0
     """A number that changes every few seconds while `limits` is not empty, so that the record is sent again."""
+    full: tuple[str, ...] = ()
+    """The hop ids of the node's links that limit the mail which they carry, sorted."""
 
 
 @dataclass(frozen=True, slots=True)

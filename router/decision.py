@@ -6,7 +6,6 @@ A `Decision` holds everything that the forwarding rule looked at, so it can be r
 from __future__ import annotations
 
 import enum
-import math
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
@@ -116,6 +115,20 @@ EXITS_REFUSE: Final = "hold: refused"
 
 
 @value
+class Room:
+    """What a relay tells another one in its reply to a transfer, about further mail of the same class."""
+
+    backlog: int
+    """How many messages of the class the relay has."""
+    count: int | None = None
+    """How many more messages the other relay may have in flight; None from an earlier release, which does not say."""
+    pause_s: float = 0.0
+    """If `count` is 0, the time after which there will be room for one message."""
+    wait_s: float = 0.0
+    """How long the relay needs to pass on the mail of the class that waits there."""
+
+
+@value
 class AttemptOutcome:
     """The result of one attempt or probe on a link of this node."""
 
@@ -146,6 +159,9 @@ class AttemptOutcome:
     """The shortest pause that the provider has asked for, after a refused login or a refusal about a limit."""
     recipients_refused: int = 0
     """How many of the recipients got a negative reply."""
+    urgent: bool = False
+    room: Room | None = None
+    """What a peer has told in its reply."""
 
 
 class CandidateVerdict(enum.StrEnum):
@@ -158,7 +174,9 @@ class CandidateVerdict(enum.StrEnum):
     OUTRANKED = "outranked"
     """The hop could have taken the message, but the forwarding rule preferred another."""
     NO_GAIN = "no-gain"
-    """The peer's backlog is as large as this node's, or the peer is no nearer to an exit."""
+    """The peer is on no path that mail needs now, or the mail leaves sooner by this node's own exits."""
+    NO_ROOM = "no-room"
+    """The hop has as much mail as it can finish soon."""
     NO_SLOT = "no-slot"
     """The link already has as many transactions in progress as it is allowed."""
     EDGE_DOWN = "edge-down"
@@ -190,12 +208,12 @@ class Candidate:
     label: str
     """The name of the hop that is shown to operators, such as the node name of a peer."""
     verdict: CandidateVerdict
-    gain: float
+    room: int
+    """How many more messages the hop may get now."""
     backlog_here: int
     backlog_there: int
     backlog_age_s: float | None
-    backlog_source: str
-    """Where the figure for the hop's backlog came from: `acknowledgement`, `gossip`, `exit` or `unknown`."""
+    """The age of the peer's last report on its backlog. An exit has none."""
     rank_here: float | None
     rank_there: float | None
     availability: float
@@ -228,18 +246,10 @@ class Candidate:
 
     Among the exits with a free slot, the one with the lowest score gets the message.
     """
-    sideways: float = 0.0
-    """By how many messages the peer's backlog must be smaller than this node's, if it is no nearer to an exit."""
-    plan_share: float | None = None
-    """The part of the class's mail, from 0 to 1, that the cluster's traffic plan assigns to this hop.
+    flow_share: float | None = None
+    """The part of the class's recent mail, from 0 to 1, that this hop has taken; None if there was none.
 
-    For an exit, it is the part of all exits together. None if the plan has no mail of the class at this node.
-    """
-    plan_stride: float = math.inf
-    """The messages recently sent to this hop, divided by its share in the cluster's traffic plan.
-
-    The hop with the lowest value lags furthest behind its share. All exits are counted together, and have the same
-    value.
+    For an exit, it is the part of all exits together.
     """
     tags: tuple[str, ...] = ()
     """The operator's tags of the smart host or peer."""
@@ -287,6 +297,8 @@ class RouteQuery:
 
     They are also in `avoid`.
     """
+    overdue: bool = False
+    """Whether the message has waited here for several seconds, so that it may leave the path on which it has come."""
 
 
 NO_QUERY = RouteQuery("")
@@ -299,7 +311,7 @@ class Decision:
     class_id: str
     chosen: Hop | None
     rule: str
-    """The rule that decided, e.g. `planned share`, `largest gain`, `step back`, `hold: no slot`, `hold: no path`."""
+    """The rule that decided, e.g. `planned share`, `step back`, `hold: no room`, `hold: no path`."""
     candidates: tuple[Candidate, ...]
     view: str
     """The root hash of the link-state database on which the decision was based."""
@@ -307,12 +319,6 @@ class Decision:
     query: RouteQuery = NO_QUERY
     node_id: str = ""
     hops_max: int = 0
-    beta: float = 0.0
-    """The weight of distance against backlog in this decision.
-
-    A peer that is one unit of distance nearer to an exit may have this many more messages waiting and still be
-    preferred.
-    """
     blocked: str = ""
     """The policy rule that forbids an otherwise usable path, such as `policy: require_tags eu`; empty if none does."""
     draining: bool = False
@@ -321,6 +327,11 @@ class Decision:
     """
     pin: Pin | None = None
     """The operator's order to send all mail of the class to one hop, if one was in force for this decision."""
+    cluster_backlog: int = 0
+    cluster_mps: float = 0.0
+    """How many messages of the class all relays have, and how many their exits accept in a second."""
+    awaited: tuple[Hop, ...] = ()
+    """If the message waits for a free slot or for room, the exits by which it can leave."""
 
     @property
     def site(self) -> str:
@@ -406,7 +417,7 @@ class ExitHop:
     window_max: int = 20
     terms: Terms = NO_TERMS
     reserve: float = 0.0
-    """The share of the exit's capacity that planning leaves unused."""
+    """The share of the exit's capacity that is not counted on."""
     messages_per_minute: int = 0
     """Most messages a minute that the exit accepts from the whole cluster; 0 for no limit."""
     shared_window: bool = False

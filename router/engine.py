@@ -5,15 +5,16 @@
     limits                 the rates, quotas and connections that next hops allow
     planning.topology      the cluster as a networkx graph, and the ranks: distances from the exits
     planning.flow          maximum flow, bottleneck and best paths
-    planning.plan          the joint plan, a flow with the least delay; `plan_refresh` keeps it current
-    choice.backlog         undelivered mail here and at the neighbours
-    choice.class_views     the links and ranks of each class, rebuilt when ranks change
+    planning.ways          the neighbours that bring mail nearer to each exit
+    choice.backlog         undelivered mail here and at the other relays
+    choice.room            how much mail a relay takes from each neighbour
+    choice.class_views     the links and ways of each class, rebuilt when the graph changes
     choice.forwarding      the rule that is applied to each message
     choice.held_exits      the exits that refuse mail; `refused_mail` keeps messages away from them
     explain                explanations, forecasts and the graph for users
 
-Callers ask only when a slot may be free, so that mail is not assigned early. Ranks are computed again only when
-membership, policy, a link's state or a weight has changed, never because of load or latency.
+Callers ask only when a slot may be free, so that mail is not assigned early. Paths are computed again only when
+membership, policy, or the state, weight or fullness of a link has changed.
 """
 
 from __future__ import annotations
@@ -24,13 +25,17 @@ from dataclasses import replace
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot
 from router.choice.backlog import Backlogs
+from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.choice.direct import DirectRule
-from router.choice.forwarding import PLANNED, PLANNED_PEER, ClassView, ForwardingRule
+from router.choice.flow import Neighbour
+from router.choice.forwarding import PLANNED, SHORTEST, Choice, ForwardingRule
 from router.choice.held_exits import HeldExits
 from router.choice.refused_mail import choose_with_holds
+from router.choice.room import Rooms
 from router.choice.within_limits import choose_within_limits
 from router.decision import (
+    ACCEPTED,
     MX,
     OVER_QUOTA,
     AttemptOutcome,
@@ -41,6 +46,7 @@ from router.decision import (
     HopKind,
     HopState,
     Pin,
+    Room,
     RouteQuery,
     RouteRow,
     RoutingChanges,
@@ -52,7 +58,7 @@ from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import HEADROOM_FULL, MeasuredLink
 from router.planning.graph_copy import MeshGraph
-from router.planning.plan_refresh import Planning
+from router.planning.topology import Topology
 from router.policy import DIRECT_PREFIX, RouteRule, RouteTable
 from router.reading import About
 from router.refusals import Refusal, is_firm
@@ -79,32 +85,34 @@ class RoutingEngine:
     ) -> None:
         """Create an engine without measurements. `tags` are this node's own."""
         self._node_id = NodeId(node_id)
-        self.planning = Planning(node_id)
         self._adjacency = Adjacency(table, exits, settings, rng, now, tags=tags)
         self.limits = ClusterLimits(self._node_id, self._adjacency)
         self.limits.configure(exits, now)
-        self._backlogs = Backlogs(settings.backlog_fresh_s)
+        self._backlogs = Backlogs()
+        topology = Topology()
+        self._rooms = Rooms(self._backlogs, topology)
         self.headroom_permille = HEADROOM_FULL
         """How much room this node has for more mail, in thousandths.
 
         It is advertised, and peers send less as it falls.
         """
-        self._forwarding = ForwardingRule(node_id, settings, self._backlogs)
+        self._forwarding = ForwardingRule(node_id, settings, self._backlogs, self._rooms)
         self.refusals = HeldExits()
         """The record of which exits refuse which mail. Callers must not change it."""
-        self._views = ClassViews(self._node_id, table, self._adjacency, self._backlogs, self.refusals, self._forwarding)
+        self.views = ClassViews(
+            self._node_id, table, topology, self._adjacency, self._backlogs, self.refusals, self._forwarding
+        )
         self.sites = Sites(settings)
         """The groups of MX hosts that domains share. Callers may only read them."""
-        self._direct = DirectRule(node_id, self.sites, self._views, self._forwarding)
-        self._graphs = UserGraphs(node_id, node_name, self._views, self._adjacency)
+        self._direct = DirectRule(node_id, self.sites, self.views, self._forwarding)
+        self._graphs = UserGraphs(node_id, node_name, self.views, self._adjacency)
         self._explanations = Explanations(
             self._node_id,
             node_name,
-            self._views,
+            self.views,
             self._adjacency,
             self._backlogs,
             self._forwarding,
-            self.planning,
             self.limits,
         )
 
@@ -125,11 +133,11 @@ class RoutingEngine:
         """
         table = RouteTable(rules)
         added = self._adjacency.reconfigure(table, exits, now, tags=tags, anew=anew)
-        self._views.take_routes(table)
+        self.views.take_routes(table)
         refused = self.refusals.reconsider({item.hop for item in exits}.difference(anew))
         full = self.limits.configure(exits, now)
         names = {hop.id for hop in (*added, *full)}
-        woken = refused | {name for name, wanted in self._views.classes.items() if names.intersection(wanted.exits)}
+        woken = refused | {name for name, wanted in self.views.classes.items() if names.intersection(wanted.exits)}
         return RoutingChanges(woken=tuple(sorted(woken)), routes_changed=True, links_changed=True, limits_changed=True)
 
     @property
@@ -143,12 +151,12 @@ class RoutingEngine:
     @draining.setter
     def draining(self, draining: bool) -> None:
         self._forwarding.draining = draining
-        self._views.forget()
+        self.views.forget()
 
     @property
     def pins(self) -> Mapping[str, Pin]:
         """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
-        return self._views.pins
+        return self.views.pins
 
     # -- news ----------------------------------------------------------------------------------------------------------
 
@@ -156,24 +164,20 @@ class RoutingEngine:
         """Take in a new state of the gossip database: add links to new peers, and read the peers' backlogs and link
         reports.
         """
-        left = {node.node_id for node in self._views.snapshot.nodes} - {node.node_id for node in snapshot.nodes}
-        for node_id in left:
-            self._backlogs.forget(node_id)
-        reranked = self._views.update_topology(snapshot)
+        reranked = self.views.update_topology(snapshot)
         self._forwarding.count_nodes(len(snapshot.nodes))
         others = [node for node in snapshot.nodes if node.node_id != self._node_id]
         met = self._adjacency.meet(self._node_id, snapshot, now)
-        for node in others:
-            self._backlogs.hear_gossip(node.node_id, node.load, now - node.load_age_s)
+        self._backlogs.hear_gossip(others)
         transitions = self._adjacency.hear_reports(others, now)
         limited = self.limits.hear(snapshot, now)
         woken: tuple[str, ...] = ()
         heard = self.refusals.hear(others, self._adjacency.get, now)
         if reranked or met or heard:
-            self._views.forget()
-            woken = self._views.take_reached(now)
+            self.views.forget()
+            woken = self.views.take_reached(now)
         elif transitions:
-            self._views.reweigh(now, [change.hop for change in transitions])
+            self.views.reweigh(now, [change.hop for change in transitions])
         news = met or limited or bool(transitions)
         return RoutingChanges(
             transitions,
@@ -195,30 +199,30 @@ class RoutingEngine:
         """Record that the monotonic time `now` is the Unix time `wall`, by which quotas are counted."""
         self.limits.set_wall_clock(wall, now)
 
-    def set_backlog(self, class_id: str, count: int, oldest_s: float = 0) -> None:
+    def set_backlog(self, class_id: str, count: int) -> None:
         """Set the number of messages of a class that this node stores."""
-        self._backlogs.set_own(class_id, count, oldest_s)
+        self._backlogs.set_own(class_id, count)
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
         """Record how many messages of each class clients have submitted since the last call.
 
-        The cluster's traffic plan is computed from these rates.
+        The rates are advertised for `what-if`, and for relays of earlier releases, which plan with them.
         """
         self._backlogs.note_arrivals(
             {name: count for name, count in counts.items() if not name.startswith(DIRECT_PREFIX)}, now
         )
 
-    def hear_backlog(self, node_id: str, backlogs: Mapping[str, int], now: float) -> None:
-        """Record the backlogs that a peer reported when it acknowledged a transfer."""
-        self._backlogs.hear_acknowledgement(node_id, backlogs, now)
+    def tell_room(self, query: RouteQuery, waiting: int, now: float) -> Room:
+        """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
+        return self._rooms.tell(self.views.of(query.class_id, now), query.trace, waiting, now, urgent=query.urgent)
 
     def ensure_class(self, class_id: str) -> None:
         """Register the destination class with this id, unless it is known already or belongs to no route."""
-        self._views.ensure_class(class_id)
+        self.views.ensure_class(class_id)
 
     def is_too_large(self, class_id: str) -> bool:
         """Return True if the mail of a class is too large for every exit of its route."""
-        return self._views.find_class(class_id).too_large
+        return self.views.find_class(class_id).too_large
 
     # -- orders --------------------------------------------------------------------------------------------------------
 
@@ -232,9 +236,9 @@ class RoutingEngine:
 
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
         """Return why a class cannot be pinned to a hop, or an empty string if it can."""
-        self._views.ensure_class(class_id)
-        if class_id not in self._views.classes:
-            return f"there is no class {class_id!r} here; there are: {', '.join(sorted(self._views.classes)) or 'none'}"
+        self.views.ensure_class(class_id)
+        if class_id not in self.views.classes:
+            return f"there is no class {class_id!r} here; there are: {', '.join(sorted(self.views.classes)) or 'none'}"
         view = self.view(class_id, now)
         if (refusal := view.refused.get(hop)) is not None:
             return f"the route's policy keeps {class_id} from {hop.id}: {refusal}"
@@ -245,30 +249,31 @@ class RoutingEngine:
 
     def pin(self, class_id: str, hop: Hop, until: float, now: float) -> RoutingChanges:
         """Send all mail of a class to one hop until the time `until`. The mail waits while that hop is down."""
-        self._views.ensure_class(class_id)
-        self._views.pins[class_id] = Pin(hop, until)
-        self._views.forget_class(class_id)
+        self.views.ensure_class(class_id)
+        self.views.pins[class_id] = Pin(hop, until)
+        self.views.forget_class(class_id)
         return RoutingChanges(routes_changed=True, woken=(class_id,))
 
     def unpin(self, class_id: str, now: float) -> RoutingChanges:
         """Cancel the operator's order to send all mail of a class to one hop."""
-        if self._views.pins.pop(class_id, None) is None:
+        if self.views.pins.pop(class_id, None) is None:
             return RoutingChanges()
-        self._views.forget_class(class_id)
+        self.views.forget_class(class_id)
         return RoutingChanges(routes_changed=True, woken=(class_id,))
 
     # -- deciding ------------------------------------------------------------------------------------------------------
 
     def pick(self, query: RouteQuery, now: float) -> tuple[Hop | None, str]:
         """Return the next hop of a message, or None if it must wait, and the rule that decided."""
-        view = self._views.of(query.class_id, now)
+        view = self.views.of(query.class_id, now)
         edge, rule = self._choose(query, view, now, waits=True)
         if edge is None and self.limits:
-            self.limits.note_waiting(view.exits, query.recipients, self._backlogs.here(query.class_id), now)
+            exits = view.find_exits(query.trace) if query.trace else view.exits
+            self.limits.note_waiting(exits, query.recipients, self._backlogs.here(query.class_id), now)
             if rule is OVER_QUOTA:
                 self.limits.note_over_quota(view.exits, query.recipients, urgent=query.urgent)
         if edge is None and find_reason(rule) in (WaitReason.NO_PATH, WaitReason.EXITS_REFUSE):
-            self._views.note_stranded(query.class_id)
+            self.views.note_stranded(query.class_id)
         return (edge.hop if edge is not None else None), rule
 
     def free_slots(self, hop: Hop, now: float) -> int:
@@ -300,37 +305,35 @@ class RoutingEngine:
         view = self.view(class_id, now)
         if any(edge.usable and edge.hop not in tried for edge in view.exits):
             return True
-        if view.refusing and any(edge.usable for edge, _ in view.peers):  # it may step back from a held exit
+        if view.refusing and any(way.edge.usable for way in view.find_ways(())):  # it may step back from a held exit
             return True
         return any(self._forwarding.find_other_exits(view, () if any_relay else tried, trace))
 
-    def _choose(
-        self, query: RouteQuery, view: ClassView, now: float, *, waits: bool = False
-    ) -> tuple[MeasuredLink | None, str]:
+    def _choose(self, query: RouteQuery, view: ClassView, now: float, *, waits: bool = False) -> Choice:
         if view.exits and view.exits[0].hop.kind is MX:
             return self._direct.choose(lambda rest: self._choose_any(rest, view, now), query, view, now, waits=waits)
         return self._choose_any(query, view, now)
 
-    def _choose_any(self, query: RouteQuery, view: ClassView, now: float) -> tuple[MeasuredLink | None, str]:
+    def _choose_any(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
         if query.stay_at is None and not self.refusals.restricts(query.class_id, now):
             return self._choose_allowed(query, view, now)
         return choose_with_holds(query, view, self.refusals, lambda left: self._choose_allowed(left, view, now), now)
 
-    def _choose_allowed(self, query: RouteQuery, view: ClassView, now: float) -> tuple[MeasuredLink | None, str]:
+    def _choose_allowed(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
         if self.limits:
             return choose_within_limits(lambda allowed: self._forward(allowed, view, now), query, view, now)
         return self._forward(query, view, now)
 
-    def _forward(self, query: RouteQuery, view: ClassView, now: float) -> tuple[MeasuredLink | None, str]:
+    def _forward(self, query: RouteQuery, view: ClassView, now: float) -> Choice:
         preferred = self._adjacency.get(query.prefer) if query.prefer is not None else None
-        return self._forwarding.choose(query, view, preferred, now, self.planning.of_class(query.class_id))
+        return self._forwarding.choose(query, view, preferred, now)
 
     def view(self, class_id: str, now: float) -> ClassView:
         """Return the next hops that can take the mail of a class, with their distances from an exit.
 
         Simulations use this to compare other routing rules.
         """
-        return self._views.of(class_id, now)
+        return self.views.of(class_id, now)
 
     @property
     def backlogs(self) -> Backlogs:
@@ -344,13 +347,18 @@ class RoutingEngine:
         decision = self._explanations.describe(query, chosen, rule, now)
         return replace(decision, candidates=tuple(self._direct.describe(item, now) for item in decision.candidates))
 
-    def burst(self, hop: Hop, rule: str, now: float) -> int:
+    def burst(self, hop: Hop, rule: str, query: RouteQuery, now: float) -> int:
         """Return how many messages with equal queries may be sent to `hop` at once without calling `pick` for each.
 
         `hop` and `rule` are what `pick` returned for the first of them.
         """
         edge = self._adjacency.get(hop)
-        return edge.burst(now) if edge is not None and hop.kind is not MX and rule in (PLANNED, PLANNED_PEER) else 1
+        if edge is None or hop.kind is MX or rule not in (PLANNED, SHORTEST) or (count := edge.burst(now)) == 1:
+            return 1
+        view = self.views.of(query.class_id, now)
+        return (
+            max(1, int(min(count, self._forwarding.count_room(edge, query, view, now)))) if view.neighbours else count
+        )
 
     def begin(
         self,
@@ -361,15 +369,17 @@ class RoutingEngine:
         message: str = "",
         count: int = 1,
         recipients: int = 1,
+        source: Neighbour = ("", False),
     ) -> None:
         """Record that `count` transactions are starting on a hop.
 
         They count against its limit until `record` is called. `recipients` is the number that each message has.
+        `source` is the relay from which the messages have come, if any, and whether they are urgent.
         """
         edge = self._adjacency.get(hop)
         if edge is None:  # a user's sink chose it
             edge = self._adjacency.add(hop, hop.id, now)
-            self._views.forget()
+            self.views.forget()
         edge.begin(now, size_bytes, count)
         if edge.limiter is not None:
             for _ in range(count):
@@ -377,12 +387,14 @@ class RoutingEngine:
         for _ in range(count) if hop.kind is MX else ():
             self.sites.begin(hop, recipients, now)
         self._adjacency.use(edge)
-        plan = self.planning.of_class(class_id)
-        if plan is not None:
-            plan.note(None if edge.exit else hop.name, now, count)
+        self._rooms.begin(hop, class_id, source, count, now)
 
     def record(self, outcome: AttemptOutcome, class_id: str, now: float) -> RoutingChanges:
         """Record the outcome of an attempt or a probe."""
+        if not outcome.probe:
+            self._rooms.end(
+                outcome.hop, class_id, 1, outcome.kind is ACCEPTED, outcome.room, now, urgent=outcome.urgent
+            )
         if outcome.hop.kind is MX and not outcome.probe:
             own = self.limits.limiters.get(outcome.hop)
             outcome = self.sites.record(outcome, now, domain_paused=own is not None and own.rate.paused_at is not None)
@@ -395,7 +407,16 @@ class RoutingEngine:
         return changes
 
     def record_accepted(
-        self, hop: Hop, latencies_s: Sequence[float], size_bytes: int, began: float, now: float
+        self,
+        hop: Hop,
+        class_id: str,
+        latencies_s: Sequence[float],
+        size_bytes: int,
+        began: float,
+        now: float,
+        room: Room | None = None,
+        *,
+        urgent: bool = False,
     ) -> bool:
         """Record that a hop accepted several messages, the first of which was begun at `began`.
 
@@ -405,8 +426,10 @@ class RoutingEngine:
         if edge is None or began < edge.began_at or not edge.steady:
             return False
         edge.record_accepted(latencies_s, size_bytes, now)
+        count = len(latencies_s)
+        self._rooms.end(hop, class_id, count, count, room, now, urgent=urgent)
         if hop.kind is MX:
-            self.sites.record_accepted(hop, len(latencies_s), began, now)
+            self.sites.record_accepted(hop, count, began, now)
         return True
 
     # -- refusals ------------------------------------------------------------------------------------------------------
@@ -418,7 +441,9 @@ class RoutingEngine:
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that a smart host has refused a message. Most 4yz replies count only if mail has another way."""
         view = self.view(class_id, now)
-        other_relay = refusal.reading.about is About.ADDRESS and bool(view.peers)
+        other_relay = refusal.reading.about is About.ADDRESS and any(
+            edge.hop.name in view.beyond for edge in view.neighbours
+        )
         if not (is_firm(refusal.reading) or len(view.wanted.exits) > 1 or other_relay):
             return RoutingChanges()
         return self._after_refusals(self.refusals.note_refused(hop, class_id, refusal, now), class_id)
@@ -429,7 +454,7 @@ class RoutingEngine:
 
     def _after_refusals(self, changes: RoutingChanges, class_id: str) -> RoutingChanges:
         if changes.routes_changed:
-            self._views.forget_class(class_id)
+            self.views.forget_class(class_id)
         return changes
 
     # -- sites ---------------------------------------------------------------------------------------------------------
@@ -458,9 +483,13 @@ class RoutingEngine:
 
     def next_timer(self, now: float) -> float | None:
         """Return the latest time at which `on_timer` must be called, or None if nothing is scheduled."""
-        ends = [pin.until for pin in self._views.pins.values()]
+        ends = [pin.until for pin in self.views.pins.values()]
         return min(
-            (at for at in (self._adjacency.next_timer(), self.limits.next_timer(), *ends) if at is not None),
+            (
+                at
+                for at in (self._adjacency.next_timer(), self.limits.next_timer(), self._rooms.next_timer(), *ends)
+                if at is not None
+            ),
             default=None,
         )
 
@@ -470,36 +499,27 @@ class RoutingEngine:
         The result says whether mail must be routed again, and whether a new advertisement is due.
         """
         transitions, drifted = self._adjacency.on_timer(now)
-        reweighted = self._views.on_timer(now)
-        reweighted |= bool(transitions) and self._views.reweigh(now, [change.hop for change in transitions])
+        reweighted = self.views.on_timer(now)
+        reweighted |= bool(transitions) and self.views.reweigh(now, [change.hop for change in transitions])
         drifted |= self.sites.on_timer(now)
         over = self._forget_pins(now)
         changed = not all(change.quiet for change in transitions)
         opened, advertise = self.refusals.on_timer(now)
         for class_id in opened:
-            self._views.forget_class(class_id)
+            self.views.forget_class(class_id)
         routes_changed = changed or reweighted or bool(over or opened)
         changes = RoutingChanges(
-            transitions, woken=over, routes_changed=routes_changed, links_changed=changed or drifted or advertise
+            transitions,
+            woken=over,
+            routes_changed=routes_changed,
+            links_changed=changed or drifted or advertise,
+            slots_freed=self._rooms.on_timer(now),
         )
         return self.limits.on_timer(changes, now)
 
     def probes_due(self, now: float) -> tuple[Hop, ...]:
         """Return the hops to probe now. Each is marked as being probed until its outcome is recorded."""
         return self._adjacency.take_probes(now)
-
-    # -- the plan ------------------------------------------------------------------------------------------------------
-
-    def begin_plan(self, now: float) -> bool:
-        """Start computing the cluster's traffic plan if one is due. Return True if a computation is in progress.
-
-        The caller then calls `plan_step` until it returns False.
-        """
-        return self.planning.begin(self._views.topology, self._views.classes, now)
-
-    def plan_step(self, now: float) -> bool:
-        """Continue computing the cluster's traffic plan for about a millisecond. Return True if there is more to do."""
-        return self.planning.step(now)
 
     # -- showing -------------------------------------------------------------------------------------------------------
 
@@ -509,7 +529,7 @@ class RoutingEngine:
         Classes that an exit refuses are left out.
         """
         links = self.sites.mark_blocked(self._adjacency.links(now), now)
-        exits_of = {name: self._views.find_class(name).exits for name in self.refusals.held_classes}
+        exits_of = {name: self.views.find_class(name).exits for name in self.refusals.held_classes}
         return self.refusals.advertise(links, exits_of) if exits_of else links
 
     def edges(self) -> list[MeasuredLink]:
@@ -528,7 +548,8 @@ class RoutingEngine:
         """Return this node's backlogs and its room for more mail, in the form in which they are advertised."""
         headroom = 0 if self.draining else self.headroom_permille
         limits, beat = self.limits.advertise(now)
-        return Load(headroom_permille=headroom, classes=self._backlogs.load(), limits=limits, beat=beat)
+        classes, full = self._backlogs.load(now), self.views.list_full()
+        return Load(headroom_permille=headroom, classes=classes, limits=limits, beat=beat, full=full)
 
     def state_of(self, hop: Hop) -> HopState | None:
         """Return the state of the link to a hop, or None if there is no link."""
@@ -538,11 +559,11 @@ class RoutingEngine:
     @property
     def class_ids(self) -> list[str]:
         """The ids of all classes in the routing table, sorted."""
-        return sorted(self._views.classes)
+        return sorted(self.views.classes)
 
     def row(self, class_id: str, now: float) -> RouteRow:
         """Return the routing table's row for a class: the decision that a new message would get."""
-        exits = self._views.find_class(class_id).exits
+        exits = self.views.find_class(class_id).exits
         return RouteRow(class_id, exits, self.decide(RouteQuery(class_id), now), self._backlogs.here(class_id))
 
     def rows(self, now: float) -> tuple[RouteRow, ...]:
@@ -582,13 +603,13 @@ class RoutingEngine:
     def _after(self, changes: RoutingChanges, now: float) -> RoutingChanges:
         """Discard the cached routes over links that `changes` reports as opened or closed, and return `changes`."""
         if changes.transitions or changes.opened:
-            self._views.reweigh(now, {*(change.hop for change in changes.transitions), *changes.opened})
+            self.views.reweigh(now, {*(change.hop for change in changes.transitions), *changes.opened})
         return changes
 
     def _forget_pins(self, now: float) -> tuple[str, ...]:
         """Remove the expired pins, and return their classes."""
-        over = tuple(class_id for class_id, pin in self._views.pins.items() if now >= pin.until)
+        over = tuple(class_id for class_id, pin in self.views.pins.items() if now >= pin.until)
         for class_id in over:
-            del self._views.pins[class_id]
-            self._views.forget_class(class_id)
+            del self.views.pins[class_id]
+            self.views.forget_class(class_id)
         return over

@@ -14,16 +14,7 @@ class RouterSettings:
     """The constants of routing. All times are in seconds."""
 
     beta_messages: float = 12
-    """How strongly routing prefers short paths over short queues.
-
-    Being one unit of distance nearer to an exit outweighs this many messages of extra backlog at a peer. Values from 6
-    to 25 worked well in simulation.
-    """
-    sideways_share: float = 0.25
-    """Mail goes to a peer that is no nearer to an exit only if its backlog is smaller than this node's by this share.
-
-    The margin is needed because large backlogs fluctuate.
-    """
+    """It has no effect, and remains because configurations may set it."""
     hops_max: int = 25
     """Most transfers between relays for one message. In a small cluster the limit is about twice its size."""
     window_max: int = 100
@@ -96,11 +87,10 @@ class RouterSettings:
     flap_suppress: float = 2000
     """A link with more penalty points than this, from going down repeatedly, gets only one transaction at a time.
 
-    That lasts until the points have decayed below `flap_reuse`.
+    That lasts until the points have decayed below `flap_reuse`, or the link has been up for `flap_healthy_s`.
     """
     flap_reuse: float = 750
-    backlog_fresh_s: float = 1
-    """For this long, a neighbour's backlog from an acknowledgement takes precedence over the one from gossip."""
+    flap_healthy_s: float = 20
     advertise_level: float = 0.1
     """A link is advertised again when its availability or reliability (each from 0 to 1) changes by about this much."""
     report_fresh_s: float = 5

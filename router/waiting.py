@@ -15,6 +15,7 @@ class WaitReason(enum.StrEnum):
     # -- the router or a `route` sink has no next hop --
     NO_PATH = "no path"
     NO_SLOT = "no slot"
+    NO_ROOM = "no room"
     BACKING_OFF = "backing off"
     PIN_DOWN = "pin down"
     OVER_RATE = "over rate"

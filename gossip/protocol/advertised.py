@@ -95,7 +95,8 @@ PENALTY = 1000.0
 HALF_LIFE_S = 100.0
 SUPPRESS_AT = 3000.0
 REUSE_AT = 1000.0
-SUPPRESSED_MAX_S = 600.0
+STABLE_S = 20.0
+"""A damped link is advertised as up again when it has not gone down for this long."""
 KEPT_AT = 100.0
 """A link's penalty for flapping (going down and up repeatedly) is forgotten when it has decayed below this value."""
 
@@ -107,15 +108,16 @@ class Merit:
     penalty: float = 0.0
     at: float = 0.0
     suppressed_at: float | None = None
+    """When the link last recovered, if it is damped."""
 
     def decay(self, now: float) -> None:
         """Reduce a flapping link's penalty for the time that has passed.
 
-        Once the penalty is low enough, the link is no longer advertised as down.
+        Once the penalty is low enough or the link is stable, it is no longer advertised as down.
         """
         self.penalty *= 0.5 ** (max(0.0, now - self.at) / HALF_LIFE_S)
         self.at = now
-        if self.suppressed_at is not None and (self.penalty < REUSE_AT or now - self.suppressed_at >= SUPPRESSED_MAX_S):
+        if self.suppressed_at is not None and (self.penalty < REUSE_AT or now - self.suppressed_at >= STABLE_S):
             self.suppressed_at = None
 
 
@@ -130,7 +132,7 @@ class Damping:
         merit = self.merits.setdefault(name, Merit(at=now))
         merit.decay(now)
         merit.penalty += PENALTY
-        if merit.penalty >= SUPPRESS_AT and merit.suppressed_at is None:
+        if merit.penalty >= SUPPRESS_AT or merit.suppressed_at is not None:
             merit.suppressed_at = now
 
     def hide_links(self, links: Sequence[LinkState], now: float) -> tuple[LinkState, ...]:

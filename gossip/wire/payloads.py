@@ -45,6 +45,7 @@ COUNT_MAX = 2**53
 SESSIONS_MAX = 256
 SOURCES_MAX = 2
 """Most source addresses for direct delivery in a node's record: one for IPv4 and one for IPv6."""
+FULL_MAX = 64
 LIMITS_MAX, LIMIT_KEY_MAX = 1024, 400
 NOTICES_MAX = 64
 """Most forgotten members, and most members with a duplicated key, that one NOTICES record may list."""
@@ -282,6 +283,9 @@ def _encode_load(load: Load) -> pb.LoadPayload:
                 backlog_count=item.backlog_count,
                 oldest_s=min(UINT32_MAX, item.oldest_s),
                 ingress_mmps=item.ingress_mmps,
+                exit_mmps=item.exit_mmps,
+                onward_mmps=item.onward_mmps,
+                waiting_count=item.waiting_count,
             )
             for item in load.classes
         ],
@@ -291,6 +295,7 @@ def _encode_load(load: Load) -> pb.LoadPayload:
         ],
         limits=map(_encode_limit_use, load.limits),
         beat=load.beat & UINT32_MAX,
+        full=load.full,
     )
 
 
@@ -309,6 +314,7 @@ def _decode_load(message: pb.LoadPayload) -> Load:
         ),
         limits=tuple(map(_decode_limit_use, message.limits)),
         beat=message.beat,
+        full=tuple(map(_text, message.full[:FULL_MAX])),
     )
 
 
@@ -354,6 +360,9 @@ def _decode_class_load(message: pb.ClassLoadPayload) -> ClassLoad:
         min(COUNT_MAX, message.backlog_count),
         message.oldest_s,
         min(CAPACITY_MAX_MMPS, message.ingress_mmps),
+        min(CAPACITY_MAX_MMPS, message.exit_mmps),
+        min(CAPACITY_MAX_MMPS, message.onward_mmps),
+        min(COUNT_MAX, message.waiting_count),
     )
 
 

@@ -26,6 +26,7 @@ from gossip.linkstate import (
 from gossip.wire.codec import SHARD_MAX
 from gossip.wire.payloads import (
     CLASSES_MAX,
+    FULL_MAX,
     LIMITS_MAX,
     TEXT_MAX,
     WireError,
@@ -122,9 +123,10 @@ def _fit_classes(link: LinkState) -> LinkState:
 def _fit_load(load: Load) -> tuple[Load, list[str]]:
     classes: list[ClassLoad] = []
     complaints: list[str] = []
-    left_bytes = PAYLOAD_BYTES_MAX
+    full = load.full[:FULL_MAX]
+    left_bytes = PAYLOAD_BYTES_MAX - sum(4 + len(hop.encode()) for hop in full)
     for item in load.classes:
-        left_bytes -= 40 + len(item.class_id.encode("utf-8", "replace"))
+        left_bytes -= 64 + len(item.class_id.encode("utf-8", "replace"))
         if len(classes) == CLASSES_MAX or left_bytes < 0:
             complaints.append(f"load: only the first {len(classes)} classes are advertised")
             break
@@ -136,7 +138,7 @@ def _fit_load(load: Load) -> tuple[Load, list[str]]:
     if len(limits) < len(load.limits):
         complaints.append("load: not all limits are advertised, so the relays divide some of them equally")
     waiting = fit_waiting(load.waiting)
-    return dataclasses.replace(load, classes=tuple(classes), waiting=waiting, limits=limits), complaints
+    return dataclasses.replace(load, classes=tuple(classes), waiting=waiting, limits=limits, full=full), complaints
 
 
 def _fit_limits(limits: Sequence[LimitUse], left_bytes: int) -> tuple[LimitUse, ...]:

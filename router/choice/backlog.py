@@ -1,21 +1,18 @@
-"""Keeps count of the undelivered mail (the backlog) of each class, on this node and on its neighbours. It does no I/O.
+"""Keeps count of the undelivered mail (the backlog) of each class, on this node and on the others. It does no I/O.
 
-A neighbour reports its backlog in two ways: in its acknowledgement of a transfer, and by gossip. The acknowledgement is
-newer, so it is used for `fresh_s`, or until gossip brings a figure that must have been measured later. After that the
-gossiped figure is used again even if it is older, because a change would have been advertised. A class that a neighbour
-does not list has no mail there.
+The others advertise theirs by gossip, with the rates at which it leaves them. A class that a relay does not list has no
+mail there. Together the figures tell how long the cluster needs for the mail of a class.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from gossip.linkstate import ClassLoad, Load
-from router.value import value
+from gossip.linkstate import ClassLoad, Load, NodeRecord
+from router.choice.flow import NO_FLOW, Flow
 
-ACKNOWLEDGEMENT, GOSSIP, UNKNOWN = "acknowledgement", "gossip", "unknown"
 FAST_TAU_S, SLOW_TAU_S = 5.0, 20.0
 """The time constants, in seconds, of a fast and a slow moving average of the rate at which clients submit mail.
 
@@ -31,47 +28,15 @@ chance (3 sigma at 4 messages a second).
 TOLD_RATIO = 1.2
 """The advertised rate of submitted mail is updated only when the measured rate differs from it by this factor.
 
-A steady load then does not make the relays recompute their traffic plan.
+A steady load then causes no advertisements.
 """
 INGRESS_MIN_MPS = 0.4
 """If clients submit fewer messages a second than this, the node advertises a rate of 0.
 
-So little mail needs no traffic plan, and every single message would cause a new advertisement.
+Otherwise every single message would cause a new advertisement.
 """
 INGRESS_KEPT_MPS = 0.05
-UNDER_WAY_S = 0.3
-"""The longest time that a neighbour's backlog figure takes to arrive by gossip in a healthy cluster.
-
-It is used to decide whether a gossiped figure is newer than one from the acknowledgement of a transfer.
-"""
-HEARD_CLASSES_MAX = 10_000
-"""Most classes that are remembered of one neighbour. The oldest are forgotten first."""
-
-
-@value
-class Heard:
-    """The number of undelivered messages of one class that a neighbour has reported, with the time and source of the
-    report.
-    """
-
-    count: int
-    at: float | None
-    """When the neighbour reported this backlog, in monotonic seconds; None if it never has."""
-    source: str
-
-
-NOTHING_HEARD = Heard(0, None, UNKNOWN)
-
-
-@value
-class WaitingCount:
-    """The number of undelivered messages of one class on this node, and the age of the oldest."""
-
-    count: int
-    oldest_s: float
-
-
-NOTHING_WAITING = WaitingCount(0, 0.0)
+NO_LOAD = ClassLoad("", 0, 0)
 
 
 @dataclass(slots=True)
@@ -102,24 +67,30 @@ class Arrivals:
 
 
 class Backlogs:
-    """The numbers of undelivered messages on this node and on its neighbours, by destination class."""
+    """The undelivered mail of each class, on this node and on the others, and how quickly it moves."""
 
-    def __init__(self, fresh_s: float) -> None:
-        self._fresh_s = fresh_s
-        self._own: dict[str, WaitingCount] = {}
+    def __init__(self) -> None:
+        self.flows: dict[str, Flow] = {}
+        """The movement of each class that has had mail lately."""
+        self._own: dict[str, int] = {}
         self._ingress: dict[str, Arrivals] = {}
         self._ingress_at: float | None = None
         self._watched_s = 0.0
-        self._acknowledged: dict[str, dict[str, Heard]] = {}
-        self._advertised: dict[str, dict[str, Heard]] = {}
-        self._advertised_at: dict[str, float] = {}
+        self._loads: dict[str, tuple[Load, dict[str, ClassLoad]]] = {}
+        """The latest load of each other relay, with its classes by id."""
+        self._totals: dict[str, tuple[int, float]] = {}
+        """A cache of the other relays' backlog of a class, and of the rate of their exits."""
 
-    def set_own(self, class_id: str, count: int, oldest_s: float) -> None:
-        """Set how many messages of a class this node stores, and the age of the oldest."""
+    def set_own(self, class_id: str, count: int) -> None:
+        """Set how many messages of a class this node stores."""
         if count:
-            self._own[class_id] = WaitingCount(count, oldest_s)
+            self._own[class_id] = count
         else:
             self._own.pop(class_id, None)
+
+    def flow(self, class_id: str) -> Flow:
+        """Return the movement of a class, and begin to follow it if necessary."""
+        return self.flows.get(class_id) or self.flows.setdefault(class_id, Flow())
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
         """Record how many messages of each class clients have submitted since the last call."""
@@ -136,45 +107,42 @@ class Backlogs:
 
     def here(self, class_id: str) -> int:
         """Return how many messages of a class this node stores."""
-        waiting = self._own.get(class_id)
-        return waiting.count if waiting is not None else 0
+        return self._own.get(class_id, 0)
 
-    def there(self, node_id: str, class_id: str, now: float) -> Heard:
-        """Return a neighbour's latest backlog of a class. An unknown backlog counts as empty."""
-        told = self._acknowledged.get(node_id, {}).get(class_id)
-        advertised_at = self._advertised_at.get(node_id, -math.inf)
-        if told is not None and told.at is not None and advertised_at - UNDER_WAY_S < told.at > now - self._fresh_s:
-            return told
-        return self._advertised.get(node_id, {}).get(class_id, NOTHING_HEARD)
+    def count_waiting(self, class_id: str) -> int:
+        """Return how many messages of a class this node stores and is not sending now."""
+        return max(0, self._own.get(class_id, 0) - self.flows.get(class_id, NO_FLOW).inflight)
 
-    def hear_acknowledgement(self, node_id: str, backlogs: Mapping[str, int], now: float) -> None:
-        """Record the backlogs that a peer reported in its acknowledgement of a transfer."""
-        known = self._acknowledged.setdefault(node_id, {})
-        for class_id, count in backlogs.items():
-            known.pop(class_id, None)
-            known[class_id] = Heard(count if count > 0 else 0, now, ACKNOWLEDGEMENT)
-        while len(known) > HEARD_CLASSES_MAX:
-            known.pop(next(iter(known)))
+    def there(self, node_id: str, class_id: str) -> ClassLoad:
+        """Return what another relay has last advertised about a class."""
+        return self._loads[node_id][1].get(class_id, NO_LOAD) if node_id in self._loads else NO_LOAD
 
-    def hear_gossip(self, node_id: str, load: Load, heard_at: float) -> None:
-        """Replace a peer's advertised backlogs."""
-        self._advertised_at[node_id] = heard_at
-        self._advertised[node_id] = {
-            entry.class_id: Heard(entry.backlog_count, heard_at, GOSSIP) for entry in load.classes
-        }
+    def hear_gossip(self, others: Iterable[NodeRecord]) -> None:
+        """Replace the loads of all other relays."""
+        before, self._loads, self._totals = self._loads, {}, {}
+        for node in others:
+            known = before.get(node.node_id)
+            if known is None or known[0] is not node.load:
+                known = node.load, {item.class_id: item for item in node.load.classes}
+            self._loads[node.node_id] = known
 
-    def forget(self, node_id: str) -> None:
-        """Forget the backlogs of a neighbour that has left."""
-        self._acknowledged.pop(node_id, None)
-        self._advertised.pop(node_id, None)
-        self._advertised_at.pop(node_id, None)
+    def find_total(self, class_id: str, now: float) -> tuple[int, float]:
+        """Return the cluster's backlog of a class, and the messages a second that its exits accept."""
+        if class_id not in self._totals:
+            loads = [classes[class_id] for _, classes in self._loads.values() if class_id in classes]
+            self._totals[class_id] = sum(it.backlog_count for it in loads), sum(it.exit_mmps for it in loads) / 1000
+        count, mps = self._totals[class_id]
+        return count + self._own.get(class_id, 0), mps + self.flows.get(class_id, NO_FLOW).delivered.read(now)
 
-    def load(self) -> tuple[ClassLoad, ...]:
-        """Return this node's backlogs and arrival rates for an advertisement, sorted by class."""
+    def load(self, now: float) -> tuple[ClassLoad, ...]:
+        """Return this node's backlogs and rates for an advertisement, sorted by class, and forget idle classes."""
+        self.flows = {class_id: flow for class_id, flow in self.flows.items() if not flow.is_idle(now)}
         told = {class_id: arrivals.told for class_id, arrivals in self._ingress.items() if arrivals.told}
         found = []
         for class_id in sorted({*self._own, *told}):
-            waiting = self._own.get(class_id, NOTHING_WAITING)
-            mmps = round(1000 * told.get(class_id, 0.0))
-            found.append(ClassLoad(class_id, waiting.count, int(waiting.oldest_s), mmps))
+            flow = self.flows.get(class_id, NO_FLOW)
+            rates = told.get(class_id, 0.0), flow.delivered.read(now), flow.onward.read(now)
+            ingress, delivered, onward = (round(1000 * rate) for rate in rates)
+            waiting = self.count_waiting(class_id)
+            found.append(ClassLoad(class_id, self.here(class_id), 0, ingress, delivered, onward, waiting))
         return tuple(found)

@@ -1,7 +1,7 @@
 """Finds and caches the links that can take the mail of each class, with their distances from an exit. It does no I/O.
 
 A `ClassView` is built when the first message of a class needs it. It is built again only after a change of membership,
-policy, a link's state or a weight, never because of load or latency. When an exit of this node opens or closes, only
+policy, or a link's state, weight or fullness. When an exit of this node opens or closes, only
 the classes that use it are affected, because there can be thousands of exits and classes.
 """
 
@@ -10,19 +10,22 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache, lru_cache, partial
 
 from gossip.linkstate import NodeId, Snapshot
 from router.choice.backlog import Backlogs
-from router.choice.forwarding import ClassView, ForwardingRule, build_view
+from router.choice.class_view import ClassView, Way
+from router.choice.forwarding import ForwardingRule
 from router.choice.held_exits import HeldExits
-from router.decision import Hop, HopKind, Pin
+from router.decision import BACKUP_COST, Hop, HopKind, Pin
 from router.links.adjacency import PER_LINK_S, Adjacency
 from router.links.measured_link import MeasuredLink
-from router.planning.topology import Arc, Topology, by_ends, compute_own_rank, measured_arcs
+from router.planning.topology import Arc, Topology, by_ends, measured_arcs
+from router.planning.ways import Search, find_behind, find_next_lengths
 from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable
 from router.reading import About
 
-CLOSED_WEIGHT = math.inf
+CLOSED_WEIGHT = math.inf, False
 """The routing weight that is recorded for a link that is out of use.
 
 It is constant because the link's measurements keep changing as they age, which must not cause routes to be recomputed.
@@ -32,6 +35,8 @@ CLASSES_MAX = 10_000
 
 When there are more, the classes for direct delivery to single domains are forgotten if they have no mail.
 """
+SEARCHES_MAX = 256
+"""Most searches for paths that are remembered, and most lists of ways for each class. Each trace may need its own."""
 WEIGHTS_SPARE = 100
 """Removed links are purged from the cache of link weights when it exceeds twice the number of links by this many."""
 
@@ -43,6 +48,7 @@ class ClassViews:
         self,
         node_id: NodeId,
         table: RouteTable,
+        topology: Topology,
         adjacency: Adjacency,
         backlogs: Backlogs,
         refusals: HeldExits,
@@ -50,11 +56,15 @@ class ClassViews:
     ) -> None:
         self._forwarding = forwarding
         self._node_id, self._adjacency, self._backlogs = node_id, adjacency, backlogs
-        self.refusals, self.topology = refusals, Topology()
+        self.refusals, self.topology = refusals, topology
         self.pins: dict[str, Pin] = {}
         """The operator's orders to send all mail of a class to one hop, by class id. Some may have expired."""
-        self._weights: dict[Hop, float] = {}
-        """The last known weight of each of this node's links; `CLOSED_WEIGHT` for a closed link."""
+        self._weights: dict[Hop, tuple[float, bool]] = {}
+        """The last known weight of each of this node's links and whether it was full, or `CLOSED_WEIGHT`."""
+        self._searches: dict[frozenset[str], Search] = {}
+        """The paths from this node to the other relays, for each set of relays that mail may not enter."""
+        self.searches = self.links_filled = 0
+        """How often the graph has been searched for paths, and how often a link of this node has become full."""
         self._reweigh_at = -math.inf
         self._peers: tuple[list[MeasuredLink], list[Arc]] | None = None
         """A cache of this node's links to other relays, and of the usable ones as `Arc` values; None if outdated."""
@@ -94,6 +104,7 @@ class ClassViews:
     def forget(self) -> None:
         """Discard the cached `ClassView` of every class, because any distance from an exit may have changed."""
         self._peers = None
+        self._searches.clear()
         self._views.clear()
         self._leaving_by.clear()
 
@@ -146,7 +157,7 @@ class ClassViews:
     def _is_reached(self, class_id: str, now: float) -> bool:
         """Return True if a usable peer leads to an exit of this class. The cheap test for exits comes first."""
         elsewhere = self._exits_elsewhere(self.find_class(class_id))
-        return bool(elsewhere) and any(edge.usable for edge, _ in self.of(class_id, now).peers)
+        return bool(elsewhere) and any(way.edge.usable for way in self.of(class_id, now).find_ways(()))
 
     # -- weights -------------------------------------------------------------------------------------------------------
 
@@ -158,11 +169,12 @@ class ClassViews:
         """
         changed, weights = False, self._weights
         for edge in self._adjacency.all() if hops is None else filter(None, map(self._adjacency.get, hops)):
-            weight = edge.weight(now) if edge.open else CLOSED_WEIGHT
+            weight = (edge.weight(now), edge.is_full(now)) if edge.open else CLOSED_WEIGHT
             before, weights[edge.hop] = weights.get(edge.hop), weight
             if weight == before or (before is None and hops is None):
                 continue  # a link that a full scan sees for the first time has not changed
             changed = True
+            self.links_filled += weight[1] and not (before is not None and before[1])
             if edge.exit:
                 for class_id in self._leaving_by.pop(edge.hop, ()):
                     self.forget_class(class_id)
@@ -183,6 +195,10 @@ class ClassViews:
         self._reweigh_at = now + PER_LINK_S * len(self._weights)
         return changed
 
+    def list_full(self) -> tuple[str, ...]:
+        """Return the ids of the peers and smart hosts whose links were full when they were last weighed, sorted."""
+        return tuple(sorted(hop.id for hop, (_, full) in self._weights.items() if full and hop.kind is not HopKind.MX))
+
     # -- the graph -----------------------------------------------------------------------------------------------------
 
     def peers(self, now: float) -> Sequence[MeasuredLink]:
@@ -191,7 +207,7 @@ class ClassViews:
 
     def _read_peers(self, now: float) -> tuple[list[MeasuredLink], list[Arc]]:
         if self._peers is None:
-            links = [edge for edge in self._adjacency.all() if not edge.exit]
+            links = sorted((edge for edge in self._adjacency.all() if not edge.exit), key=_by_id)
             self._peers = links, measured_arcs(self._node_id, links, now)
         return self._peers
 
@@ -247,37 +263,112 @@ class ClassViews:
         if class_id in self.refusals.held_classes and not self._forwarding.draining:
             futile = {(a.origin, a.hop.id) for a in elsewhere if self.refusals.is_futile(a.origin, a.hop, class_id)}
             elsewhere = [arc for arc in elsewhere if (arc.origin, arc.hop.id) not in futile]
-        ranks = topology.compute_ranks(wanted, without=self._node_id, closed=closed, ignored=futile)
-        there = {node: rank for node, rank in ranks.items() if node not in closed}
-        reaches_relay = any(edge.open and edge.hop.name in there for edge in peers)
-        refusing = self._refusing(exits, elsewhere if reaches_relay else (), class_id)
-        exits = [edge for edge in exits if edge.hop not in refusing]
-        own = self._pinned([*measured_arcs(self._node_id, exits, now), *peer_arcs], class_id, now)
-        here = compute_own_rank(own, there)
+        search = self._search(peer_arcs, closed)
+        reached = [arc for arc in elsewhere if search.reaches(arc.origin)]
+        refusing = self._refusing(exits, elsewhere if reached else (), class_id)
+        exits = sorted((edge for edge in exits if edge.hop not in refusing), key=_by_id)
+        own = measured_arcs(self._node_id, exits, now)
         blocked = ""
         if wanted.policy.judges_relays:
             relays = topology.refused_relays(wanted.policy)
             refused |= {edge.hop: relays[edge.hop.name] for edge in peers if edge.hop.name in relays}
-        if refused and not any(edge.open for edge in exits) and not any(edge.hop.name in there for edge in peers):
+        if refused and not own and not reached:
             lifted = topology.compute_ranks(wanted, without=self._node_id, closed=self.closed_to())
             blocked = self._blocked(refused, lifted)
-        view = build_view(
+
+        @cache
+        def find_ranks() -> Mapping[str, float]:
+            ranks = topology.compute_ranks(wanted, without=self._node_id, closed=closed, ignored=futile)
+            return {node: rank for node, rank in ranks.items() if node not in closed}
+
+        find_ways = lru_cache(SEARCHES_MAX)(partial(self._find_ways, own, reached, peer_arcs, closed))
+        view = ClassView(
             wanted,
-            exits,
-            peers,
-            here=here,
-            there=there,
-            refused=refused,
-            blocked=blocked,
-            pin=self.pins.get(class_id),
-            refusing=refusing,
-            beyond=_exits_by_relay(elsewhere),
+            tuple(exits),
+            tuple([edge for edge in peers if edge.hop.name not in closed]),
+            lru_cache(SEARCHES_MAX)(lambda trace: find_ways(find_behind(topology, trace))),
+            lambda trace: find_ways(frozenset(trace), detour=True),
+            lru_cache(SEARCHES_MAX)(partial(self._find_exits, tuple(exits), own, elsewhere, closed)),
+            find_ranks,
+            refused,
+            blocked,
+            self.pins.get(class_id),
+            _exits_by_relay(elsewhere),
+            refusing,
         )
         if wanted.fallbacks:
             links = filter(None, map(self._adjacency.get, map(Hop.parse, wanted.fallbacks)))
             view = replace(view, fallbacks=tuple(it for it in links if wanted.policy.refuse_exit(it.terms) is None))
         self._views[class_id] = view
         return view
+
+    def _search(self, peers: Sequence[Arc], barred: frozenset[str]) -> Search:
+        if barred not in self._searches:
+            if len(self._searches) >= SEARCHES_MAX:
+                self._searches.clear()
+            self.searches += 1
+            self._searches[barred] = Search(self.topology, self._node_id, peers, barred)
+        return self._searches[barred]
+
+    def _find_exits(
+        self,
+        exits: tuple[MeasuredLink, ...],
+        own: Sequence[Arc],
+        elsewhere: Sequence[Arc],
+        closed: frozenset[str],
+        trace: tuple[str, ...],
+    ) -> tuple[MeasuredLink, ...]:
+        """Return `exits` without those that the previous relay feeds by a shorter path, unless none would be left."""
+        lengths = find_next_lengths(self.topology, trace[-1], closed)
+        here = lengths.get(self._node_id, math.inf)
+        mine = {arc.hop: (here + arc.weight, self._node_id) for arc in own}
+        fed = {
+            arc.hop
+            for arc in elsewhere
+            if arc.hop in mine
+            and not arc.full
+            and (lengths.get(arc.origin, math.inf) + arc.weight, arc.origin) < mine[arc.hop]
+        }
+        is_needed = any(arc.hop not in fed and arc.weight < BACKUP_COST for arc in own)
+        return tuple([edge for edge in exits if edge.hop not in fed]) if is_needed and here < math.inf else exits
+
+    def _find_ways(
+        self,
+        own: Sequence[Arc],
+        elsewhere: Sequence[Arc],
+        peers: Sequence[Arc],
+        closed: frozenset[str],
+        behind: frozenset[str],
+        *,
+        detour: bool = False,
+    ) -> tuple[Way, ...]:
+        """Return the ways that avoid the relays `behind` a message. `own` and `elsewhere` are the links to its exits.
+
+        Exits that those relays feed are left out, except for a `detour`.
+        """
+        feeding = frozenset() if detour else behind - closed
+        search, links = self._search(peers, (closed | behind) - {self._node_id}), dict[Hop, list[Arc]]()
+        has_regular = any(arc.weight < BACKUP_COST for arc in (*own, *elsewhere))
+        served = {
+            arc.hop for arc in elsewhere if arc.origin in feeding and not arc.full and arc.hop.kind is not HopKind.MX
+        }
+        # Each relay has its own connections to MX hosts, and a draining relay must not count on its own exits.
+        mine = () if self._forwarding.draining else [arc for arc in own if arc.hop.kind is not HopKind.MX]
+        if self._forwarding.draining:  # it does not wait for room, so its mail is spread over all relays with exits
+            elsewhere = [replace(arc, full=True) for arc in elsewhere]
+        for arc in (*mine, *elsewhere):
+            if arc.hop not in served and (arc.weight < BACKUP_COST or not has_regular):
+                links.setdefault(arc.hop, []).append(arc)
+        found: dict[str, dict[Hop, float]] = {}
+        for hop, arcs in links.items():
+            for path in reversed(search.choose_paths(arcs)):
+                found.setdefault(path.first, {})[hop] = path.length
+        ways = [
+            Way(edge, min(lengths.values()), frozenset(lengths))
+            for first, lengths in found.items()
+            if (edge := self._adjacency.peer(NodeId(first))) is not None
+        ]
+        return tuple(sorted(ways, key=lambda way: (way.length, way.edge.hop.id)))
 
     def _refusing(self, exits: Sequence[MeasuredLink], elsewhere: Sequence[Arc], class_id: str) -> dict[Hop, str]:
         """Return the exits that are held for all mail of a class, each with its last reply and what that is about.
@@ -335,3 +426,7 @@ def _exits_by_relay(arcs: Iterable[Arc]) -> dict[str, frozenset[Hop]]:
     for arc in arcs:
         found.setdefault(arc.origin, set()).add(arc.hop)
     return {relay: frozenset(hops) for relay, hops in found.items()}
+
+
+def _by_id(edge: MeasuredLink) -> str:
+    return edge.hop.id

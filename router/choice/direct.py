@@ -21,9 +21,17 @@ from dataclasses import replace
 from itertools import pairwise
 
 from gossip.linkstate import NodeInfo, NodeRecord
+from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.forwarding import BACKING_OFF, NO_SLOT, PIN_BACKING_OFF, ClassView, ForwardingRule
-from router.decision import ADDRESS_BLOCKED, MX, Candidate, CandidateVerdict, Hop, RouteQuery
+from router.choice.forwarding import BACKING_OFF, NO_SLOT, PIN_BACKING_OFF, Choice, ForwardingRule
+from router.decision import (
+    ADDRESS_BLOCKED,
+    MX,
+    Candidate,
+    CandidateVerdict,
+    Hop,
+    RouteQuery,
+)
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import refuses_transit
 from router.policy import RoutePolicy
@@ -35,10 +43,6 @@ LOOKING_UP = Obstacle("hold: its MX hosts are being looked up", WaitReason.LOOKI
 SITE_BUSY = Obstacle("hold: its turn for a connection to the MX hosts has not come", WaitReason.SITE_BUSY)
 SITE_THROTTLED = Obstacle("hold: its MX hosts throttle this relay", WaitReason.SITE_THROTTLED)
 SITE_CLOSED = "hold: its MX hosts have throttled this relay for more than an hour"
-
-
-Choice = tuple[MeasuredLink | None, str]
-"""The link for a message and the rule that chose it, or None and the reason why the message waits."""
 
 
 class DirectRule:
@@ -66,7 +70,7 @@ class DirectRule:
         throttled = domain is not None and _is_throttled(link, domain)
         avoid = query.avoid
         if (throttled or domain is None) and not (ordered or self._forwarding.draining):
-            avoid = (*avoid, *(edge.hop for edge, _ in view.peers))
+            avoid = (*avoid, *(edge.hop for edge in view.neighbours))
         if domain is not None and self._sites.has_slot(domain.site, now):
             return choose(query if avoid is query.avoid else replace(query, avoid=avoid))
         edge, rule = choose(replace(query, avoid=(*avoid, link.hop)))
@@ -109,7 +113,7 @@ class DirectRule:
         if any(find_partner(one, nodes, policy) == other for one, other in pairwise((*query.trace, self._node_id))):
             return None
         partner = find_partner(self._node_id, nodes, policy)
-        link = next((edge for edge, _ in view.peers if edge.hop.name == partner and edge.open), None)
+        link = next((edge for edge in view.neighbours if edge.hop.name == partner and edge.open), None)
         reaches = Hop.parse(view.wanted.exits[0]) in view.beyond.get(partner, ())
         return link if link is not None and reaches and link.hop not in query.avoid else None
 

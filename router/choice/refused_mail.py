@@ -5,10 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from router.choice.forwarding import BACKING_OFF, NO_SLOT, ClassView
+from router.choice.class_view import ClassView
+from router.choice.forwarding import BACKING_OFF, NO_SLOT, Choice
 from router.choice.held_exits import HeldExits
-from router.decision import BACKUP_COST, EVERY_WAY_BACK, EXITS_REFUSE, NO_PATH, TOO_MANY_HOPS, Hop, HopState, RouteQuery
-from router.links.measured_link import MeasuredLink
+from router.decision import (
+    BACKUP_COST,
+    EVERY_WAY_BACK,
+    EXITS_REFUSE,
+    NO_PATH,
+    TOO_MANY_HOPS,
+    Hop,
+    HopState,
+    RouteQuery,
+)
 from router.reading import About
 from router.refusals import Run
 from router.waiting import Obstacle, WaitReason
@@ -17,8 +26,6 @@ STAYS = "it stays with the exit that refused it"
 """The name of the rule that retries a message at the exit which has objected to the message itself."""
 DEAD_ENDS = frozenset({BACKING_OFF, EVERY_WAY_BACK, NO_PATH, TOO_MANY_HOPS})
 """The reasons for waiting that do not end when a connection becomes free."""
-Choice = tuple[MeasuredLink | None, str]
-"""The link that a message is to use and the rule that chose it, or None and the reason why the message waits."""
 
 
 def choose_with_holds(

@@ -12,12 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from router.choice.forwarding import BACKING_OFF, NO_SLOT, OVER_RATE, PIN_BACKING_OFF, PIN_NO_SLOT, ClassView
+from router.choice.class_view import ClassView
+from router.choice.forwarding import BACKING_OFF, NO_SLOT, OVER_RATE, PIN_BACKING_OFF, PIN_NO_SLOT, Choice
 from router.decision import BACKUP_COST, OVER_QUOTA, RouteQuery
-from router.links.measured_link import MeasuredLink
-
-Choice = tuple[MeasuredLink | None, str]
-"""The link for a message and the rule that chose it, or None and the reason why the message waits."""
 
 
 def choose_within_limits(

@@ -5,19 +5,16 @@ Links to the MX hosts of other domains are left out: there can be thousands, and
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from router.choice.backlog import Backlogs, Heard
-from router.choice.forwarding import DETOUR, LARGEST_GAIN, PLANNED_PEER, SECOND_OPINION, ClassView, ForwardingRule
-from router.decision import BACKUP_COST, Candidate, CandidateVerdict, HopKind, HopState, Pin, RouteQuery
+from router.choice.backlog import Backlogs
+from router.choice.class_view import ClassView, Way
+from router.choice.flow import NO_FLOW
+from router.choice.forwarding import ForwardingRule
+from router.decision import BACKUP_COST, Candidate, CandidateVerdict, Hop, HopKind, HopState, Pin, RouteQuery
 from router.links.breaker import CLOSED
 from router.links.measured_link import MeasuredLink
-from router.planning.plan_refresh import ClassPlan
-
-EXIT_BACKLOG = "exit"
-NOTHING_AT_AN_EXIT = Heard(0, None, EXIT_BACKLOG)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +28,14 @@ class Case:
     rule: str
     hops_max: int
     now: float
-    plan: ClassPlan | None = None
-    draining: bool = False
-    """Whether this relay is draining."""
+    ways: Mapping[Hop, Way]
+    """The ways that the message may take, by their first hops."""
     pin: Pin | None = None
     """The operator's order to send all mail of the class to one hop, if one is in force."""
     peer_tags: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The tags of the relays, by node id."""
+    load_ages_s: Mapping[str, float] = field(default_factory=dict)
+    """The age of each relay's last report on its backlogs, by node id."""
 
 
 def explain_candidates(
@@ -47,8 +45,15 @@ def explain_candidates(
     serving = {edge.hop for edge in case.view.exits}
     carrying = {edge.hop: edge.plan_weight(case.now) for edge in case.view.carrying() if edge.open}
     total = sum(carrying.values())
+    here = min(
+        [
+            *(edge.weight(case.now) for edge in case.view.exits if edge.open),
+            *(way.length for way in case.view.find_ways(())),
+        ],
+        default=None,
+    )
     found = [
-        _build(case, edge, forwarding, backlogs, total if edge.hop in carrying else 0.0)
+        _build(case, edge, forwarding, backlogs, total if edge.hop in carrying else 0.0, here)
         for edge in edges
         if edge.hop.kind is not HopKind.MX or edge.hop in serving
     ]
@@ -56,25 +61,31 @@ def explain_candidates(
 
 
 def _build(
-    case: Case, edge: MeasuredLink, forwarding: ForwardingRule, backlogs: Backlogs, planned_total: float
+    case: Case,
+    edge: MeasuredLink,
+    forwarding: ForwardingRule,
+    backlogs: Backlogs,
+    planned_total: float,
+    rank_here: float | None,
 ) -> Candidate:
-    class_id, now = case.query.class_id, case.now
-    heard, rank_there, gain = _terms(case, edge, forwarding, backlogs)
-    verdict, reason = _judge(case, edge, gain)
+    class_id, now, name = case.query.class_id, case.now, edge.hop.name
+    rank = 0.0 if edge.exit else case.view.find_ranks().get(name)
+    room = forwarding.count_room(edge, case.query, case.view, now)
+    verdict, reason = _judge(case, edge, rank, room)
+    is_way = edge.hop in case.ways or edge in case.view.exits
     return Candidate(
         hop=edge.hop,
         label=edge.label,
         verdict=verdict,
-        gain=gain or 0.0,
+        room=max(0, int(min(room, edge.free_slots(now)))) if is_way else 0,
         backlog_here=backlogs.here(class_id),
-        backlog_there=heard.count,
-        backlog_age_s=now - heard.at if heard.at is not None else None,
-        backlog_source=heard.source,
-        rank_here=case.view.here,
-        rank_there=rank_there,
+        backlog_there=0 if edge.exit else backlogs.there(name, class_id).backlog_count,
+        backlog_age_s=None if edge.exit else case.load_ages_s.get(name),
+        rank_here=rank_here,
+        rank_there=None if rank is None else rank + edge.distance,
         availability=edge.availability.at(now),
         reliability=edge.reliability.value,
-        capacity_mps=edge.capacity.at(now),
+        capacity_mps=edge.capacity_mps(now),
         capacity_proven=edge.capacity.proven(now),
         latency_s=edge.latency.peak,
         window=edge.breaker.slots(edge.window.size, now),
@@ -83,54 +94,34 @@ def _build(
         share=edge.plan_weight(now) / planned_total if planned_total else 0.0,
         cost=edge.cost,
         reason=reason,
-        serves=(edge.exit and edge in case.view.exits) or (rank_there is not None and not edge.exit),
+        serves=(edge.exit and edge in case.view.exits) or (rank is not None and not edge.exit),
         usable=edge.usable,
         awaits_probe=edge.awaits_probe,
         free_slots=edge.free_slots(now),
         free_slots_in_panic=edge.free_slots(now, panic=True),
         stride=edge.stride(now),
-        sideways=0.0 if edge.exit or rank_there is None else forwarding.sideways(class_id, rank_there, case.view),
-        plan_share=_plan_share(case.plan, edge),
-        plan_stride=_plan_stride(case.plan, edge),
+        flow_share=_find_flow_share(backlogs, class_id, edge, now),
         tags=edge.terms.tags if edge.exit else case.peer_tags.get(edge.hop.name, ()),
     )
 
 
-def _plan_share(plan: ClassPlan | None, edge: MeasuredLink) -> float | None:
-    if plan is None:
+def _find_flow_share(backlogs: Backlogs, class_id: str, edge: MeasuredLink, now: float) -> float | None:
+    flow = backlogs.flows.get(class_id, NO_FLOW)
+    if not flow.onward.read(now):
         return None
-    return plan.exits if edge.exit else plan.peers.get(edge.hop.name, 0.0)
+    offers = [offer for (node_id, _), offer in flow.offers.items() if node_id == edge.hop.name]
+    mps = flow.delivered.read(now) if edge.exit else sum(offer.accepted.read(now) for offer in offers)
+    return min(1.0, mps / flow.leaving_mps(now))
 
 
-def _plan_stride(plan: ClassPlan | None, edge: MeasuredLink) -> float:
-    if plan is None:
-        return math.inf
-    return plan.stride_of_exits() if edge.exit else plan.stride_of(edge.hop.name)
-
-
-def _terms(
-    case: Case, edge: MeasuredLink, forwarding: ForwardingRule, backlogs: Backlogs
-) -> tuple[Heard, float | None, float | None]:
-    """Return a hop's backlog, its distance from an exit, and its score (gain) in the forwarding rule.
-
-    The last two are None if the hop reaches no exit.
-    """
-    class_id = case.query.class_id
-    if edge.exit:
-        return NOTHING_AT_AN_EXIT, 0.0, forwarding.exit_gain(edge, class_id, case.view)
-    there = case.view.there.get(edge.hop.name)
-    gain = None if there is None else forwarding.gain(edge, there, class_id, case.view, case.now)
-    return backlogs.there(edge.hop.name, class_id, case.now), None if there is None else there + edge.distance, gain
-
-
-def _judge(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[CandidateVerdict, str]:
+def _judge(case: Case, edge: MeasuredLink, rank: float | None, room: float) -> tuple[CandidateVerdict, str]:
     """Return the verdict on a link and its reason. Reasons are checked in the order of the forwarding rule."""
     if edge is case.chosen:
         return CandidateVerdict.CHOSEN, case.rule
     if case.pin is not None and edge.hop != case.pin.hop:
         left_s = case.pin.until - case.now
         return CandidateVerdict.PINNED_ELSEWHERE, f"the class is pinned to {case.pin.hop.id} for {left_s:.0f} s more"
-    return _judge_edge(case, edge) or _judge_peer(case, edge, gain) or _judge_moment(case, edge, gain)
+    return _judge_edge(case, edge) or _judge_peer(case, edge, rank) or _judge_moment(case, edge, room)
 
 
 def _judge_edge(case: Case, edge: MeasuredLink) -> tuple[CandidateVerdict, str] | None:
@@ -154,23 +145,23 @@ def _judge_edge(case: Case, edge: MeasuredLink) -> tuple[CandidateVerdict, str] 
     return None
 
 
-def _judge_peer(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[CandidateVerdict, str] | None:
+def _judge_peer(case: Case, edge: MeasuredLink, rank: float | None) -> tuple[CandidateVerdict, str] | None:
     if edge.exit:
         return None
-    if edge.hop.name in case.query.trace:
+    if edge.hop.name in case.query.trace and edge.hop not in case.ways:
         return CandidateVerdict.IN_TRACE, "the message was there already"
     if edge.hop.name in case.no_transit:
         return CandidateVerdict.NO_TRANSIT, "it takes no mail from other relays (policy, draining or overloaded)"
     if not edge.headroom_permille:
         return CandidateVerdict.NO_TRANSIT, "it accepts no more: its disk, its queue or its memory is full"
-    if gain is None:
+    if rank is None:
         return CandidateVerdict.NO_PATH, "it reaches no exit of the class without this node"
     if len(case.query.trace) >= case.hops_max:
         return CandidateVerdict.POLICY, f"the message made all {case.hops_max} transfers that it may"
     return None
 
 
-def _judge_moment(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[CandidateVerdict, str]:
+def _judge_moment(case: Case, edge: MeasuredLink, room: float) -> tuple[CandidateVerdict, str]:
     """Return the verdict and the reason for a link that may carry the message's class, but was not chosen this time.
 
     Such reasons are temporary: no free slot, a recent failure, or a better hop.
@@ -185,8 +176,15 @@ def _judge_moment(case: Case, edge: MeasuredLink, gain: float | None) -> tuple[C
         return CandidateVerdict.NO_SLOT, reason
     if edge.free_slots(case.now) <= 0:
         return CandidateVerdict.NO_SLOT, f"it is busy with {edge.open_count} messages, the most that it gets at once"
-    if not edge.exit and (gain or 0.0) <= 0 and not case.draining:
-        return CandidateVerdict.NO_GAIN, "mail would not leave sooner through this relay"
+    if edge.exit and room <= 0:
+        return CandidateVerdict.NO_ROOM, f"it has {edge.inflight} messages, and other exits would finish more sooner"
+    if not edge.exit and edge.hop not in case.ways:
+        return CandidateVerdict.NO_GAIN, "it brings the mail no nearer to an exit"
+    if room <= 0:
+        exits = ", ".join(sorted(hop.id for hop in case.ways[edge.hop].exits))
+        return CandidateVerdict.NO_ROOM, f"it has as much mail as it can soon pass on to {exits}"
+    if not edge.exit and case.chosen is None:
+        return CandidateVerdict.NO_GAIN, "the mail leaves sooner if it waits for an exit of this node"
     return CandidateVerdict.OUTRANKED, _outranked_by(case, edge)
 
 
@@ -198,13 +196,9 @@ def _outranked_by(case: Case, edge: MeasuredLink) -> str:
         return "it takes mail only if the MX hosts refuse this relay's address or cannot be reached"
     if edge.exit and edge.cost >= BACKUP_COST:
         return "it is a backup, and something cheaper is open"
-    if edge.exit:
-        return f"{'a relay of the plan' if case.rule == PLANNED_PEER else 'another exit'} is further behind its share"
-    if case.rule == PLANNED_PEER:
-        return "another relay of the plan is further behind its share"
-    if case.rule in (DETOUR, SECOND_OPINION):
-        return "another relay that the message has not seen is nearer"
-    return "mail leaves sooner through another relay" if case.rule == LARGEST_GAIN else "an exit comes first"
+    if case.chosen is None or case.chosen.exit:
+        return "another exit is further behind its share" if edge.exit else "an exit comes first"
+    return "the path through another relay is shorter, or less mail waits there"
 
 
 def _order(candidate: Candidate) -> tuple[object, ...]:
@@ -213,12 +207,13 @@ def _order(candidate: Candidate) -> tuple[object, ...]:
         CandidateVerdict.CHOSEN: 0,
         CandidateVerdict.OUTRANKED: 1,
         CandidateVerdict.NO_SLOT: 2,
+        CandidateVerdict.NO_ROOM: 2,
         CandidateVerdict.NO_GAIN: 3,
     }
     return (
         rank.get(candidate.verdict, 4),
         candidate.hop.kind is HopKind.PEER,
         -candidate.share,
-        -candidate.gain,
+        -candidate.room,
         candidate.hop.id,
     )

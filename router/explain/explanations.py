@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
 from router.choice.backlog import Backlogs
+from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.forwarding import ClassView, ForwardingRule
+from router.choice.forwarding import ForwardingRule
 from router.decision import Candidate, Decision, Explanation, Hop, HopState, RouteQuery
 from router.explain.candidates import Case, explain_candidates
 from router.explain.whatif import Hypothesis, WhatIfAnswer, exit_capacities, forecast
@@ -19,15 +20,16 @@ from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
-from router.planning.plan_refresh import Planning
 from router.planning.topology import without_backups
 from router.policy import DIRECT_PREFIX
+from router.waiting import WaitReason, find_reason
 
 EDGES_SHOWN_MAX = 100
 """If a node has more links than this, an explained decision lists only the peers and the exits of its own class.
 
 Otherwise the routing table would list every link for every class.
 """
+IN_LINE = frozenset({WaitReason.NO_SLOT, WaitReason.NO_ROOM, WaitReason.OVER_RATE})
 OPEN_STATES = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT})
 
 
@@ -41,7 +43,6 @@ class Explanations:
     adjacency: Adjacency
     backlogs: Backlogs
     forwarding: ForwardingRule
-    planning: Planning
     limits: ClusterLimits
 
     def describe(self, query: RouteQuery, chosen: MeasuredLink | None, rule: str, now: float) -> Decision:
@@ -52,19 +53,10 @@ class Explanations:
         no_transit = self.views.closed_to()
         pin = view.pin if view.pin is not None and now < view.pin.until else None
         tags: dict[str, tuple[str, ...]] = {node.node_id: node.info.tags for node in self.views.snapshot.nodes}
-        case = Case(
-            query,
-            view,
-            no_transit,
-            chosen,
-            rule,
-            forwarding.hops_max,
-            now,
-            self.planning.of_class(query.class_id),
-            forwarding.draining,
-            pin,
-            tags,
-        )
+        ages_s: dict[str, float] = {node.node_id: node.load_age_s for node in self.views.snapshot.nodes}
+        ways = {way.edge.hop: way for way in forwarding.find_ways(query, view)[0]}
+        case = Case(query, view, no_transit, chosen, rule, forwarding.hops_max, now, ways, pin, tags, ages_s)
+        exits = {edge.hop for edge in view.carrying() if edge.usable}.union(*(way.exits for way in ways.values()))
         candidates = explain_candidates(case, self._edges_for(view, now), forwarding, self.backlogs)
         if query.class_id in self.views.refusals.held_classes:
             candidates = tuple(self._name_refusal(candidate, query.class_id, now) for candidate in candidates)
@@ -78,10 +70,11 @@ class Explanations:
             query,
             self.node_id,
             forwarding.hops_max,
-            forwarding.beta,
             view.blocked,
             forwarding.draining,
             pin,
+            *self.backlogs.find_total(query.class_id, now),
+            tuple(sorted(exits, key=lambda hop: hop.id)) if pin is None and find_reason(rule) in IN_LINE else (),
         )
 
     def _edges_for(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:

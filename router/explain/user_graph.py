@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Any
 
 from gossip.linkstate import LinkState, NodeInfo
+from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.choice.forwarding import ClassView
 from router.decision import Hop, HopKind
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink

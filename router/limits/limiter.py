@@ -81,6 +81,11 @@ class Limiter:
             at = max(at, pace.next_at)
         return at
 
+    @property
+    def rate_mps(self) -> float:
+        """The most messages a second that the configured and learned rates allow, which may be infinite."""
+        return min([self.rate.rate, *(pace.limit.count / pace.limit.period_s for pace in self.paces)])
+
     def free_slots(self, now: float) -> int:
         """Return 0 while a rate holds messages back, and otherwise how many more connections may be used.
 

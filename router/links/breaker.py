@@ -180,6 +180,10 @@ class Breaker:
             case _:
                 return 0
 
+    def is_restricted(self, now: float) -> bool:
+        """Return True if the link's state allows only one transaction at a time."""
+        return self.slots(2, now) == 1
+
     @property
     def on_first_trial(self) -> bool:
         """Whether the link is being retried and nothing has succeeded yet, so that a probe should precede mail."""
@@ -293,5 +297,7 @@ class Breaker:
         if penalty < TRIFLE:
             self.penalty, self.suppressed = 0.0, False
             return False
+        if self.state is UP and not self.failures and now - self.since >= settings.flap_healthy_s:
+            return False  # the penalty remains, so that one more outage throttles the link again
         self.suppressed = penalty >= settings.flap_reuse if self.suppressed else penalty > settings.flap_suppress
         return self.suppressed

@@ -3,6 +3,7 @@
 availability   share of time in which the link accepts a session; a slow, time-weighted average
 reliability    share of attempts that succeed, counting only the hop's own faults; a Beta distribution that forgets
 capacity       messages a second; proven by seconds in which the link, not the supply of mail, was the limit
+speed          messages a second in the last few seconds in which the link had any work
 latency        from MAIL to the final reply; a typical value, a peak-sensitive average, and the round-trip time
 delay          the time that a message costs, including failed attempts; the link's share of mail follows it
 """
@@ -38,6 +39,9 @@ CAPACITY_PRIOR_MPS = 10.0
 
 Light traffic says nothing about how much a link could carry.
 """
+SPEED_TAU_S, SPEED_WEIGHT_MIN = 2.0, 0.05
+"""The time constant of a link's speed, and the least weight of one sample in it."""
+SPEED_FIRST_MPS = 4.0
 DELAY_TAU_S = 6.0
 """The time constant of the mean delay. It hides the noise of single messages, and forgets trouble in half a minute."""
 DELAY_SCALE_S, DELAY_EXPONENT = 0.1, 3
@@ -189,11 +193,6 @@ class Capacity:
         """Count the messages that were accepted in the last `BEST_KEPT_S`."""
         return self.accepted + sum(count for when, _, count in self.best if now - when < BEST_KEPT_S)
 
-    def accepted_lately(self, now: float) -> list[float]:
-        """Return for each message of the last `BEST_KEPT_S` the latest time at which it can have been accepted."""
-        found = [when for when, _, count in self.best if now - when < BEST_KEPT_S for _ in range(count)]
-        return found + [now] * self.accepted
-
     def _best(self, now: float) -> float:
         return max((rate for when, rate, _ in self.best if now - when <= BEST_KEPT_S), default=0.0)
 
@@ -232,6 +231,32 @@ class Capacity:
 
 
 @dataclass(slots=True)
+class Speed:
+    """Estimates the messages a second that a link finishes while it has work.
+
+    Each reply gives a sample: the messages that were accepted while it was awaited, divided by its latency. A fixed
+    interval would not do, because a slow host that several relays share answers each of them in spurts.
+    """
+
+    mps: float = SPEED_FIRST_MPS
+    _replies: deque[tuple[float, int]] = field(default_factory=deque)
+    """The time and the number of the acceptances that the last sample has counted."""
+    _count: int = 0
+
+    def observe(self, latency_s: float, count: int, now: float) -> None:
+        """Record that `count` messages were accepted after this mean latency."""
+        replies, latency_s = self._replies, latency_s if latency_s > TYPICAL_MIN_S else TYPICAL_MIN_S
+        passed_s = now - replies[-1][0] if replies else math.inf
+        while replies and replies[0][0] <= now - latency_s:
+            self._count -= replies.popleft()[1]
+        replies.append((now, count))
+        self._count += count
+        self.mps += (self._count / latency_s - self.mps) * (
+            1 - (1 - SPEED_WEIGHT_MIN) * math.exp(-passed_s / SPEED_TAU_S)
+        )
+
+
+@dataclass(slots=True)
 class Latency:
     """Tracks the seconds that a link takes from the MAIL command to the final reply."""
 
@@ -241,10 +266,14 @@ class Latency:
     """An average of the latency that follows an increase at once and a decrease slowly."""
     round_trip_s: float = math.inf
     """The network's round-trip time, as measured by the last probe or by any quicker transaction since then."""
+    least_s: float = math.inf
+    """The latency of a transaction that waits behind no other. Only one that was alone on its link can raise it."""
     seen_at: float = 0.0
 
     def observe(self, latency_s: float, now: float) -> None:
         """Record the latency of one transaction."""
+        if latency_s < self.least_s:
+            self.least_s = latency_s
         if latency_s < self.round_trip_s:
             self.round_trip_s = latency_s
         positive_s = latency_s if latency_s > TYPICAL_MIN_S else TYPICAL_MIN_S

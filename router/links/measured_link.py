@@ -24,8 +24,9 @@ from router.decision import (
 from router.limits.limiter import Limiter
 from router.links.breaker import USABLE, Breaker
 from router.links.congestion_window import CongestionWindow
-from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability
+from router.links.estimators import FAILURE_S, Availability, Capacity, Delay, Latency, Reliability, Speed
 from router.policy import NO_TERMS, Terms
+from router.reading import About, Reading, Stage
 from router.settings import RouterSettings
 
 STATUS = {
@@ -45,7 +46,7 @@ on advertisements (`gossip.protocol.origination`), and the news of its recovery 
 NO_EVIDENCE = frozenset({OutcomeKind.CANCELLED, OutcomeKind.CONNECT_FAILED, OutcomeKind.MESSAGE_REFUSED})
 """The outcomes of attempts that do not affect a link's estimated reliability.
 
-Refused messages are evaluated in `router.links.refusals`.
+Refused messages are evaluated in `router.refusals`. Only the host's own deferrals count here (`_is_own_deferral`).
 """
 SENT_DECAY_S = 4.5
 """The time constant with which the count of messages sent over a link decays, to about 0.8 of its value each second.
@@ -69,6 +70,8 @@ WEIGHT_MPS, WEIGHT_MIN = 10.0, 1e-6
 An exit without any delay has `WEIGHT_MPS`. No exit has less than `WEIGHT_MIN`, because the weight is used as a divisor.
 """
 HEADROOM_FULL = 1000
+FULL_KEPT_S = 10.0
+"""A link counts as full for this long after its slots were last all taken, so that routes do not swing."""
 ADVERTISE_RATIO = 1.3
 """A link is advertised again when its estimated capacity has changed by about this factor."""
 PATIENCE_MAX = 64.0
@@ -112,7 +115,12 @@ class MeasuredLink:
     capacity: Capacity = field(default_factory=Capacity)
     latency: Latency = field(default_factory=Latency)
     delay: Delay = field(default_factory=Delay)
+    speed: Speed = field(default_factory=Speed)
     inflight: int = 0
+    begun: int = 0
+    """How many transactions have begun since the link was last idle."""
+    full_until: float = -math.inf
+    """The time until which the link counts as full because its slots were all taken."""
     pipelines: bool = False
     """Whether the hop accepts pipelining and is so far away that saving a round trip for each message is worthwhile."""
     extra_slots: int = 0
@@ -216,6 +224,28 @@ class MeasuredLink:
             return 0.0
         return min(DISTANCE_MAX, round_trip_s // (WEIGHT_STEP * DISTANCE_UNIT_S) * WEIGHT_STEP)
 
+    def is_full(self, now: float) -> bool:
+        """Return True if the link itself, and not what lies behind it, limits the mail that it carries.
+
+        Another relay's link to the same hop could then carry more. That is not so if a host keeps messages waiting
+        inside, or if its limit is one for the whole cluster.
+        """
+        limiter = self.limiter
+        throttled = limiter is not None and bool(limiter.rate.active or limiter.connections.most)
+        return now < self.full_until or throttled or self.breaker.is_restricted(now)
+
+    def is_moving(self, now: float) -> bool:
+        """Return True if the link has no trouble, and no limit holds its mail back for longer than a transfer takes."""
+        paced = self.limiter is not None and self.limiter.next_at > now + DISTANCE_UNIT_S
+        return self.open and not (paced or self.stalled or self.breaker.is_restricted(now))
+
+    def speed_mps(self, now: float) -> float:
+        """Return the messages a second that the hop accepts while it has work, within its limits."""
+        mps, silence_s = self.speed.mps, now - self.progress_at
+        if self.inflight and mps * silence_s > self.inflight:
+            mps = self.inflight / silence_s
+        return mps if self.limiter is None else min(mps, self.limiter.rate_mps)
+
     def burst(self, now: float) -> int:
         """Return how many messages may be assigned to this link by a single routing decision.
 
@@ -249,13 +279,21 @@ class MeasuredLink:
         """
         return math.ceil(self.window.size * self.headroom_permille / HEADROOM_FULL)
 
+    def capacity_mps(self, now: float) -> float:
+        """Return the estimated messages a second that the hop can take, within its configured and learned limits."""
+        mps, limiter = self.capacity.at(now), self.limiter
+        if not self.capacity.known and self.latency.typical is not None:
+            learned = limiter.connections.most if limiter is not None else 0
+            mps = min(mps, (learned or self.window.size_max) / self.latency.typical)
+        return mps if limiter is None else 0.0 if limiter.is_used_up else min(mps, limiter.rate_mps)
+
     def effective_capacity(self, now: float) -> float:
         """Return how many messages a second the link can be relied on to deliver.
 
         This is the estimated capacity, reduced for failed attempts, for the slow start after an outage, and by the
         operator's reserve.
         """
-        return self.capacity.at(now) * self.reliability.value * self.breaker.ramp * (1 - self.reserve)
+        return self.capacity_mps(now) * self.reliability.value * self.breaker.ramp * (1 - self.reserve)
 
     def plan_weight(self, now: float) -> float:
         """Return the link's weight for load balancing: exits get mail in proportion to their weights.
@@ -369,7 +407,8 @@ class MeasuredLink:
     def begin(self, now: float, size_bytes: int = 0, count: int = 1) -> None:
         """Record the start of `count` transactions that have `size_bytes` of mail data together."""
         if not self.inflight:
-            self.progress_at, self.planned_until = now, -math.inf
+            self.progress_at, self.planned_until, self.begun = now, -math.inf, 0
+        self.begun += count
         if self.inflight < 2:
             self.several_since = now
         self.inflight += count
@@ -481,8 +520,10 @@ class MeasuredLink:
         if full:
             self.window.note_filled()
         self.capacity.observe_full(full and self.window.settled and self.breaker.state is UP, now)
+        at_limit = self.capacity.saturated and self.window.size >= self.window.size_max
+        if at_limit or (self.capacity.saturated and self.hop.kind is PEER):
+            self.full_until = now + FULL_KEPT_S
         if self.pipelines:
-            at_limit = self.capacity.saturated and self.window.size >= self.window.size_max
             throttled = self.limiter is not None and self.limiter.free_slots(now) < self.window.size
             self.extra_slots = self.window.size if at_limit and self._is_healthy() and not throttled else 0
 
@@ -494,6 +535,8 @@ class MeasuredLink:
             self.reliability.observe(True, now)  # its latency is the length of the outage
         elif outcome.kind is ACCEPTED:
             self._estimate_accepted((outcome.latency_s,), now)
+        elif outcome.kind is OutcomeKind.MESSAGE_REFUSED and _is_own_deferral(outcome.reading):
+            self.reliability.observe(False, now)
         elif outcome.kind not in NO_EVIDENCE:
             self.reliability.observe(False, now)
             if not outcome.probe:
@@ -505,7 +548,10 @@ class MeasuredLink:
         count, latency, wall_s = len(latencies_s), self.latency, now + self.settings.clock_offset_s
         self.reliability.observe(True, now, count)
         self.capacity.observe_accepted(now, count)
-        self.delay.observe(sum(latencies_s) / count, now)
+        self.speed.observe(mean_s := sum(latencies_s) / count, count, now)
+        self.delay.observe(mean_s, now)
+        if self.begun == 1:
+            latency.least_s = (latency.least_s + latencies_s[0]) / 2
         for latency_s in latencies_s:
             latency.observe(latency_s, now)
             self.window.observe(latency_s, wall_s)
@@ -549,6 +595,13 @@ class MeasuredLink:
             self.advertised_mps,
             self.distance,
         )
+
+
+def _is_own_deferral(reading: Reading | None) -> bool:
+    """Return True for a 4yz reply that shows a fault of the host, unlike greylisting, a limit or a full mailbox."""
+    if reading is None or reading.permanent or reading.is_greylisting:
+        return False
+    return reading.about is About.HOST or (reading.about is About.UNKNOWN and reading.stage is not Stage.RCPT)
 
 
 def build_edge(

@@ -63,6 +63,13 @@ class Arc:
     """The rate that the link was seen to sustain, in thousandths of a message per second, or 0 if not measured yet."""
     distance: float = 0.0
     """The part of `weight` that is due to the round-trip time between two relays: 1 for each 100 ms."""
+    full: bool = False
+    """Whether the link itself limits the mail that it carries, so that another path to its end would add throughput."""
+
+    @property
+    def needs_no_detour(self) -> bool:
+        """Whether the link has room, and fails so rarely that a path through one more relay cannot be shorter."""
+        return not self.full and self.weight - self.distance < 2
 
     @property
     def head(self) -> str:
@@ -84,6 +91,7 @@ class Topology:
         """
         self._reversed = self.graph.reverse(copy=False)
         self.snapshot = Snapshot("")
+        self.members = frozenset[str]()
         self.routes_digest = ""
         """A hash of this node's configured routes.
 
@@ -103,23 +111,28 @@ class Topology:
     def update(self, snapshot: Snapshot) -> set[str]:
         """Update the graph from a new link-state database. Return the relays whose changes may affect paths.
 
-        Changes of membership, policy, and a link's state or weight can affect them. Load, latency and capacity cannot.
+        Changes of membership, policy, and a link's state, weight or fullness can affect them. Backlogs cannot.
         """
         before: dict[str, NodeRecord] = {node.node_id: node for node in self.snapshot.nodes}
-        self.snapshot = snapshot
+        self.snapshot, self.members = snapshot, frozenset(node.node_id for node in snapshot.nodes)
         changed, touched = set[str](), set[str]()
         for node in snapshot.nodes:
             old = before.pop(node.node_id, None)
-            if old is not None and old.info is node.info and old.links is node.links:
+            if (
+                old is not None
+                and old.info is node.info
+                and old.links is node.links
+                and old.load.full == node.load.full
+            ):
                 continue  # most advertisements change only the load
             self.graph.add_node(node.node_id, info=node.info)
             links = [link for link in node.links if link.hop != ANY_DOMAIN]
             links += [ASSUMED_DIRECT_LINK] if node.info.direct_mx else []
-            links_changed = self._set_links(node.node_id, links, touched)
+            links_changed = self._set_links(node.node_id, links, frozenset(node.load.full), touched)
             if links_changed or old is None or _rank_terms_of_relay(old.info) != _rank_terms_of_relay(node.info):
                 changed.add(node.node_id)
         for relay in before:
-            self._set_links(relay, (), touched)
+            self._set_links(relay, (), (), touched)
             self.graph.nodes[relay].clear()
             touched.add(relay)
         for vertex in touched:
@@ -129,10 +142,11 @@ class Topology:
             self._rankings.clear()
         return changed
 
-    def _set_links(self, relay: str, links: Iterable[LinkState], touched: set[str]) -> bool:
+    def _set_links(self, relay: str, links: Iterable[LinkState], full: Collection[str], touched: set[str]) -> bool:
         """Replace the edges that leave a relay, and return True if that may change any distance from an exit.
 
-        The vertices whose edges changed are added to `touched`, so that the caller can clean them up.
+        `full` has the hop ids of its full links. The vertices whose edges changed are added to `touched`, so that the
+        caller can clean them up.
         """
         graph, changed = self.graph, False
         old_links: dict[str, LinkState] = {head: edge["link"] for head, edge in graph.succ[relay].items()}
@@ -140,10 +154,12 @@ class Topology:
             hop = Hop.parse(link.hop)
             head = vertex_of(hop)
             old = old_links.pop(head, None)
-            if old is link or old == link:
+            is_full = link.hop in full
+            same_use = old is not None and graph.succ[relay][head]["full"] == is_full
+            if same_use and (old is link or old == link):
                 continue
             weight = weight_of(link)
-            arc = Arc(relay, hop, weight, link.capacity_mmps, link.classes, link.sustained_mmps, link.distance)
+            arc = Arc(relay, hop, weight, link.capacity_mmps, link.classes, link.sustained_mmps, link.distance, is_full)
             graph.add_edge(
                 relay,
                 head,
@@ -153,9 +169,10 @@ class Topology:
                 capacity_mps=link.capacity_mmps / 1000,
                 latency_s=link.latency_us / 1e6,
                 link=link,
+                full=is_full,
                 arc=None if link.status in CLOSED else arc,
             )
-            changed = changed or old is None or _rank_terms_of_link(old) != _rank_terms_of_link(link)
+            changed = changed or old is None or not same_use or _rank_terms_of_link(old) != _rank_terms_of_link(link)
             if hop.kind is HopKind.SMART_HOST and (old is None or old.classes != link.classes):
                 touched.add(head)
         graph.remove_edges_from((relay, head) for head in old_links)
@@ -197,11 +214,19 @@ class Topology:
             arcs.append(replace(arc, hop=Hop.parse(wanted.class_id)) if head == ANY_DOMAIN else arc)
         return sorted(arcs, key=by_ends)
 
-    def peer_arcs(self) -> list[Arc]:
-        """Return all usable links from one relay of the cluster to another, sorted."""
-        members = {node.node_id for node in self.snapshot.nodes}
-        arcs = (edge["arc"] for _, head, edge in self.graph.out_edges(members, data=True) if head in members)
-        return sorted(filter(None, arcs), key=by_ends)
+    def arcs_into(self, relay: str) -> list[Arc]:
+        """Return the usable links that lead to a member of the cluster, in no particular order."""
+        return [arc for edge in self.graph.pred[relay].values() if (arc := edge["arc"]) is not None]
+
+    def estimate_speed(self, relay: str, class_id: str) -> tuple[float, float]:
+        """Return the messages a second that a relay can pass on, and the seconds for which it has each one.
+
+        The result follows from the links that it advertises: its exits for the class, or else its best link to a peer.
+        """
+        links = [edge["link"] for edge in self.graph.succ.get(relay, {}).values() if edge["arc"] is not None]
+        exits = [link for link in links if class_id in link.classes]
+        used = exits or sorted(links, key=lambda link: link.capacity_mmps)[-1:]
+        return sum(it.capacity_mmps for it in used) / 1000, max((it.latency_us for it in used), default=0) / 1e6
 
     def view(self, wanted: DestinationClass | None, closed: Collection[str]) -> nx.DiGraph[str]:
         """Return a filtered view with only the links that may carry mail of a class now; of any class if it is None.
@@ -298,20 +323,6 @@ class Topology:
         return {vertex: distance for vertex, distance in distances.items() if vertex not in exits}
 
 
-def compute_own_rank(own: Iterable[Arc], ranks: Mapping[str, float]) -> float | None:
-    """Return a relay's distance from the nearest exit, or None if it reaches none.
-
-    `own` are the relay's links. `ranks` has the distances of the relays that accept its mail, by node id, over paths
-    that do not lead back through this relay.
-    """
-    distances = [
-        arc.weight if arc.hop.kind is not HopKind.PEER else arc.weight + ranks[arc.hop.name]
-        for arc in own
-        if arc.hop.kind is not HopKind.PEER or arc.hop.name in ranks
-    ]
-    return min(distances, default=None)
-
-
 def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list[Arc]:
     """Return this node's open links as it measures them now, which is more recent than what it has advertised."""
     return [
@@ -323,6 +334,7 @@ def measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) -> list
             (),
             round(1000 * edge.capacity.sustained(now)),
             edge.distance,
+            edge.is_full(now),
         )
         for edge in own
         if edge.open

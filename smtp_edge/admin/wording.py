@@ -15,10 +15,13 @@ RULES = {
     "largest gain": "mail leaves the cluster soonest through it",
     "in doubt: the same hop first": "it may have the message already, and is asked first",
     "trial": "it has failed before, and is being tried again",
-    "detour": "the message has already been at every relay that is nearer to an exit",
-    "step back": "the only way on is back to the relay that sent the message",
+    "detour": "the shortest paths have failed, or lead through relays that have had the message",
+    "step back": "the only way on is back to a relay that has had the message",
+    "overdue": "the message has waited too long here, so it may take any path that has room",
     "second opinion": "all exits here have refused the message, and it has another exit",
     "pinned": "an operator has pinned the class to it",
+    "shortest path with room": "it is on the shortest path to an exit that has room",
+    "hold: no room": "the relays on its paths have as much mail as they can soon pass on",
     "hold: no path": "no next hop can take it now",
     "hold: no slot": "no next hop has a free connection",
     "hold: backing off": "its next hops have just failed, and are tried again after a pause",
@@ -85,8 +88,8 @@ def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
 def find_share(hop: Any) -> float:
     """Return the fraction of a destination class's mail that goes through a next hop.
 
-    The routing plan has a fraction for each peer, but only one for all smart hosts and MX hosts together. For such a
-    host, the combined fraction is multiplied by the host's own part of it.
+    A node tells a fraction for each peer, but only one for all smart hosts and MX hosts together. For such a host, the
+    combined fraction is multiplied by the host's own part of it.
     """
     if not hop.HasField("plan_share"):
         return float(hop.share)

@@ -175,7 +175,7 @@ class SmartHostSettings(Explicit):
     size_bytes_max: Annotated[int, Meta(ge=0)] = 0
     """Larger messages are never sent to this host. 0 = no limit; any other value is at least 65536."""
     reserve: Annotated[float, Meta(ge=0, le=0.9)] = 0.0
-    """The fraction of the host's capacity that route planning leaves unused."""
+    """The fraction of the host's capacity that its share of the mail and `what-if` do not count on."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 50
     """Most connections to this host. Fewer are used if more do not raise the throughput.
 
@@ -424,6 +424,7 @@ class RouterSection(Section):
     """
 
     beta_messages: Annotated[float, Meta(ge=0)] = 12
+    """It has no effect."""
     window_max: Annotated[int, Meta(ge=1, le=1000)] = 100
     probe_interval_s: Annotated[float, Meta(gt=0)] = 60
     refused_first_s: Annotated[float, Meta(gt=0)] = 5

@@ -17,8 +17,6 @@ from typing import Any, cast
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Identity
 from router.engine import RoutingEngine
-from router.planning.plan import JointPlan
-from router.planning.plan_input import PlanInput
 from router.policy import RouteTable
 from router.settings import RouterSettings
 from smtp_edge.config.settings import QueueSettings, Settings
@@ -54,8 +52,6 @@ class Environment:
     records: bool
     capacity_noise: float
     machines: dict[NodeId, Machine] = field(default_factory=dict)
-    solved: dict[PlanInput, JointPlan] = field(default_factory=dict)
-    """A cache of solved routing plans by their input. It saves time, because all relays compute the same plans."""
 
 
 class KeylessIdentity(Identity):
@@ -106,14 +102,11 @@ def build_world(machine: Machine, environment: Environment, rng: random.Random, 
                 Recorder(Origin(rules=table.rules, settings=settings, seed=rng.getrandbits(64), **arguments))
             )
             return recordings[-1].engine
-        engine = RoutingEngine(table=table, settings=settings, rng=random.Random(rng.getrandbits(64)), **arguments)
-        engine.planning.solved = environment.solved
-        return engine
+        return RoutingEngine(table=table, settings=settings, rng=random.Random(rng.getrandbits(64)), **arguments)
 
     def build_router(engine: RoutingEngine, now: Callable[[], float]) -> Sink:
         if strategy is None:
             return MeshRouter(engine, now)
-        engine.planning.relays_max = 0
         return strategy(engine, now, derive_rng())
 
     return World(

@@ -337,6 +337,8 @@ class RouteRequest:
     """The priority of the delivery: `high`, `normal` or `low`."""
     stranger: bool = False
     """True if the client was not allowed to relay. Anybody may have chosen `sender`, so pick no account by it."""
+    overdue: bool = False
+    """True if the delivery has waited for a next hop for several seconds."""
 
     def graph(self) -> MeshGraph:
         """Return a read-only `networkx.DiGraph` of the links that can now carry mail to this delivery's destination.

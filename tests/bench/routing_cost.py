@@ -5,18 +5,24 @@
 Decisions are asked as the dispatcher asks them (no explanation), of an engine with so many exits and peers, all up. The
 dictionary lookup beside them is the yardstick for this machine. A recomputation is what follows a withdrawal that
 arrives by gossip: `apply` of the new database, and the first decision after it; each node of the mesh has links to a
-few others, one in ten has an exit. Medians, smallest and largest.
+few others, one in ten has an exit. The last table has the steps that block the event loop in a cluster of 200 relays
+and 100 routes, each with three smart hosts at two relays each. Medians, smallest and largest.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
+import itertools
 import random
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
 
-from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, NodeRecord, Snapshot, Version
+from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, NodeInfo, NodeRecord, Snapshot, Version
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
@@ -27,6 +33,8 @@ from tests.bench.lab.figures import table
 CLASS = "default"
 DEGREE = 8
 DECISIONS = 20_000
+RELAYS, ROUTES, BATCH = 200, 100, 10
+SHAPES = ("one network", "three sites with gateways", "eight neighbours each")
 
 
 def main() -> None:
@@ -51,6 +59,10 @@ def main() -> None:
         applied, decided, explained = recompute(size, arguments.repeats)
         rows.append([f"{size} nodes", *(spread(times, 1e3, 1) for times in (applied, decided, explained))])
     print(table(rows))
+    print()
+    steps = {shape: time_large_cluster(shape, arguments.repeats) for shape in SHAPES}
+    rows = [[name, *(spread(steps[shape][name], 1e3, 1) for shape in SHAPES)] for name in steps[SHAPES[0]]]
+    print(table([["200 relays and 100 routes, ms", *SHAPES], *rows]))
 
 
 def bars(repeats: int = 5) -> list[Row]:
@@ -146,6 +158,57 @@ def recompute(size: int, repeats: int) -> tuple[list[float], list[float], list[f
         decided.append(timed(lambda: engine.pick(RouteQuery(CLASS), 2.0)))
         explained.append(timed(lambda: engine.explain(RouteQuery(CLASS), 2.0)))
     return applied, decided, explained
+
+
+def time_large_cluster(shape: str, repeats: int) -> dict[str, list[float]]:
+    """Return the seconds of each kind of step at a relay without exits. Raises AssertionError if a route has no hop."""
+    rng, routes = random.Random(1), [f"c{number}" for number in range(ROUTES)]
+    links = [[link_to(other) for other in find_neighbours(shape, number, rng)] for number in range(RELAYS)]
+    for name, host in itertools.product(routes, "abc"):
+        for number in rng.sample(range(1, RELAYS), 2):
+            links[number].append(replace(exit_link(name + host), classes=(name,)))
+    load = Load(classes=tuple(ClassLoad(name, 5, 0, 0, 1000) for name in routes))
+    nodes = [replace(node(number, found), load=load) for number, found in enumerate(links)]
+    table = RouteTable([RouteRule(name, (f"{name}.example",), tuple(name + host for host in "abc")) for name in routes])
+    engine = RoutingEngine(
+        node_id=node_id(0), node_name="r0", table=table, exits=[], settings=RouterSettings(), rng=rng, now=0.0
+    )
+    steps: dict[str, list[float]] = defaultdict(list)
+
+    def step(name: str, action: Callable[..., Any], *arguments: Any) -> Any:
+        began = time.perf_counter()
+        result = action(*arguments)
+        steps[name].append(time.perf_counter() - began)
+        return result
+
+    for count in range(BATCH, RELAYS + 1, BATCH):
+        step(f"{BATCH} relays join", engine.apply, Snapshot(str(count), tuple(nodes[:count])), 0.0)
+    for other in set(range(1, RELAYS)).difference(find_neighbours(shape, 0, random.Random(1))):
+        engine.peer_session(node_id(other), False, 0.0)
+    gc.freeze()  # as a node does after its start
+    for turn in range(repeats):
+        for number in rng.sample(range(1, RELAYS), 20):
+            full = sorted(link.hop for link in rng.sample(links[number], 2))
+            nodes[number] = replace(nodes[number], load=replace(load, full=tuple(full)))
+        step("40 links become full", engine.apply, Snapshot(f"turn {turn}", tuple(nodes)), 0.1)
+        hops = step("a decision for every route", lambda: [engine.pick(RouteQuery(name), 0.1)[0] for name in routes])
+        assert all(hops), "every route has a next hop"
+        step("a decision for mail of a peer", engine.pick, RouteQuery(routes[turn], (node_id(9 + turn),)), 0.1)
+        step("a row of `smtpmesh routes`", engine.row, routes[turn], 0.1)
+    return steps
+
+
+def find_neighbours(shape: str, number: int, rng: random.Random) -> list[int]:
+    """Return the relays to which one has links. With gateways, the first six relays connect three sites."""
+    others = [other for other in range(RELAYS) if other != number]
+    if shape == SHAPES[1]:
+        return [other for other in others if other % 3 == number % 3 or max(number, other) < 6]
+    return others if shape == SHAPES[0] else sorted({(number + 1) % RELAYS, *rng.sample(others, DEGREE - 1)})
+
+
+def link_to(number: int) -> LinkState:
+    """Return a healthy link to another relay."""
+    return LinkState(f"peer:{node_id(number)}", LinkStatus.UP, 1000, 1000, 50_000, 5000, 10)
 
 
 def node_id(number: int) -> str:

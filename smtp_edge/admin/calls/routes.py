@@ -39,7 +39,6 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
         node_name=node.settings.node.name,
         database_root=node.gossip.snapshot().root,
         routes=routes,
-        plan=convert.convert_plan(node.engine.planning, node.context.now()),
         limits=convert.convert_limits(node.engine.edges()),
     )
 

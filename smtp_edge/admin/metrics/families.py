@@ -37,8 +37,8 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     yield _gauge("smtpmesh_uptime_seconds", "Time since the node started.", sample.uptime_s)
     yield _gauge("smtpmesh_draining", "1 while this node drains, by an operator's order.", float(sample.draining))
     yield _gauge("smtpmesh_pinned_classes", "Classes that an operator pinned to one next hop.", sample.pinned)
-    yield _counter("smtpmesh_plans", "Routing plans of the whole cluster that this node has followed.", sample.plans)
-    text = "Times that a new plan changed the share of a next hop by a tenth or more."
+    yield _counter("smtpmesh_plans", "Times that this node has searched the graph for paths.", sample.plans)
+    text = "Times that a link became full, so that a share of its mail took other paths."
     yield _counter("smtpmesh_plan_shares_moved", text, sample.shares_moved)
     yield from _build_configuration(sample.configuration)
     yield _build_certificates(sample.ends)

@@ -82,9 +82,9 @@ class MetricsSample:
     pinned: int = 0
     """The number of destination classes whose mail an operator has forced through one next hop with `smtpmesh pin`."""
     plans: int = 0
-    """How often since its start the router has computed a plan for dividing the cluster's mail among next hops."""
+    """How often since its start the router has searched the graph for paths."""
     shares_moved: int = 0
-    """How often a new routing plan changed a peer's or the exits' fraction of this node's mail by 0.1 or more."""
+    """How often a link of this node has become full, so that mail took further paths."""
     configuration: ActiveConfiguration = NO_CONFIGURATION
     ends: tuple[CertificateEnd, ...] = ()
     """The expiry dates of the certificates of the cluster, the listeners and the smart hosts, earliest first."""
@@ -114,8 +114,8 @@ async def read_sample(node: Node) -> MetricsSample:
         pressure=node.overload.pressure,
         readings=node.overload.readings,
         pinned=len(node.overrides.orders.pins),
-        plans=node.engine.planning.made,
-        shares_moved=node.engine.planning.churn,
+        plans=node.engine.views.searches,
+        shares_moved=node.engine.views.links_filled,
         configuration=node.reloader.active,
         ends=list_certificate_ends(node),
         unusable_files=sum(problem.key.startswith(FILE_PROBLEM) for problem in node.problems.current()),
@@ -151,7 +151,7 @@ def _read_hop(edge: MeasuredLink, now: float) -> HopSample:
         up=float(edge.breaker.state is HopState.UP),
         availability=edge.availability.at(now),
         reliability=edge.reliability.value,
-        capacity_mps=edge.capacity.at(now),
+        capacity_mps=edge.capacity_mps(now),
         latency_s=edge.latency.peak,
         inflight=edge.open_count,
         window=edge.breaker.slots(edge.window.size, now),

@@ -12,10 +12,9 @@ from typing import TypeVar
 from gossip.linkstate import LinkState, Load, NodeRecord, SessionStatus
 from gossip.pki.expiry import CertificateEnd, find_ending
 from gossip.status import GossipStats, MemberState, MemberStatus
-from router.decision import Candidate, Explanation, RouteRow
+from router.decision import PEER, Candidate, Explanation, RouteRow
 from router.links.cluster_limits import describe_limits
 from router.links.measured_link import MeasuredLink
-from router.planning.plan_refresh import Planning
 from router.priority import WORDS
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
@@ -48,10 +47,10 @@ def convert_candidate(candidate: Candidate) -> pb.NextHop:
         verdict=candidate.verdict.value,
         reason=candidate.reason,
         share=candidate.share,
-        gain=candidate.gain,
+        gain=candidate.room,
         backlog_here=candidate.backlog_here,
         backlog_there=candidate.backlog_there,
-        backlog_source=candidate.backlog_source,
+        backlog_source="gossip" if candidate.hop.kind is PEER else "exit",
         availability=candidate.availability,
         reliability=candidate.reliability,
         capacity_mps=candidate.capacity_mps,
@@ -70,8 +69,8 @@ def convert_candidate(candidate: Candidate) -> pb.NextHop:
         message.rank_there = candidate.rank_there
     if candidate.latency_s is not None:
         message.latency_s = candidate.latency_s
-    if candidate.plan_share is not None:
-        message.plan_share = candidate.plan_share
+    if candidate.flow_share is not None:
+        message.plan_share = candidate.flow_share
     return message
 
 
@@ -87,18 +86,6 @@ def convert_limits(links: Iterable[MeasuredLink]) -> Iterator[pb.ExitLimit]:
             yield pb.ExitLimit(hop=hop, label=label, limit=str(quota.limit), count=quota.limit.count, used=quota.used)
 
 
-def convert_plan(planning: Planning, now: float) -> pb.Plan | None:
-    """Convert the router's plan for dividing the cluster's mail among next hops. Return None if there is no plan."""
-    if planning.plan is None or not planning.plan.flows:
-        return None
-    return pb.Plan(
-        digest=planning.plan.problem.digest,
-        age_s=now - planning.made_at,
-        made=planning.made,
-        shares_moved=planning.churn,
-    )
-
-
 def convert_row(row: RouteRow) -> pb.RouteEntry:
     """Convert the routing table's row for one destination class to a protobuf message."""
     pin = row.decision.pin
@@ -110,6 +97,9 @@ def convert_row(row: RouteRow) -> pb.RouteEntry:
         backlog=row.backlog,
         pinned_to=pin.hop.id if pin is not None else "",
         pinned_s=pin.until - row.decision.now if pin is not None else 0.0,
+        awaited=[hop.id for hop in row.decision.awaited],
+        cluster_backlog=row.decision.cluster_backlog,
+        cluster_mps=row.decision.cluster_mps,
     )
 
 

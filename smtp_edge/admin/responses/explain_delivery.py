@@ -27,8 +27,9 @@ PARTLY_BOUNCED = "partly bounced"
 NEEDS = {
     CandidateVerdict.CHOSEN: "",
     CandidateVerdict.OUTRANKED: "its turn",
-    CandidateVerdict.NO_GAIN: "a smaller backlog than this node, or a shorter way to an exit",
+    CandidateVerdict.NO_GAIN: "a shorter path to an exit, or that the shorter paths are full",
     CandidateVerdict.NO_SLOT: "room for another message",
+    CandidateVerdict.NO_ROOM: "room for another message",
     CandidateVerdict.EDGE_DOWN: "to answer the next probe",
     CandidateVerdict.IN_TRACE: "nothing helps",
     CandidateVerdict.BACKING_OFF: "a short pause",

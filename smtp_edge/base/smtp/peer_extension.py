@@ -1,10 +1,13 @@
 """Builds and parses `XSMTPMESH`, the SMTP extension that relays of a cluster use among themselves.
 
-It adds a message's identity, path and age to the MAIL command, and the receiver's queue lengths to the final reply:
+It adds a message's identity, path and age to the MAIL command, and the receiver's room to the final reply:
 
     250-XSMTPMESH STATE STRANGER PRIORITY REFUSAL SUBMITTER RECORD STREAM=BYTES
     MAIL FROM:<...> XTOKEN=ORIGIN/QUEUEID/COPY XTRACE=NODE,NODE XAGE=SECONDS XATTEMPTS=COUNT XDUE=SECONDS XDELAYED
-    250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT CLASS=COUNT
+    250 2.0.0 Ok: queued as QUEUEID; backlog CLASS=COUNT room=COUNT,PAUSE,WAIT
+
+The words after `backlog` are the fields of `router.decision.Room`, with times in milliseconds. Earlier releases ignore
+`room`, and send the backlogs of further classes in its place.
 
 XATTEMPTS, XDUE and XDELAYED describe mail that was deferred before. Each is sent only if its value is not zero or
 false, and only to a peer whose EHLO reply lists STATE. For STREAM see peer_stream.py.
@@ -28,12 +31,11 @@ The extension exists only on the mesh listener, where both ends have shown a cer
 from __future__ import annotations
 
 import base64
+import math
 import re
-from collections.abc import Mapping
-from functools import lru_cache
-from types import MappingProxyType
 from urllib.parse import quote, unquote
 
+from router.decision import Room
 from router.priority import NORMAL, PRIORITIES, WORDS
 from smtp_edge.config.values.types import NAME_PATTERN
 from smtp_edge.envelope import Transfer
@@ -44,19 +46,15 @@ TRACE_MAX = 100
 """Most entries in the list of relays that a message has visited. Routing stops forwarding it long before that."""
 TOKEN_MAX = 200
 NUMBER_MAX = 999_999_999
-BACKLOGS_MAX = 16
 NODE = r"[0-9a-f]{32}"
 TOKEN = rf"{NODE}/[0-9A-Za-z]{{1,32}}/[0-9A-Za-z.]{{1,120}}"
-
-NOTHING: Mapping[str, int] = MappingProxyType({})
 
 _TOKEN = re.compile(TOKEN)
 _MARK = re.compile(r"(?<!/)(?:\.h[0-9]+)+$")
 _NODE = re.compile(NODE)
 _ROUTE = re.compile(NAME_PATTERN)
 _NUMBER = re.compile(r"[0-9]{1,9}")
-_BACKLOG = re.compile(r"; backlog ([^;]*)$")
-_ITEM = re.compile(r"([^=\s]{1,260})=(\d{1,12})")
+_ROOM = re.compile(r"; backlog [^=\s]{1,260}=([0-9]{1,12})(?: room=([0-9]{1,9}),([0-9]{1,9}),([0-9]{1,9}))?(?: |$)")
 
 
 class TransferFault(ValueError):
@@ -163,14 +161,17 @@ def _pop_number(parameters: dict[str, str | None], name: str) -> int:
     return int(value)
 
 
-def parse_backlogs(text: str) -> Mapping[str, int]:
-    """Return the queue lengths that another relay reports in the text of its final reply, by destination class."""
-    found = _BACKLOG.search(text)
-    return _parse_items(found[1]) if found is not None else NOTHING
+def describe_room(class_id: str, room: Room) -> str:
+    """Return the end of the final reply to a transfer, which tells the other relay about further mail of its class."""
+    pause_ms, wait_ms = (min(NUMBER_MAX, math.ceil(1000 * time_s)) for time_s in (room.pause_s, room.wait_s))
+    return f"; backlog {class_id}={room.backlog} room={room.count},{pause_ms},{wait_ms}"
 
 
-@lru_cache(maxsize=64)
-def _parse_items(text: str) -> Mapping[str, int]:
-    """Parse the `CLASS=COUNT` words of a reply. The result is cached, because a peer repeats them in each reply."""
-    items = [_ITEM.fullmatch(word) for word in text.split()[:BACKLOGS_MAX]]
-    return MappingProxyType({item[1]: int(item[2]) for item in items if item is not None})
+def parse_room(text: str) -> Room | None:
+    """Return what another relay tells in the text of its final reply, or None if it tells nothing."""
+    found = _ROOM.search(text)
+    if found is None:
+        return None
+    if found[2] is None:
+        return Room(int(found[1]))
+    return Room(int(found[1]), int(found[2]), int(found[3]) / 1000, int(found[4]) / 1000)

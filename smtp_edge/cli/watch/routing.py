@@ -20,6 +20,7 @@ VERDICTS = {
     "outranked": "could take the next message, but another hop is further behind its share",
     "no-gain": "mail would not leave the cluster sooner through this node",
     "no-slot": "has no free connection",
+    "no-room": "has as much mail as it can finish soon",
     "edge-down": "is down, or refuses sessions",
     "refusing": "refuses mail of this class",
     "in-trace": "had this message before",

@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 import itertools
 from bisect import bisect_right
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -44,9 +44,12 @@ class Turn(enum.IntEnum):
     """Mail whose next attempt is not due, and that is only being handed to peers, as during a drain."""
 
 
-TURNS, _FIRST = tuple(Turn), Turn.FIRST
-QueueKey = tuple[str, Turn, Priority]
-"""Identifies a queue in memory: its class id, its kind (ordinary mail, retries, or mail not yet due), its priority."""
+_FIRST = Turn.FIRST
+QueueKey = tuple[str, Turn, Priority, str]
+"""Identifies a queue in memory by its class id, its kind, its priority, and the relay from which its mail has come.
+
+The last item is empty for the mail of this relay's clients, and for retries.
+"""
 Precedence = tuple[Turn, Priority, int]
 """The key by which the queues in memory are sorted for their turns at a next hop. The lowest is served first."""
 Constraints = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], str]
@@ -154,7 +157,7 @@ class WaitingDelivery(msgspec.Struct, eq=False):
     """
     deferred: bool = False
     """True if the last attempt got a 4yz reply about the message itself."""
-    queue_key: QueueKey = ("", Turn.FIRST, NORMAL)
+    queue_key: QueueKey = ("", Turn.FIRST, NORMAL, "")
     lane_key: LaneKey = ("", NORMAL, 0)
     round: int = 0
     """The round of its queue in which the delivery is sent. Each sender has one delivery in a round."""
@@ -174,14 +177,15 @@ class WaitingDelivery(msgspec.Struct, eq=False):
         self.deferred = delivery.attempts > 0 and delivery.wait.reason in PUT_OFF
         self.retry = self.deferred and not self.early and delivery.priority is not Priority.HIGH
         turn = Turn.EARLY if self.early else Turn.RETRY if self.retry else _FIRST
-        self.queue_key = delivery.class_id, turn, delivery.priority
+        trace = self.claim.entry.trace
+        self.queue_key = delivery.class_id, turn, delivery.priority, trace[-1] if trace and turn is _FIRST else ""
         self.lane_key = delivery.class_id, delivery.priority, delivery.lane
         tried = delivery.attempts or delivery.wait.reason or delivery.in_doubt_hop
         self.fresh = not (tried or self.early or delivery.class_id in OWN_CLASSES)
 
     def promote(self) -> None:
         """Promote this retry to the queue of fresh mail, so that it does not starve."""
-        self.queue_key, self.retry = (self.queue_key[0], Turn.FIRST, self.queue_key[2]), False
+        self.queue_key, self.retry = (self.queue_key[0], Turn.FIRST, self.queue_key[2], ""), False
 
     def hop_in_doubt(self, now: float) -> str:
         """Return the id of the hop whose reply to this delivery was lost, as long as no other hop may be tried.
@@ -342,6 +346,7 @@ class ClassQueues:
 
     def __init__(self) -> None:
         self._queues: dict[QueueKey, ClassQueue] = {}
+        self._by_class: defaultdict[str, dict[QueueKey, ClassQueue]] = defaultdict(dict)
         self._numbers = itertools.count()
         self._counts = dict.fromkeys(Priority, 0)
         """The number of queues of each priority."""
@@ -357,7 +362,8 @@ class ClassQueues:
         """Return the queue with this key, and create it if necessary."""
         queue = self._queues.get(key)
         if queue is None:
-            queue = self._queues[key] = ClassQueue(key, now, served=next(self._numbers))
+            queue = ClassQueue(key, now, served=next(self._numbers))
+            self._queues[key] = self._by_class[key[0]][key] = queue
             self._counts[key[2]] += 1
         return queue
 
@@ -373,7 +379,9 @@ class ClassQueues:
         """Remove a queue if it is empty and not being scanned."""
         in_use = queue.waiting or queue.resting or queue.asking or queue.scanning
         if not in_use and self._queues.get(queue.key) is queue:
-            del self._queues[queue.key]
+            del self._queues[queue.key], self._by_class[queue.key[0]][queue.key]
+            if not self._by_class[queue.key[0]]:
+                del self._by_class[queue.key[0]]
             self._counts[queue.key[2]] -= 1
 
     def all(self) -> list[ClassQueue]:
@@ -382,8 +390,7 @@ class ClassQueues:
 
     def of_class(self, class_id: str) -> list[ClassQueue]:
         """Return the queues of a class."""
-        keys = itertools.product((class_id,), TURNS, self._counts)
-        return [self._queues[key] for key in keys if key in self._queues]
+        return list(self._by_class.get(class_id, {}).values())
 
     def take(self, unwanted: Callable[[Claim], bool]) -> list[WaitingDelivery]:
         """Remove and return the `unwanted` deliveries of all queues."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Protocol
 
-from router.decision import Hop
+from router.decision import Hop, Room, RouteQuery
 from router.policy import RouteTable
 from router.refusals import Evidence, ExitRecord, Refusal
 from smtp_edge.base.monitoring.counters import Counters
@@ -91,6 +91,10 @@ class AttemptObserver(Protocol):
 
     def arrived(self, class_id: str) -> None:
         """Count a message that a client (not a peer) has submitted."""
+        ...
+
+    def tell_room(self, query: RouteQuery, waiting: int) -> Room:
+        """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
         ...
 
     def note_backlog(self, class_id: str) -> None:

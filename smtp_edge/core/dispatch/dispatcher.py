@@ -25,6 +25,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.class_queues import (
     ActiveSet,
     ClassQueues,
+    QueueKey,
     QueuePosition,
     WaitingDelivery,
     explain_standing,
@@ -100,6 +101,11 @@ class Dispatcher:
         Otherwise it has to wait on disk.
         """
         return not self._context.tasks.stopping and self._active.admits(lanes)
+
+    def count_waiting(self, key: QueueKey) -> int:
+        """Return the number of deliveries that wait for a next hop in one of the queues in memory."""
+        queue = self._queues.get(key)
+        return 0 if queue is None else len(queue.waiting)
 
     def early_room(self) -> int:
         """Return how many more deliveries that are not yet due may be passed to `submit_early` for peers."""
@@ -250,7 +256,7 @@ class Dispatcher:
         """Build the request that the route sinks (plugins) would get for a delivery, whether or not it is in memory."""
         now = self._context.now()
         waiting = self._active.find((claim.delivery.queue_id, claim.delivery.copy)) or WaitingDelivery(claim, now)
-        return make_request(waiting, find_constraints(waiting, now))
+        return make_request(waiting, find_constraints(waiting, now), now)
 
     def expanders_of(self, facts: MessageFacts) -> tuple[str, ...]:
         """Return the names of the sinks that may replace the recipients of a message with these facts."""

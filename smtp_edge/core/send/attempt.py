@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Literal, Protocol
 
-from router.decision import Hop, OutcomeKind
+from router.decision import Hop, OutcomeKind, Room
 from router.reading import Reading, Stage
 from router.value import value
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyReader
-from smtp_edge.base.smtp.peer_extension import NOTHING
 from smtp_edge.config.settings import OAuthSettings, SmartHostSettings
 from smtp_edge.envelope import Envelope, MailData, Recipient, Transfer
 from smtp_edge.reply import Reply
@@ -120,7 +119,7 @@ class AttemptResult:
     tls: str = ""
     """TLS version, cipher and the kind of certificate check, such as `TLSv1.3 TLS_AES_256_GCM_SHA384 verified`."""
     new_connection: bool = False
-    peer_backlogs: Mapping[str, int] = NOTHING
+    room: Room | None = None
     """If the next hop is another relay, the number of messages in its queue for each class of destinations."""
     left_out: tuple[int, ...] = ()
     """The indexes of the recipients that need another transaction because of the remote's limits."""

@@ -35,6 +35,7 @@ def build_query(delivery: RouteRequest) -> RouteQuery:
         size_bytes=delivery.size_bytes,
         recipients=len(delivery.recipients),
         urgent=delivery.priority == "high",
+        overdue=delivery.overdue,
         peers_only=delivery.hand_over,
         sender=delivery.sender,
         about=About(delivery.about) if delivery.about else None,
@@ -61,9 +62,11 @@ class MeshRouter(Sink):
         """
         engine, now = self._engine, self._now()
         by_sender = bool(delivery.stay_at) or engine.refusals.restricts(delivery.class_id, now)
-        hop, rule = engine.pick(build_query(delivery), now)
+        hop, rule = engine.pick(query := build_query(delivery), now)
         if hop is not None:
-            return _route_to(hop.id), min(count, engine.burst(hop, rule, now)) if count > 1 and not by_sender else 1
+            return _route_to(hop.id), min(
+                count, engine.burst(hop, rule, query, now)
+            ) if count > 1 and not by_sender else 1
         if engine.is_too_large(delivery.class_id):
             return Unreachable(TOO_LARGE, for_good=True, status=TOO_LARGE_STATUS), 1
         if find_reason(rule) is WaitReason.EXITS_REFUSE:  # it waits on disk, where it blocks no other mail

@@ -62,8 +62,9 @@ class Other(Sink):
         for edge in view.exits:
             if edge.open and edge.hop not in query.avoid:
                 yield Option(edge, 0.0)
-        for edge, rank in view.peers:
-            if edge.open and edge.hop not in query.avoid:
+        ranks = view.find_ranks()
+        for edge in view.neighbours:
+            if edge.open and (rank := ranks.get(edge.hop.name)) is not None and edge.hop not in query.avoid:
                 yield Option(edge, rank)
 
 
@@ -76,7 +77,9 @@ class Nearer(Other):
 
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
         """Return the nearer next hop that `pick` prefers."""
-        here = self._engine.view(query.class_id, now).here
+        view = self._engine.view(query.class_id, now)
+        lengths = [*(edge.weight(now) for edge in view.exits if edge.open), *(way.length for way in view.find_ways(()))]
+        here = min(lengths, default=None)
         usable = [
             option
             for option in self.open_options(query, now)
@@ -94,7 +97,7 @@ class Backpressure(Other):
         here = backlogs.here(query.class_id)
         for option in self.open_options(query, now):
             edge = option.edge
-            there = 0 if edge.exit else backlogs.there(edge.hop.name, query.class_id, now).count
+            there = 0 if edge.exit else backlogs.there(edge.hop.name, query.class_id).backlog_count
             gain = edge.reliability.value * (here - there)
             if gain > best_gain and edge.inflight < CONNECTIONS_MAX:
                 best, best_gain = edge.hop, gain

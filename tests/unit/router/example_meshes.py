@@ -14,7 +14,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from gossip.linkstate import LinkState, LinkStatus, NodeId, NodeInfo, NodeRecord, Snapshot, Version
-from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, RouteQuery, RoutingChanges, Transition
+from router.decision import (
+    AttemptOutcome,
+    ExitHop,
+    Hop,
+    HopKind,
+    OutcomeKind,
+    Room,
+    RouteQuery,
+    RoutingChanges,
+    Transition,
+)
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.reading import About, Reading, Stage
@@ -71,6 +81,12 @@ def record(
 def link(hop: Hop, status: LinkStatus = LinkStatus.UP, capacity_mmps: int = 50_000) -> LinkState:
     classes = (CLASS,) if hop.kind is HopKind.SMART_HOST else ()
     return LinkState(hop.id, status, 1000, 1000, capacity_mmps, 5000, 10, 0, classes)
+
+
+def hear(engine: RoutingEngine, number: int, room: Room, now: float, *, urgent: bool = False) -> None:
+    """Transfer one message to a peer, which tells this room in its reply."""
+    engine.begin(peer(number), CLASS, now, source=("", urgent))
+    engine.record(AttemptOutcome(peer(number), OutcomeKind.ACCEPTED, now, 0.001, urgent=urgent, room=room), CLASS, now)
 
 
 @dataclass
@@ -175,8 +191,6 @@ class World:
         for n, engine in enumerate(self.engines):
             engine.note_arrivals({CLASS: self.arrived[n]}, self.now)
             self.arrived[n] = 0
-            while engine.begin_plan(self.now):
-                engine.plan_step(self.now)
             changes = engine.on_timer(self.now)
             for hop in engine.probes_due(self.now):
                 self._probe(n, hop)
@@ -214,7 +228,7 @@ class World:
                     break
 
     def _begin(self, n: int, mail: Mail, hop: Hop) -> None:
-        self.engines[n].begin(hop, CLASS, self.now)
+        self.engines[n].begin(hop, CLASS, self.now, source=(mail.trace[-1] if mail.trace else "", False))
         self.inflight[n] += 1
         self.attempts.append((self.now, n, hop))
         began = self.now
@@ -232,24 +246,28 @@ class World:
         self.inflight[n] -= 1
         if hop.name in self.dead and kind is OutcomeKind.ACCEPTED:
             kind = OutcomeKind.DISCONNECTED
-        self._act(n, self.engines[n].record(AttemptOutcome(hop, kind, began, self.now - began), CLASS, self.now))
+        room = self._transfer(n, mail, hop) if kind is OutcomeKind.ACCEPTED and hop.kind is HopKind.PEER else None
+        outcome = AttemptOutcome(hop, kind, began, self.now - began, room=room)
+        self._act(n, self.engines[n].record(outcome, CLASS, self.now))
+        if room is not None and not room.count:
+            self.at(self.now + room.pause_s + 0.001, lambda: self.pump(n))
         if kind is not OutcomeKind.ACCEPTED:
             mail.avoid[hop] = self.now + 1
             self.queues[n].appendleft(mail)
             self.at(self.now + 1.001, lambda: self.pump(n))
-        elif hop.kind is HopKind.PEER:
-            self._transfer(n, mail, hop)
-        else:
+        elif hop.kind is not HopKind.PEER:
             self.delivered.append((self.now, hop.name, self.now - mail.began))
         self.pump(n)
 
-    def _transfer(self, n: int, mail: Mail, hop: Hop) -> None:
+    def _transfer(self, n: int, mail: Mail, hop: Hop) -> Room:
         there = next(m for m in range(len(self.engines)) if node_id(m + 1) == hop.name)
         self.transfers += 1
         self.revisits += hop.name in mail.trace
-        self.queues[there].append(Mail(mail.began, (*mail.trace, node_id(n + 1))))
-        self.engines[n].hear_backlog(hop.name, {CLASS: len(self.queues[there]) + self.inflight[there]}, self.now)
+        trace = (*mail.trace, node_id(n + 1))
+        self.queues[there].append(Mail(mail.began, trace))
         self.pump(there)
+        waiting = sum(other.trace[-1:] == trace[-1:] for other in self.queues[there])
+        return self.engines[there].tell_room(RouteQuery(CLASS, trace), waiting, self.now)
 
 
 def refuse(

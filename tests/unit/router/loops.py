@@ -3,11 +3,11 @@
     python -m tests.unit.router.loops --graphs 10000 [--seed 1]
 
 Each relay has its own engine and its own picture: links that others know as down, members that it never heard of,
-backlogs from long ago, edges that it found dead itself, and a plan made of all that. A message goes where the relay
+links that were full long ago, and edges that it found dead itself. A message goes where the relay
 that has it sends it; exits fail at random, and while it is held time passes: pictures change, and not for the better.
 What has to hold all the same:
 
-    a relay is entered once, but for a step back to the relay that first sent the message here
+    a relay is entered again only from a dead end, by the rule `step back`
     no relay sends the same message to the same relay twice
     a walk ends within the transfers that a message may make
 """
@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, Snapshot
+from gossip.linkstate import LinkState, LinkStatus, Load, NodeId, Snapshot
 from router.choice.forwarding import STEP_BACK
 from router.decision import AttemptOutcome, Decision, Hop, HopKind, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
@@ -42,7 +42,7 @@ class Tally:
     transfers: int = 0
     steps_back: int = 0
     revisits: int = 0
-    """Transfers to a relay of the trace that were no step back to the first sender."""
+    """Transfers to a relay of the trace that were no step back out of a dead end."""
     repeats: int = 0
     """Transfers between the same two relays, in the same direction, of the same message."""
     longest: int = 0
@@ -68,15 +68,13 @@ class DivergentMesh:
         rng, engine = self.rng, self.engines[relay]
         heard = [n for n in range(self.count) if n == relay or rng.random() < 0.9]
         records = [record(n + 1, self._links(n), no_transit=rng.random() < 0.05) for n in heard]
-        loads = [Load(classes=(ClassLoad(CLASS, 0, 0, rng.choice((0, 3_000, 90_000))),)) for _ in heard]
+        hops = [hop.id for hop in (*map(peer, range(1, self.count + 1)), *map(host, ("h0", "h1", "h2")))]
+        loads = [Load(full=tuple(hop for hop in hops if rng.random() < 0.3)) for _ in heard]
         pictured = [replace(node, load=load) for node, load in zip(records, loads, strict=True)]
         engine.apply(Snapshot(str(rng.random()), tuple(pictured)), self.now)
-        while engine.begin_plan(self.now):
-            engine.plan_step(self.now)
         engine.set_backlog(CLASS, rng.choice((1, 5, 50, 500)))
         for other in range(self.count):
             if other != relay:
-                engine.hear_backlog(node_id(other + 1), {CLASS: rng.choice((0, 0, 3, 40, 400))}, self.now)
                 engine.peer_session(NodeId(node_id(other + 1)), rng.random() < 0.8, self.now)
                 self._feel(engine, peer(other + 1), 0.15)
         for name in self.attached[relay]:
@@ -120,17 +118,15 @@ class DivergentMesh:
                 trace, here, avoid = (*trace, node_id(here + 1)), there, ()
         tally.walks += 1
         tally.longest = max(tally.longest, len(trace))
-        if len(trace) > 2 * (self.count - 1):
+        if len(trace) > 2 * self.count:
             tally.faults.append(f"{len(trace)} transfers among {self.count} relays")
 
     def _judge(
         self, tally: Tally, here: int, there: int, trace: tuple[str, ...], rule: str, sent: set[tuple[int, int]]
     ) -> None:
         tally.transfers += 1
-        own = node_id(here + 1)
         if node_id(there + 1) in trace or there == here:
-            first = trace[trace.index(own) - 1] if own in trace else trace[-1]
-            if rule == STEP_BACK and first == node_id(there + 1):
+            if rule == STEP_BACK and not any(it.usable for it in self.engines[here].view(CLASS, self.now).exits):
                 tally.steps_back += 1
             else:
                 tally.revisits += 1

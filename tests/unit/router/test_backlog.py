@@ -1,95 +1,40 @@
-"""Who told what of a backlog, and which counts."""
+"""The backlogs of a relay and of the others, and the rates at which clients submit mail."""
 
 from __future__ import annotations
 
 import itertools
 import random
 import statistics
+from dataclasses import replace
 
 import pytest
 
 from gossip.linkstate import ClassLoad, Load
-from router.choice import backlog
-from router.choice.backlog import Backlogs, Heard
-
-B = "b" * 32
+from router.choice.backlog import Backlogs
+from tests.unit.router.example_meshes import node_id, record
 
 
-def gossiped(count: int) -> Load:
-    return Load(classes=(ClassLoad("x", count, 0),))
+def test_the_total_of_a_class_adds_the_latest_loads_of_the_relays_that_are_left() -> None:
+    backlogs = Backlogs()
+    backlogs.set_own("x", 5)
+    others = [replace(record(n), load=Load(classes=(ClassLoad("x", 10 * n, 0, exit_mmps=2000),))) for n in (2, 3)]
+    backlogs.hear_gossip(others)
+    assert (backlogs.find_total("x", 0), backlogs.there(node_id(3), "x").backlog_count) == ((55, 4.0), 30)
+    backlogs.hear_gossip([record(2)])
+    assert (backlogs.find_total("x", 0), backlogs.there(node_id(3), "x").backlog_count) == ((5, 0.0), 0)
 
 
-def test_an_acknowledgement_counts_before_gossip_for_two_seconds() -> None:
-    backlogs = Backlogs(2)
-    backlogs.hear_acknowledgement(B, {"x": 5}, 10)
-    backlogs.hear_gossip(B, gossiped(70), 10.2)
-    assert backlogs.there(B, "x", 11.9) == Heard(5, 10, "acknowledgement")
-    assert backlogs.there(B, "x", 12.1) == Heard(70, 10.2, "gossip")
-
-
-def test_a_load_that_must_have_been_measured_later_counts_before_an_acknowledgement() -> None:
-    """Else the last messages of a burst wait for a relay that has been empty for long."""
-    backlogs = Backlogs(2)
-    backlogs.hear_acknowledgement(B, {"x": 43}, 10)
-    backlogs.hear_gossip(B, Load(), 10.4)
-    assert backlogs.there(B, "x", 10.5).count == 0
-    backlogs.hear_acknowledgement(B, {"x": 7}, 10.6)
-    assert backlogs.there(B, "x", 10.7).count == 7
-    backlogs.forget(B)
-    backlogs.hear_acknowledgement(B, {"x": 7}, 10.6)
-    assert backlogs.there(B, "x", 10.7).count == 7
-
-
-def test_an_old_acknowledgement_gives_way_to_a_load_that_has_not_changed_since() -> None:
-    """The neighbour drained between two of its advertisements, which said the same: nothing new will come."""
-    backlogs = Backlogs(2)
-    backlogs.hear_gossip(B, Load(), 3)
-    backlogs.hear_acknowledgement(B, {"x": 16}, 10)
-    assert backlogs.there(B, "x", 11).count == 16
-    assert backlogs.there(B, "x", 13).count == 0
-
-
-def test_a_class_that_a_load_no_longer_names_has_nothing_waiting() -> None:
-    backlogs = Backlogs(2)
-    backlogs.hear_gossip(B, gossiped(70), 1)
-    backlogs.hear_gossip(B, Load(), 2)
-    assert backlogs.there(B, "x", 2) == Heard(0, None, "unknown")
-
-
-def test_a_neighbour_that_left_is_forgotten() -> None:
-    backlogs = Backlogs(2)
-    backlogs.hear_gossip(B, gossiped(70), 1)
-    backlogs.forget(B)
-    backlogs.forget("c" * 32)
-    assert backlogs.there(B, "x", 1).count == 0
-
-
-def test_the_memory_of_one_neighbour_is_bounded_and_keeps_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "HEARD_CLASSES_MAX", 3)
-    backlogs = Backlogs(20)
-    for number in range(10):
-        backlogs.hear_acknowledgement(B, {f"class {number}": number}, number)
-    assert [backlogs.there(B, f"class {number}", 9).count for number in range(10)] == [0] * 7 + [7, 8, 9]
-
-
-def test_a_negative_figure_is_nothing() -> None:
-    backlogs = Backlogs(2)
-    backlogs.hear_acknowledgement(B, {"x": -4}, 0)
-    assert backlogs.there(B, "x", 1).count == 0
-
-
-def test_own_classes_without_mail_are_not_advertised() -> None:
-    backlogs = Backlogs(2)
-    backlogs.set_own("x", 3, 1.9)
-    backlogs.set_own("a", 1, 0)
-    backlogs.set_own("x", 0, 0)
-    backlogs.set_own("never", 0, 0)
-    assert backlogs.load() == (ClassLoad("a", 1, 0),)
-    assert backlogs.here("x") == 0
+def test_classes_without_mail_are_neither_advertised_nor_remembered() -> None:
+    backlogs = Backlogs()
+    for name, count in (("x", 3), ("a", 1), ("x", 0), ("never", 0)):
+        backlogs.set_own(name, count)
+    backlogs.flow("x").delivered.add(3, 0)
+    assert backlogs.load(60) == (ClassLoad("a", 1, 0, waiting_count=1),)
+    assert (backlogs.here("x"), backlogs.flows) == (0, {})
 
 
 def told(backlogs: Backlogs) -> float:
-    return sum(entry.ingress_mmps for entry in backlogs.load()) / 1000
+    return sum(entry.ingress_mmps for entry in backlogs.load(0)) / 1000
 
 
 def arrive(backlogs: Backlogs, since: int, until: int, rate_mps: float, rng: random.Random) -> list[float]:
@@ -105,7 +50,7 @@ def arrive(backlogs: Backlogs, since: int, until: int, rate_mps: float, rng: ran
 @pytest.mark.parametrize("rate_mps", [2, 10, 40])
 def test_a_constant_load_is_told_as_constant(rate_mps: float) -> None:
     for seed in range(10):
-        backlogs = Backlogs(2)
+        backlogs = Backlogs()
         backlogs.note_arrivals({}, 0)
         seen = arrive(backlogs, 0, 120, rate_mps, random.Random(seed))
         assert sum(one != other for one, other in itertools.pairwise(seen[20:])) <= 6
@@ -114,7 +59,7 @@ def test_a_constant_load_is_told_as_constant(rate_mps: float) -> None:
 
 @pytest.mark.parametrize(("before", "after"), [(10, 30), (30, 10), (5, 0.001)])
 def test_a_load_that_changes_is_told_within_seconds(before: float, after: float) -> None:
-    backlogs = Backlogs(2)
+    backlogs = Backlogs()
     backlogs.note_arrivals({}, 0)
     rng = random.Random(1)
     arrive(backlogs, 0, 60, before, rng)
@@ -123,18 +68,18 @@ def test_a_load_that_changes_is_told_within_seconds(before: float, after: float)
 
 
 def test_one_message_after_a_long_silence_is_no_load() -> None:
-    backlogs = Backlogs(2)
+    backlogs = Backlogs()
     for second in range(300):
         backlogs.note_arrivals({}, second)
     backlogs.note_arrivals({"x": 1}, 300)
-    assert backlogs.load() == ()
+    assert backlogs.load(0) == ()
 
 
 def test_what_hardly_anything_comes_of_is_not_told_and_then_forgotten() -> None:
-    backlogs = Backlogs(2)
+    backlogs = Backlogs()
     backlogs.note_arrivals({}, 0)
     backlogs.note_arrivals({"x": 1}, 1)
     assert told(backlogs) == 1
     for second in range(2, 200):
         backlogs.note_arrivals({}, second)
-    assert backlogs.load() == ()
+    assert backlogs.load(0) == ()

@@ -35,13 +35,13 @@ def build_warm(latency_s: float = 0.005) -> RoutingEngine:
 def test_a_burst_fills_the_window_and_no_more() -> None:
     engine = build_warm()
     engine.begin(A, CLASS, 10, count=3)
-    assert engine.burst(A, PLANNED, 10) == engine.free_slots(B, 10) - 3 > 1
+    assert engine.burst(A, PLANNED, RouteQuery(CLASS), 10) == engine.free_slots(B, 10) - 3 > 1
 
 
 def test_a_choice_holds_for_one_message_even_if_it_found_a_slot_only_in_a_panic() -> None:
     engine = build_warm()
     engine.begin(A, CLASS, 10, count=engine.free_slots(A, 10) + 1)
-    assert engine.burst(A, PLANNED, 10) == 1
+    assert engine.burst(A, PLANNED, RouteQuery(CLASS), 10) == 1
 
 
 @pytest.mark.parametrize("size", [2, 7, 20])
@@ -50,9 +50,9 @@ def test_equal_exits_get_equal_shares_of_bursts(size: int) -> None:
     for step in range(600):
         now = 10 + step / 100
         hop, rule = engine.pick(RouteQuery(CLASS), now)
-        count = min(size if step % 2 else 1, engine.burst(hop, rule, now))
+        count = min(size if step % 2 else 1, engine.burst(hop, rule, RouteQuery(CLASS), now))
         engine.begin(hop, CLASS, now, count=count)
-        assert engine.record_accepted(hop, [0.005] * count, 0, now, now)
+        assert engine.record_accepted(hop, CLASS, [0.005] * count, 0, now, now)
         taken[hop] += count
     assert taken.total() == 300 * (size + 1)
     assert taken[A] == pytest.approx(taken[B], rel=0.05)
@@ -60,8 +60,8 @@ def test_equal_exits_get_equal_shares_of_bursts(size: int) -> None:
 
 def test_a_slow_exit_and_a_trial_get_single_messages() -> None:
     slow = build_warm(latency_s=2.0)
-    assert slow.burst(A, PLANNED, 10) == 1 < slow.free_slots(A, 10)
-    assert build_warm().burst(A, TRIAL, 10) == 1
+    assert slow.burst(A, PLANNED, RouteQuery(CLASS), 10) == 1 < slow.free_slots(A, 10)
+    assert build_warm().burst(A, TRIAL, RouteQuery(CLASS), 10) == 1
 
 
 def lose_one(engine: RoutingEngine) -> None:
@@ -82,17 +82,17 @@ def recover(engine: RoutingEngine) -> None:
 def test_messages_of_a_link_that_is_not_steady_count_one_by_one(trouble) -> None:
     engine = build_warm()
     trouble(engine)
-    assert engine.burst(A, PLANNED, 10) == 1
-    assert not engine.record_accepted(A, [0.005], 0, 10, 10)
-    assert engine.record_accepted(B, [0.005], 0, 10, 10)
+    assert engine.burst(A, PLANNED, RouteQuery(CLASS), 10) == 1
+    assert not engine.record_accepted(A, CLASS, [0.005], 0, 10, 10)
+    assert engine.record_accepted(B, CLASS, [0.005], 0, 10, 10)
 
 
 def test_what_an_earlier_server_of_that_name_accepted_is_not_measured() -> None:
     engine = build_warm()
     engine.reconfigure(RULES, [ExitHop(A, "a"), ExitHop(B, "b")], 10, anew=[A])
     succeed(engine, A, 11)
-    assert not engine.record_accepted(A, [0.005], 0, 9, 11)
-    assert engine.record_accepted(A, [0.005], 0, 11, 11)
+    assert not engine.record_accepted(A, CLASS, [0.005], 0, 9, 11)
+    assert engine.record_accepted(A, CLASS, [0.005], 0, 11, 11)
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[i
         count = min(wanted, singly.free_slots(A, began))
         ended = max(1, count - 1)
         together.begin(A, CLASS, began, 100 * count, count=count)
-        assert together.record_accepted(A, [latency_s] * ended, 100 * ended, began, now)
+        assert together.record_accepted(A, CLASS, [latency_s] * ended, 100 * ended, began, now)
         for _ in range(count):
             singly.begin(A, CLASS, began, 100)
         outcome = AttemptOutcome(A, OutcomeKind.ACCEPTED, began, latency_s, 100)

@@ -54,7 +54,7 @@ def test_a_dead_exit_is_gone_round_through_a_peer() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
     fail(engine, host("a"))
     decision = engine.decide(RouteQuery(CLASS), 0.5)
-    assert (decision.chosen, decision.rule) == (peer(2), "largest gain")
+    assert (decision.chosen, decision.rule) == (peer(2), "shortest path with room")
 
 
 def test_no_peer_is_chosen_that_reaches_the_exit_only_through_us() -> None:
@@ -133,23 +133,6 @@ def test_a_hop_that_backs_off_for_this_message_is_not_tried() -> None:
     decision = build_engine(1).decide(RouteQuery(CLASS, avoid=(host("a"),)), 0.0)
     assert (decision.chosen, decision.rule) == (None, "hold: backing off")
     assert verdicts(decision)["a"] is CandidateVerdict.BACKING_OFF
-
-
-def test_a_deeper_backlog_there_is_no_gain() -> None:
-    engine = with_peers(record(2, [link(host("a"))]))
-    fail(engine, host("a"))
-    engine.hear_backlog(node_id(2), {CLASS: 500}, 0.4)
-    decision = engine.decide(RouteQuery(CLASS), 0.5)
-    assert (decision.chosen, decision.rule) == (None, "hold: no gain")
-
-
-def test_gossip_tells_backlogs_and_acknowledgements_are_fresher() -> None:
-    load = Load(classes=(ClassLoad(CLASS, 70, 1),))
-    there = NodeRecord(record(2).node_id, record(2).info, (link(host("a")),), load, age_s=1.0)
-    engine = with_peers(there)
-    engine.hear_backlog(node_id(2), {CLASS: 5}, 0.0)
-    (candidate,) = [c for c in engine.decide(RouteQuery(CLASS), 0.0).candidates if c.hop == peer(2)]
-    assert (candidate.backlog_there, candidate.backlog_source) == (5, "acknowledgement")
 
 
 def test_a_lost_gossip_session_closes_the_peer_at_once_and_a_new_one_opens_it() -> None:
@@ -255,8 +238,8 @@ def test_links_tell_classes_of_exits_and_none_of_peers() -> None:
 
 def test_load_tells_what_waits() -> None:
     engine = build_engine(1)
-    engine.set_backlog(CLASS, 7, 3.2)
-    assert engine.load(0.0) == Load(classes=(ClassLoad(CLASS, 7, 3),))
+    engine.set_backlog(CLASS, 7)
+    assert engine.load(0.0) == Load(classes=(ClassLoad(CLASS, 7, 0, waiting_count=7),))
 
 
 def test_a_vanished_peer_is_no_candidate() -> None:

@@ -12,7 +12,7 @@ import pytest
 from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, NodeInfo, NodeRecord, Snapshot
 from router.decision import Hop, HopKind
 from router.planning.flow import Bound, compute_bound, compute_joint_bound, find_paths
-from router.planning.topology import Arc, Topology, compute_own_rank
+from router.planning.topology import Arc, Topology
 from router.policy import DestinationClass
 from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
 
@@ -71,16 +71,6 @@ def test_ranks_are_those_of_bellman_ford(seed: int) -> None:
         if beyond is not None and item.origin != without and item.hop.name not in closed:
             wanted[item.origin] = min(wanted.get(item.origin, math.inf), item.weight + beyond)
     assert ranks(arcs, without=without, closed=closed) == wanted
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_a_relays_own_rank_follows_from_those_of_the_others(seed: int) -> None:
-    rng = random.Random(seed)
-    relays = [f"r{number}" for number in range(8)]
-    arcs = [arc(one, f"peer:{rng.choice(relays)}", rng.randint(4, 20) / 4) for one in relays for _ in range(3)]
-    arcs += [arc(relay, "host:a", rng.randint(4, 20) / 4) for relay in relays if rng.random() < 0.3]
-    there = ranks(arcs, without="r0")
-    assert compute_own_rank([item for item in arcs if item.origin == "r0"], there) == ranks(arcs).get("r0")
 
 
 def test_the_bound_is_the_narrowest_cut() -> None:

@@ -35,10 +35,10 @@ class Views:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._built: list[str] = []
-        build_view = class_views.build_view
+        build_view = class_views.ClassView
         monkeypatch.setattr(
             class_views,
-            "build_view",
+            "ClassView",
             lambda wanted, *args, **named: self._built.append(wanted.class_id) or build_view(wanted, *args, **named),
         )
 

@@ -14,7 +14,6 @@ from router.explain.whatif import Hypothesis
 from router.policy import NO_TERMS, DestinationClass, PolicyRefusal, RoutePolicy, RouteRule, RouteTable, Terms
 from router.settings import RouterSettings
 from tests.unit.router.example_meshes import CLASS, host, node_id, peer
-from tests.unit.router.recompute import recompute
 from tests.unit.router.test_engine import fail
 
 EU, US = Terms(("eu",)), Terms(("us",))
@@ -56,7 +55,6 @@ def meet(engine: RoutingEngine, *others: NodeRecord) -> None:
 def ways(engine: RoutingEngine, class_id: str = CLASS) -> list[str]:
     """Where mail of the class may go at all."""
     decision = engine.decide(RouteQuery(class_id), 0.0)
-    assert recompute(decision) == (decision.chosen, decision.rule)
     return sorted(item.hop.id for item in decision.candidates if item.serves)
 
 
@@ -157,14 +155,12 @@ def test_without_transit_mail_leaves_by_own_exits_or_waits() -> None:
     fail(engine, host("a"), 0.0)
     decision = engine.decide(RouteQuery(CLASS), 0.0)
     assert (decision.chosen, decision.rule) == (None, "policy: transit no")
-    assert recompute(decision) == (None, "policy: transit no")
 
 
 def test_the_hold_names_every_rule_that_keeps_mail_from_a_way_that_is_there() -> None:
     engine = build(RoutePolicy(require_tags=("eu",), tls_min=TlsLevel.VERIFIED), a=US, b=EU)
     decision = engine.decide(RouteQuery(CLASS), 0.0)
     assert decision.rule == "policy: require_tags eu, tls_min verified"
-    assert recompute(decision) == (None, decision.rule)
 
 
 def test_the_policy_is_not_blamed_when_what_it_leaves_out_is_dead_too() -> None:

@@ -456,11 +456,12 @@ class NextHop(_message.Message):
     label: _builtins.str
     """for people"""
     verdict: _builtins.str
-    """chosen, outranked, no-gain, no-slot, edge-down, in-trace, backing-off, ..."""
+    """chosen, outranked, no-gain, no-slot, no-room, edge-down, in-trace, backing-off, ..."""
     reason: _builtins.str
     share: _builtins.float
     """planned share among the free links, 0..1"""
     gain: _builtins.float
+    """how many more messages the hop has room for now; 0 if it is on no path that mail needs"""
     backlog_here: _builtins.int
     backlog_there: _builtins.int
     backlog_age_s: _builtins.float
@@ -478,7 +479,7 @@ class NextHop(_message.Message):
     state: _builtins.str
     cost: _builtins.int
     plan_share: _builtins.float
-    """share in the cluster's plan for this relay, or for all exits together, 0..1"""
+    """share of the recent mail for this relay, or for all exits together, 0..1"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
     def __init__(
@@ -546,6 +547,9 @@ class RouteEntry(_message.Message):
     BACKLOG_FIELD_NUMBER: _builtins.int
     PINNED_TO_FIELD_NUMBER: _builtins.int
     PINNED_S_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    CLUSTER_BACKLOG_FIELD_NUMBER: _builtins.int
+    CLUSTER_MPS_FIELD_NUMBER: _builtins.int
     class_id: _builtins.str
     rule: _builtins.str
     """the rule that decided"""
@@ -554,11 +558,19 @@ class RouteEntry(_message.Message):
     """hop id; empty: not pinned"""
     pinned_s: _builtins.float
     """remaining seconds of the pin"""
+    cluster_backlog: _builtins.int
+    """messages of the class that all relays have ready to send"""
+    cluster_mps: _builtins.float
+    """how many of them the exits accept in a second"""
     @_builtins.property
     def exits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def next_hops(self) -> _containers.RepeatedCompositeFieldContainer[Global___NextHop]:
         """in order of preference"""
+
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """hop ids of the exits, here or at other relays, for whose room new mail would wait"""
 
     def __init__(
         self,
@@ -570,10 +582,13 @@ class RouteEntry(_message.Message):
         backlog: _builtins.int = ...,
         pinned_to: _builtins.str = ...,
         pinned_s: _builtins.float = ...,
+        awaited: _abc.Iterable[_builtins.str] | None = ...,
+        cluster_backlog: _builtins.int = ...,
+        cluster_mps: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "class_id", b"class_id", "exits", b"exits", "next_hops", b"next_hops", "pinned_s", b"pinned_s", "pinned_to", b"pinned_to", "rule", b"rule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "backlog", b"backlog", "class_id", b"class_id", "cluster_backlog", b"cluster_backlog", "cluster_mps", b"cluster_mps", "exits", b"exits", "next_hops", b"next_hops", "pinned_s", b"pinned_s", "pinned_to", b"pinned_to", "rule", b"rule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -663,7 +678,7 @@ class GetRoutesResponse(_message.Message):
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteEntry]: ...
     @_builtins.property
     def plan(self) -> Global___Plan:
-        """absent without mail, with a single relay, or with too many"""
+        """set only by earlier releases"""
 
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExitLimit]:
@@ -731,7 +746,7 @@ Global___ExitLimit: _TypeAlias = ExitLimit  # noqa: Y015
 
 @_typing.final
 class Plan(_message.Message):
-    """The cluster's common routing plan. Nodes with the same digest follow the same plan."""
+    """The common routing plan of earlier releases. Nodes with the same digest follow the same plan."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

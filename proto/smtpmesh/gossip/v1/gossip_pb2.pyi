@@ -991,10 +991,19 @@ class ClassLoadPayload(_message.Message):
     BACKLOG_COUNT_FIELD_NUMBER: _builtins.int
     OLDEST_S_FIELD_NUMBER: _builtins.int
     INGRESS_MMPS_FIELD_NUMBER: _builtins.int
+    EXIT_MMPS_FIELD_NUMBER: _builtins.int
+    ONWARD_MMPS_FIELD_NUMBER: _builtins.int
+    WAITING_COUNT_FIELD_NUMBER: _builtins.int
     class_id: _builtins.str
     backlog_count: _builtins.int
     oldest_s: _builtins.int
     ingress_mmps: _builtins.int
+    exit_mmps: _builtins.int
+    """accepted by the origin's exits, messages in 1000 s"""
+    onward_mmps: _builtins.int
+    """accepted by other relays from the origin"""
+    waiting_count: _builtins.int
+    """the part of the backlog that is not being sent"""
     def __init__(
         self,
         *,
@@ -1002,10 +1011,13 @@ class ClassLoadPayload(_message.Message):
         backlog_count: _builtins.int = ...,
         oldest_s: _builtins.int = ...,
         ingress_mmps: _builtins.int = ...,
+        exit_mmps: _builtins.int = ...,
+        onward_mmps: _builtins.int = ...,
+        waiting_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_count", b"backlog_count", "class_id", b"class_id", "ingress_mmps", b"ingress_mmps", "oldest_s", b"oldest_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_count", b"backlog_count", "class_id", b"class_id", "exit_mmps", b"exit_mmps", "ingress_mmps", b"ingress_mmps", "oldest_s", b"oldest_s", "onward_mmps", b"onward_mmps", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1021,6 +1033,7 @@ class LoadPayload(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     BEAT_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     accept_capacity_mmps: _builtins.int
     headroom_permille: _builtins.int
     beat: _builtins.int
@@ -1033,6 +1046,10 @@ class LoadPayload(_message.Message):
 
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUsePayload]: ...
+    @_builtins.property
+    def full(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """hop ids of the links that limit the mail which they carry"""
+
     def __init__(
         self,
         *,
@@ -1042,10 +1059,11 @@ class LoadPayload(_message.Message):
         waiting: _abc.Iterable[Global___WaitingMailPayload] | None = ...,
         limits: _abc.Iterable[Global___LimitUsePayload] | None = ...,
         beat: _builtins.int = ...,
+        full: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_capacity_mmps", b"accept_capacity_mmps", "beat", b"beat", "classes", b"classes", "headroom_permille", b"headroom_permille", "limits", b"limits", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_capacity_mmps", b"accept_capacity_mmps", "beat", b"beat", "classes", b"classes", "full", b"full", "headroom_permille", b"headroom_permille", "limits", b"limits", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,19 +8,21 @@ still responsible.
 from __future__ import annotations
 
 import asyncio
-import heapq
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import replace
 
 import structlog
 
+from router.decision import RouteQuery
 from router.policy import NO_SENDER, DestinationClass, Submission
-from router.priority import NORMAL
+from router.priority import NORMAL, Priority
+from smtp_edge.base.smtp.peer_extension import describe_room
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.accept.returned_mail import MARK, ReturnedMail
+from smtp_edge.core.dispatch.class_queues import Turn
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.expand.originator import Originator, group
@@ -31,6 +33,7 @@ from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
     NewEntry,
+    QueuedDelivery,
     Settlement,
 )
 from smtp_edge.core.queue.fair_share import find_lane
@@ -42,14 +45,7 @@ from smtp_edge.sinks.engine.chain import SinkFailure
 
 log = structlog.get_logger()
 
-BACKLOGS_TOLD_MAX = 9
-"""Most destination classes whose queue length is reported in a reply to a peer, for the peer's routing.
-
-The message's own classes come first, and then the others with the most mail.
-"""
 DRAINED = Reply(451, "this relay is being drained", "4.3.2")
-LARGEST_KEPT_S = 0.2
-TOLD_KEPT_S = 0.01
 
 
 class QueueAcceptor:
@@ -83,13 +79,6 @@ class QueueAcceptor:
 
         They are kept here because the event loop holds only weak references.
         """
-        self._largest: list[str] = []
-        self._largest_at = float("-inf")
-        self._told: dict[tuple[str, ...], str] = {}
-        """A short-lived cache of the text that tells peers this node's queue lengths, by the class ids of the peer's
-        message.
-        """
-        self._told_until = float("-inf")
 
     def set_draining(self, draining: bool) -> None:
         """Begin or end refusing the mail of peers. Most peers learn of a drain from gossip and send none."""
@@ -402,33 +391,19 @@ class QueueAcceptor:
 
     def _reply(self, message: ReceivedMessage, new: NewEntry, words: str, queue_id: str) -> Reply:
         text = f"Ok: {words} {queue_id}"
-        if message.client.peer_id:
-            text += "; backlog " + self._told_backlogs(new)
+        if message.client.peer_id and new.entry.trace:
+            text += self._describe_room(new.deliveries[0], new.entry.trace)
         return Reply(250, text, "2.0.0")
 
-    def _told_backlogs(self, new: NewEntry) -> str:
-        """Return the text with this node's queue lengths for the reply to a peer. It is cached for `TOLD_KEPT_S`."""
-        now, own = self._context.now(), tuple([delivery.class_id for delivery in new.deliveries])
-        if now >= self._told_until:
-            self._told_until, self._told = now + TOLD_KEPT_S, {}
-        text = self._told.get(own)
-        if text is None:
-            text = self._told[own] = self._describe_backlogs(own)
-        return text
-
-    def _describe_backlogs(self, own: Sequence[str]) -> str:
-        backlogs = self._store.moving()
-        others = [name for name in self._largest_backlogs(backlogs) if name not in own]
-        named = [*own, *others][:BACKLOGS_TOLD_MAX]
-        return " ".join(f"{name}={backlogs.get(name, 0)}" for name in named)
-
-    def _largest_backlogs(self, backlogs: Mapping[str, int]) -> list[str]:
-        """Return the classes with the most mail. The list is cached, since there may be thousands of classes."""
-        now = self._context.now()
-        if now - self._largest_at >= LARGEST_KEPT_S:
-            order = heapq.nsmallest(BACKLOGS_TOLD_MAX, backlogs, key=lambda name: (-backlogs[name], name))
-            self._largest, self._largest_at = order, now
-        return self._largest
+    def _describe_room(self, delivery: QueuedDelivery, trace: tuple[str, ...]) -> str:
+        """Return the words that tell the relay which has sent a delivery how much more such mail it may send."""
+        class_id = delivery.class_id
+        if delivery.state is DeliveryState.QUEUED:  # it is not in memory, so all mail of its class is ahead of it
+            waiting = self._store.moving().get(class_id, 0)
+        else:
+            waiting = self._dispatcher.count_waiting((class_id, Turn.FIRST, delivery.priority, trace[-1]))
+        query = RouteQuery(class_id, trace, urgent=delivery.priority is Priority.HIGH)
+        return describe_room(class_id, self._context.observer.tell_room(query, waiting))
 
 
 class PeerAcceptor:

@@ -26,12 +26,14 @@ from router.decision import (
     HopState,
     OutcomeKind,
     RefusalChange,
+    Room,
     RouteQuery,
     RoutingChanges,
     Transition,
 )
 from router.engine import RoutingEngine
 from router.links.breaker import CLOSED
+from router.priority import Priority
 from router.reading import ABOUT_THE_MESSAGE
 from router.refusals import Evidence, ExitRecord, Refusal
 from router.sites.sites import Sites
@@ -53,6 +55,7 @@ PUBLISH_PER_LINK_S = 0.0005
 """This value times the node's number of links is the shortest time between two advertisements of them."""
 PROBE_LOGIN_S = 3600.0
 """The time between two probes of a working smart host that log in. Providers count logins, and some limit them."""
+HIGH = Priority.HIGH
 ANY_DOMAIN = DomainSettings(name="*")
 NOISY_STATES = frozenset({HopState.DOWN, HopState.REFUSING, HopState.SUSPECT})
 _SIZE_BYTES = attrgetter("claim.entry.data.size_bytes")
@@ -232,7 +235,6 @@ class RoutingShell:
         """When changed links are to be advertised, and the earliest time for the next advertisement."""
         self._arrivals: dict[str, int] = {}
         """Messages from clients since the last tick, by class."""
-        self._planner: asyncio.Task[None] | None = None
         self._dispatcher: Dispatcher | None = None
         self._advertiser: Advertiser | None = None
 
@@ -259,6 +261,7 @@ class RoutingShell:
             delivery.queue_id,
             len(deliveries),
             len(delivery.recipients),
+            (deliveries[0].queue_key[3], deliveries[0].queue_key[2] is HIGH),
         )
         if self._engine.refusals.restricts(delivery.class_id, self._now()):
             self._note_trials(deliveries, hop, delivery.class_id)
@@ -291,11 +294,14 @@ class RoutingShell:
     def _record_results(self, attempts: Sequence[Attempt]) -> None:
         last, now = attempts[-1], self._now()
         hop, class_id = last.hop, last.waiting.queue_key[0]
-        if hop.kind is PEER and last.result.peer_backlogs:
-            self._engine.hear_backlog(hop.name, last.result.peer_backlogs, now)
         kinds, limits, refusals, latencies_s, sizes_bytes, begins = zip(*map(_MEASURED, attempts), strict=True)
+        room, urgent = last.result.room, last.waiting.queue_key[2] is HIGH
+        if room is not None and not room.count:
+            self._rearm.set()  # a timer must end the pause
         plain = kinds.count(ACCEPTED) == len(kinds) and not (any(limits) or any(refusals))
-        if plain and self._engine.record_accepted(hop, latencies_s, sum(sizes_bytes), min(begins), now):
+        if plain and self._engine.record_accepted(
+            hop, class_id, latencies_s, sum(sizes_bytes), min(begins), now, room, urgent=urgent
+        ):
             self._record_attempt(class_id, hop.id, ACCEPTED, len(attempts))
             if self._engine.refusals.watches(hop, class_id):
                 for change in self._note_verdicts(attempts, now):
@@ -341,6 +347,8 @@ class RoutingShell:
             waiting.key[0],
             recipients=len(waiting.claim.delivery.recipients),
             sender=waiting.claim.entry.envelope.sender,
+            urgent=waiting.queue_key[2] is HIGH,
+            room=result.room,
         )
 
     def free_slots(self, hop: Hop) -> int:
@@ -404,6 +412,11 @@ class RoutingShell:
             self._told.add(class_id)
             self._engine.set_backlog(class_id, self._backlogs().get(class_id, 0))
 
+    def tell_room(self, query: RouteQuery, waiting: int) -> Room:
+        """Return what to tell the relay that has sent a message, of whose mail of that kind `waiting` messages wait."""
+        self.note_backlog(query.class_id)
+        return self._engine.tell_room(query, waiting, self._now())
+
     # -- gossip --------------------------------------------------------------------------------------------------------
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -421,25 +434,21 @@ class RoutingShell:
 
     async def run(self) -> None:
         """Handle timers, send probes and advertise backlogs. Runs until cancelled."""
-        try:
-            while True:
-                if self._now() >= self._ticks_at:
-                    self.tick()
-                else:
-                    self._look()
-                self._publish()
-                due = self._engine.next_timer(self._now())
-                until = min(self._ticks_at, self._publish_at, math.inf if due is None else due)
-                delay_s = max(0.01, until - self._now())
-                try:
-                    async with asyncio.timeout(delay_s):
-                        await self._rearm.wait()
-                except TimeoutError:
-                    pass
-                self._rearm.clear()
-        finally:
-            if self._planner is not None:
-                self._planner.cancel()
+        while True:
+            if self._now() >= self._ticks_at:
+                self.tick()
+            else:
+                self._look()
+            self._publish()
+            due = self._engine.next_timer(self._now())
+            until = min(self._ticks_at, self._publish_at, math.inf if due is None else due)
+            delay_s = max(0.01, until - self._now())
+            try:
+                async with asyncio.timeout(delay_s):
+                    await self._rearm.wait()
+            except TimeoutError:
+                pass
+            self._rearm.clear()
 
     def tick(self) -> None:
         """Update and advertise backlogs and arrivals, every `TICK_S`; then check the links.
@@ -462,8 +471,6 @@ class RoutingShell:
         arrivals, self._arrivals = self._arrivals, {}
         self._engine.note_arrivals(arrivals, now)
         self._engine.note_pipelining(self._client.find_round_trips())
-        if self._planner is None and self._engine.begin_plan(now):
-            self._planner = asyncio.create_task(self._plan())
         self._look()
         if self._advertiser is not None:
             self._advertiser.publish_load(self._engine.load(self._now()))
@@ -476,14 +483,6 @@ class RoutingShell:
             task = asyncio.create_task(self._probe(hop))
             self._probes.add(task)
             task.add_done_callback(self._probes.discard)
-
-    async def _plan(self) -> None:
-        """Have the engine compute how the cluster's mail is divided among links, in steps that let other tasks run."""
-        try:
-            while self._engine.plan_step(self._now()):  # noqa: ASYNC110  (it yields, it does not wait)
-                await asyncio.sleep(0)
-        finally:
-            self._planner = None
 
     async def _probe(self, hop: Hop) -> None:
         target, began = self._targets.find(hop.id), self._now()
@@ -577,6 +576,7 @@ def _describe_outcome(waiting: WaitingDelivery, hop: Hop, result: AttemptResult,
         recipients=len(waiting.claim.delivery.recipients),
         sender=waiting.claim.entry.envelope.sender,
         recipients_refused=sum(reply is not None and not reply.positive for reply in result.replies),
+        urgent=waiting.queue_key[2] is HIGH,
     )
 
 

@@ -61,7 +61,8 @@ class Choosers:
         mesh = context.configuration.sinks.mesh
         if mesh is None:
             return self.sinks.choose(queue, waiting, constraints)
-        answer, count = mesh.choose(make_request(waiting, constraints), len(queue.waiting) if waiting.fresh else 1)
+        request = make_request(waiting, constraints, context.now())
+        answer, count = mesh.choose(request, len(queue.waiting) if waiting.fresh else 1)
         return Send(answer, count) if isinstance(answer, Route) else read_unreachable(answer)
 
     def _expand(self, queue: ClassQueue, waiting: WaitingDelivery) -> Choice:

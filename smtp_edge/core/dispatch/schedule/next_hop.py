@@ -11,6 +11,9 @@ from smtp_edge.core.dispatch.class_queues import Constraints, WaitingDelivery
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.api import Route, RouteRequest
 
+OVERDUE_S = 3.5
+"""Mail that has waited in memory for this long is overdue. A relay takes about a second's worth from its neighbours."""
+
 
 def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
     """Return what restricts the next hop of a delivery: visited relays, and hops to avoid or to prefer.
@@ -28,7 +31,7 @@ def find_constraints(waiting: WaitingDelivery, now: float) -> Constraints:
     return () if again else claim.entry.trace, avoid, (*waiting.refused_by, *waiting.unable), waiting.hop_in_doubt(now)
 
 
-def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteRequest:
+def make_request(waiting: WaitingDelivery, constraints: Constraints, now: float) -> RouteRequest:
     """Build the request with which the route sinks (plugins) are asked for the next hop of a delivery."""
     entry, delivery = waiting.claim.entry, waiting.claim.delivery
     trace, avoid, refused_by, prefer = constraints
@@ -50,6 +53,7 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints) -> RouteReq
         about=note.about.value if note else "",
         stay_at=note.stay_at if note else "",
         priority=WORDS[delivery.priority],
+        overdue=now - waiting.since > OVERDUE_S,
     )
 
 

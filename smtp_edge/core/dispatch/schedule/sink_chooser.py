@@ -56,7 +56,7 @@ class SinkChooser:
 
         A delivery stays whole while only peers may take it, or while a peer may already have it under its old token.
         """
-        sinks, request = self._context.configuration.sinks, make_request(waiting, constraints)
+        sinks, request = self._context.configuration.sinks, make_request(waiting, constraints, self._context.now())
         parts = sinks.split_for_routing(request)
         if len(parts) > 1 and not (waiting.early or request.prefer):
             queue.waiting.remove(waiting)

@@ -30,11 +30,10 @@ CANDIDATE = Candidate(
     hop=Hop(HopKind.SMART_HOST, "up"),
     label="uplink",
     verdict=CandidateVerdict.NO_SLOT,
-    gain=1.5,
+    room=4,
     backlog_here=2,
     backlog_there=3,
     backlog_age_s=4.5,
-    backlog_source="gossip",
     rank_here=5.5,
     rank_there=6.5,
     availability=0.25,
@@ -48,18 +47,18 @@ CANDIDATE = Candidate(
     share=0.75,
     cost=11,
     reason="full",
-    plan_share=0.625,
+    flow_share=0.625,
 )
 SHOWN = {
     "hop": "host:up",
     "plan_share": 0.625,
     "label": "uplink",
     "verdict": "no-slot",
-    "gain": 1.5,
+    "gain": 4.0,
     "backlog_here": "2",
     "backlog_there": "3",
     "backlog_age_s": 4.5,
-    "backlog_source": "gossip",
+    "backlog_source": "exit",
     "rank_here": 5.5,
     "rank_there": 6.5,
     "availability": 0.25,
@@ -89,7 +88,7 @@ def test_a_candidate_keeps_every_term() -> None:
 
 def test_what_is_not_known_of_a_candidate_stays_absent() -> None:
     values = {name: getattr(CANDIDATE, name) for name in CANDIDATE.__slots__}
-    unknown = dict.fromkeys(("backlog_age_s", "rank_here", "rank_there", "latency_s", "plan_share"))
+    unknown = dict.fromkeys(("backlog_age_s", "rank_here", "rank_there", "latency_s", "flow_share"))
     message = convert.convert_candidate(Candidate(**{**values, **unknown}))
     assert not set(unknown).intersection(shown(message))
 

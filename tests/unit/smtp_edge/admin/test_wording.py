@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from router.choice import forwarding
+from router.waiting import Obstacle
 from smtp_edge.admin.wording import RULES, reword_routing
 
 
@@ -27,6 +28,6 @@ def test_routing_terms_become_plain_words_and_other_text_stays(text: str, shown:
 
 
 def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> None:
-    rules = {value for name, value in vars(forwarding).items() if name.isupper() and isinstance(value, str)}
+    rules = {value for name, value in vars(forwarding).items() if name.isupper() and type(value) in (str, Obstacle)}
     assert rules - RULES.keys() == {forwarding.OVER_RATE, forwarding.TOO_MANY_HOPS}  # these are plain already
-    assert rules >= RULES.keys()
+    assert RULES.keys() - rules == {"planned share of a relay", "largest gain", "hold: no gain"}  # of earlier releases

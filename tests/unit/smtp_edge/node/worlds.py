@@ -14,7 +14,7 @@ from typing import Any
 
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, Identity
-from router.decision import Hop, OutcomeKind
+from router.decision import Hop, OutcomeKind, Room
 from router.refusals import Evidence, ExitRecord, Refusal
 from smtp_edge.base.monitoring.overload import Readings
 from smtp_edge.config.settings import Settings
@@ -105,6 +105,9 @@ class Observer:
 
     def arrived(self, class_id: str) -> None:
         pass
+
+    def tell_room(self, query, waiting: int) -> Room:
+        return Room(1, 5)
 
     def note_backlog(self, class_id: str) -> None:
         pass

@@ -156,7 +156,7 @@ def test_relays_that_are_apart_stay_so_when_all_is_healed(mesh: Mesh) -> None:
 
 @pytest.mark.slow
 def test_a_relay_that_dies_with_messages_on_their_way_out_sends_them_again_and_no_others() -> None:
-    with Mesh(seed=5) as mesh:
+    with Mesh(seed=5, commit_s=1e-6) as mesh:  # otherwise a kill can also fall between a reply and its commit
         mesh.host("s1", capacity_mps=100)
         mesh.relay("a", exits=["s1"])
         mesh.relay("b")

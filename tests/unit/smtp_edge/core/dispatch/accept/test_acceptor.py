@@ -39,8 +39,8 @@ async def test_a_transfer_is_stored_once(tmp_path: Path) -> None:
         transfer = Transfer(TOKEN, (PEER,), 7)
         first = await bench.acceptor.accept(message(transfer=transfer, peer=PEER))
         second = await bench.acceptor.accept(message(transfer=transfer, peer=PEER))
-        assert str(first) == "250 2.0.0 Ok: queued as Q00000000001; backlog default=1"
-        assert str(second) == "250 2.0.0 Ok: already have it as Q00000000001; backlog default=1"
+        assert str(first) == "250 2.0.0 Ok: queued as Q00000000001; backlog default=1 room=5,0,0"
+        assert str(second) == "250 2.0.0 Ok: already have it as Q00000000001; backlog default=1 room=5,0,0"
         assert bench.counters.duplicates_dropped == 1
         (stored,) = await bench.store.list()
         assert (stored.entry.trace, stored.entry.origin) == ((PEER,), f"{PEER}/Q99999999999")

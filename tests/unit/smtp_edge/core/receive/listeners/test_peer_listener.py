@@ -8,10 +8,19 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from gossip.pki.identity import Authority
-from smtp_edge.base.smtp.peer_extension import TransferFault, build_parameters, parse_backlogs, parse_transfer
+from router.decision import Room
+from smtp_edge.base.smtp.peer_extension import (
+    TransferFault,
+    build_parameters,
+    describe_room,
+    parse_room,
+    parse_transfer,
+)
 from smtp_edge.envelope import Transfer
 from tests.unit.smtp_edge.core.receive.listening import build_identity, open_peer_listener
 
@@ -117,11 +126,21 @@ def test_nonsense_of_a_peer_is_a_fault(parameters: dict[str, str | None]) -> Non
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("Ok: queued as Q1; backlog default=3 mx:example.org=0", {"default": 3, "mx:example.org": 0}),
-        ("Ok: queued as Q1", {}),
-        ("Ok; backlog a=b =3 c=4", {"c": 4}),
-        ("Ok; backlog a=99999999999999", {}),
+        ("Ok: queued as Q1; backlog default=3 room=0,250,1500", Room(3, 0, 0.25, 1.5)),
+        ("Ok: queued as Q1; backlog default=3 mx:example.org=0", Room(3)),
+        ("Ok: queued as Q1; backlog default=3 room=7", Room(3)),
+        ("Ok: queued as Q1", None),
+        ("Ok; backlog a=b =3", None),
+        ("Ok; backlog a=99999999999999", None),
     ],
 )
-def test_backlogs_of_an_acknowledgement(text: str, expected: dict[str, int]) -> None:
-    assert parse_backlogs(text) == expected
+def test_the_room_in_a_reply_of_this_release_or_an_earlier_one(text: str, expected: Room | None) -> None:
+    assert parse_room(text) == expected
+
+
+@settings(derandomize=True)
+@given(st.tuples(*[st.integers(0, 10**6)] * 4), st.text())
+def test_any_room_is_read_as_it_was_written_and_no_text_raises(numbers: tuple[int, ...], text: str) -> None:
+    room = Room(numbers[0], numbers[1], numbers[2] / 8, numbers[3] / 8)
+    assert parse_room("Ok" + describe_room("mx:a.example", room)) == room
+    parse_room(f"Ok; backlog a=1 room={text}")

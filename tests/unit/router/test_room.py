@@ -1,0 +1,117 @@
+"""How much a relay takes from a neighbour, and how much it sends to its neighbours and exits."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from gossip.linkstate import ClassLoad, Load, Snapshot
+from router.decision import AttemptOutcome, CandidateVerdict, OutcomeKind, Room, RouteQuery
+from tests.unit.router.example_meshes import CLASS, hear, host, link, node_id, peer, record
+from tests.unit.router.test_engine import with_peers
+
+MAIL, FROM_2 = RouteQuery(CLASS), RouteQuery(CLASS, (node_id(2),))
+
+
+def build_sender(hosts=(), load=None):
+    other = replace(record(2, [link(host("b"), capacity_mmps=3000)]), load=load or Load())
+    engine = with_peers(other, hosts=hosts, via=("a", "b"))
+    engine._adjacency.get(peer(2)).window.size = 50
+    return engine
+
+
+def send_all(engine, now: float, query: RouteQuery = MAIL) -> list:
+    hops = []
+    while len(hops) < 100 and (hop := engine.pick(query, now)[0]) is not None:
+        engine.begin(hop, CLASS, now, source=("", query.urgent))
+        hops.append(hop)
+    return hops
+
+
+def deliver(engine, name: str, latency_s: float, until: float) -> None:
+    """Let a host accept one message after the other."""
+    for step in range(int(until / latency_s)):
+        began = step * latency_s
+        engine.begin(host(name), CLASS, began, source=(node_id(2), False))
+        engine.record(AttemptOutcome(host(name), OutcomeKind.ACCEPTED, began, latency_s), CLASS, began + latency_s)
+
+
+def test_a_sender_keeps_no_more_in_flight_than_it_was_told() -> None:
+    engine = build_sender()
+    hear(engine, 2, Room(3, 7), 0)
+    assert len(send_all(engine, 0)) == 7
+    decision = engine.decide(MAIL, 0)
+    assert (decision.rule, decision.awaited) == ("hold: no room", (host("b"),))
+    assert decision.candidates[0].verdict is CandidateVerdict.NO_ROOM
+
+
+def test_room_that_was_told_long_ago_does_not_count() -> None:
+    engine = build_sender()
+    hear(engine, 2, Room(3, 40), 0)
+    assert len(send_all(engine, 10)) == 2
+
+
+def test_after_the_pause_one_message_asks_again_without_any_gossip() -> None:
+    engine = build_sender()
+    hear(engine, 2, Room(9, 0, 0.4), 0)
+    assert (send_all(engine, 0.3), engine.next_timer(0.3)) == ([], pytest.approx(0.4, abs=0.11))
+    assert engine.on_timer(0.4).slots_freed
+    assert send_all(engine, 0.4) == [peer(2)]
+
+
+def test_urgent_mail_has_room_of_its_own() -> None:
+    engine, urgent = build_sender(), RouteQuery(CLASS, urgent=True)
+    hear(engine, 2, Room(900, 0, 5.0), 0)
+    assert (send_all(engine, 1), send_all(engine, 1, urgent)) == ([], [peer(2)] * 2)
+
+
+@pytest.mark.parametrize(("backlog", "sent"), [(0, 5), (3, 2), (50, 0)])
+def test_the_room_of_an_earlier_release_follows_from_its_capacity_and_backlog(backlog: int, sent: int) -> None:
+    engine = build_sender()
+    hear(engine, 2, Room(backlog), 0)
+    assert len(send_all(engine, 0)) == sent
+
+
+@pytest.mark.parametrize(("its_mmps", "is_used"), [(10_000, False), (30_000, True)])
+def test_a_relay_with_a_backlog_gets_mail_only_from_one_that_delivers_far_less(its_mmps: int, is_used: bool) -> None:
+    engine = build_sender(("a",), Load(classes=(ClassLoad(CLASS, 900, 0, exit_mmps=its_mmps, waiting_count=890),)))
+    deliver(engine, "a", 0.1, 5)
+    engine.set_backlog(CLASS, 900)
+    assert (peer(2) in send_all(engine, 5)) is is_used
+
+
+def test_a_few_messages_wait_for_a_quick_exit_instead_of_making_a_transfer() -> None:
+    engine = build_sender(("a",))
+    deliver(engine, "a", 0.01, 2)
+    engine.set_backlog(CLASS, 5)
+    assert set(send_all(engine, 2)) == {host("a")}
+    engine.set_backlog(CLASS, 500)
+    assert set(send_all(engine, 2)) == {peer(2)}
+
+
+def test_a_relay_takes_what_it_passes_on_in_a_second_from_each_neighbour() -> None:
+    engine = with_peers(record(2), record(3))
+    deliver(engine, "a", 0.05, 10)
+    assert engine.tell_room(FROM_2, 0, 10).count == pytest.approx(21, abs=1)
+    none = engine.tell_room(FROM_2, 30, 10)
+    assert (none.count, none.pause_s) == (0, pytest.approx(0.5, abs=0.1))
+    engine.set_backlog(CLASS, 5000)
+    assert engine.tell_room(RouteQuery(CLASS, (node_id(3),)), 0, 10).count == 1
+
+
+@pytest.mark.parametrize(("backlog", "most"), [(5000, 3), (30, 2)])
+def test_a_slow_exit_gets_what_it_can_finish_while_the_cluster_has_mail(backlog: int, most: int) -> None:
+    engine = build_sender(("a",))
+    deliver(engine, "a", 1.0, 20)
+    engine._adjacency.get(host("a")).window.size = 20
+    others = replace(record(2), load=Load(classes=(ClassLoad(CLASS, backlog, 0, exit_mmps=20_000),)))
+    engine.apply(Snapshot("s", (record(1), others)), 20)
+    assert send_all(engine, 20) == [host("a")] * most
+
+
+def test_a_host_that_always_takes_long_is_not_left_with_one_connection() -> None:
+    engine = build_sender(("a",))
+    deliver(engine, "a", 8.0, 80)
+    engine.set_backlog(CLASS, 5000)
+    assert send_all(engine, 80).count(host("a")) > 1

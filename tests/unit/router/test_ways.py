@@ -1,0 +1,104 @@
+"""Which neighbours bring mail nearer to an exit, and which further ones are used when a link is full."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import networkx as nx
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from gossip.linkstate import Load, Snapshot
+from router.decision import RouteQuery
+from tests.unit.router.example_meshes import CLASS, build_engine, host, link, node_id, peer, record
+
+CLIQUE = {one: [other for other in range(1, 5) if other != one] for one in range(1, 5)}
+
+
+def build(here: int, links: dict[int, list], full: dict[int, list] | None = None, poor: tuple = ()):
+    """Return the engine of one relay. A link is the number of a relay or the name of a host."""
+
+    def hop(name):
+        return host(name) if isinstance(name, str) else peer(name)
+
+    hosts = sorted({name for names in links.values() for name in names if isinstance(name, str)})
+    engine = build_engine(here, [name for name in links[here] if name in hosts], via=hosts or ["a"])
+    records = [
+        replace(
+            record(n, [replace(link(hop(it)), reliability_permille=200 if (n, it) in poor else 1000) for it in names]),
+            load=Load(full=tuple(hop(name).id for name in (full or {}).get(n, ()))),
+        )
+        for n, names in links.items()
+    ]
+    engine.apply(Snapshot("s", tuple(records)), 0)
+    for other in links.keys() - {here, *links[here]}:
+        engine.peer_session(node_id(other), False, 0)
+    for name in (full or {}).get(here, ()):
+        engine._adjacency.get(hop(name)).full_until = 100
+    engine.views.forget()
+    return engine
+
+
+def ways(engine, *trace: int) -> list[int]:
+    return [int(way.edge.hop.name[0], 16) for way in engine.view(CLASS, 0).find_ways(tuple(map(node_id, trace)))]
+
+
+def with_exits(links: dict[int, list], **exits: list[int]) -> dict[int, list]:
+    return {n: [*names, *(name for name, users in exits.items() if n in users)] for n, names in links.items()}
+
+
+def test_only_relays_with_another_exit_are_ways() -> None:
+    assert ways(build(1, with_exits(CLIQUE, a=[1, 2], b=[3]))) == [3]
+
+
+def test_one_relay_is_enough_for_a_shared_host_until_its_link_is_full() -> None:
+    links = with_exits(CLIQUE, a=[2, 3, 4])
+    assert ways(build(1, links)) == [2]
+    assert ways(build(1, links, {2: ["a"]})) == [2, 3, 4]
+
+
+def test_a_full_link_to_an_own_exit_adds_the_other_relays_that_have_it() -> None:
+    assert ways(build(1, with_exits(CLIQUE, a=[1, 3]), {1: ["a"]})) == [3]
+
+
+def test_a_full_link_between_relays_adds_the_next_shortest_paths_and_no_longer_ones() -> None:
+    links = {1: [2, 3, 5], 2: [4], 3: [6], 6: [4], 5: [7], 7: [8], 8: [4], 4: ["a"]}
+    assert ways(build(1, links)) == [2]
+    assert ways(build(1, links, {2: [4]})) == [2, 3]
+    assert ways(build(1, links, {2: [4], 1: [3]})) == [2, 3, 5]
+
+
+def test_gossiped_reliability_decides_between_paths() -> None:
+    links = with_exits(CLIQUE, a=[2, 3])
+    assert ways(build(1, links, poor=((2, "a"),))) == [3]
+
+
+def test_mail_is_not_passed_to_a_relay_that_its_sender_reaches_itself() -> None:
+    links = with_exits(CLIQUE, a=[2], b=[3])
+    assert (ways(build(2, links)), ways(build(2, links), 1)) == ([3], [])
+    assert ways(build(2, links, {1: [3]}), 1) == [3]
+
+
+def test_mail_uses_only_the_exits_for_which_it_has_come() -> None:
+    engine = build(2, with_exits(CLIQUE, a=[1, 2], b=[2]))
+    engine.begin(host("b"), CLASS, 0)
+    assert engine.pick(RouteQuery(CLASS), 0)[0] == host("a")
+    assert engine.pick(RouteQuery(CLASS, (node_id(1),)), 0)[0] == host("b")
+
+
+PAIRS = st.sets(st.tuples(st.integers(1, 8), st.integers(1, 8)).filter(lambda pair: pair[0] != pair[1]), max_size=24)
+
+
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(PAIRS, st.sets(st.integers(2, 8), min_size=1, max_size=3))
+def test_while_no_link_is_full_each_way_is_a_shortest_path_and_each_exit_has_one(pairs: set, outer: set) -> None:
+    links = {n: [b for a, b in sorted(pairs) if a == n] + [f"h{n}"] * (n in outer) for n in range(1, 9)}
+    graph = nx.DiGraph(pairs)
+    graph.add_nodes_from(links)
+    found = build(1, links).view(CLASS, 0).find_ways(())
+    reached = outer & nx.descendants(graph, 1)
+    assert {hop for way in found for hop in way.exits} == {host(f"h{n}") for n in reached}
+    for way in found:
+        for target in (int(hop.name[1]) for hop in way.exits):
+            first = int(way.edge.hop.name[0])
+            assert nx.shortest_path_length(graph, first, target) == nx.shortest_path_length(graph, 1, target) - 1
