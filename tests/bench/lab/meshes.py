@@ -42,6 +42,8 @@ class Plan:
     """Of ways that lose connections: which share."""
     hosts: dict[str, float] = field(default_factory=dict)
     exits: dict[str, list[str]] = field(default_factory=dict)
+    exit_ways: dict[Way, float] = field(default_factory=dict)
+    """The messages a second that a relay can send to a host, if that is limited. Only `Flows` reads this."""
     classes: dict[str, list[str]] = field(default_factory=dict)
     """Class -> its hosts."""
     demands: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -82,6 +84,12 @@ class Flows:
         for way, mps in plan.ways.items():
             capacity = mps * (1 - plan.losses.get(way, 0.0)) * factors.get(way, 1.0)
             self._model.addConstr(sum(self._flows[name, way] for name in plan.classes) <= capacity)
+        for way, mps in plan.exit_ways.items():
+            if flows := [flow for (_, used), flow in self._flows.items() if used == way]:
+                self._model.addConstr(sum(flows) <= mps)
+        for host, mps in plan.hosts.items():
+            if sum(host in hosts for hosts in plan.classes.values()) > 1:  # `_add_class` limits each class by itself
+                self._model.addConstr(sum(flow for (_, way), flow in self._flows.items() if way[1] == host) <= mps)
 
     def _add_class(self, name: str, hosts: set[str]) -> None:
         plan, model = self._plan, self._model

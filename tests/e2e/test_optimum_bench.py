@@ -1,0 +1,52 @@
+"""`bench optimum` computes the optimum that simple clusters are known to have, and plays all its phases."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.bench.lab.layouts import Damage, Host, Layout
+from tests.bench.optimum import Score, Timing, Trial, play_burst, play_overload, summarize
+
+TWO_SITES = Layout(
+    sites={"a": 0, "b": 1},
+    links_s={("a", "b"): 0.05, ("b", "a"): 0.05},
+    hosts={"near": Host({"a": 0.01}, 2, 0.1), "far": Host({"b": 0.01}, 100, 0.1, limit_mps=8)},
+    routes={"both": ["near", "far"], "other": ["far"]},
+)
+
+
+def test_routes_share_the_capacity_of_a_host() -> None:
+    load = TWO_SITES.compute_full_load({("a", "both"): 1, ("a", "other"): 1})
+    assert load == pytest.approx({("a", "both"): 5, ("a", "other"): 5})
+
+
+def test_the_connections_of_a_relay_limit_a_fast_host() -> None:
+    hosts = {"host": Host({"a": 0.1, "b": 0.1}, 100, 0.09, connections_max=1)}
+    layout = Layout({"a": 0, "b": 1}, {}, hosts, {"all": ["host"]})
+    assert layout.compute_most_mail({("a", "all"): 1000}, 10) == pytest.approx(20)
+
+
+@pytest.mark.parametrize(
+    ("damage", "messages"), [(Damage(), 100), (Damage(cut={("a", "b")}), 20), (Damage(hosts_mps={"far": 1}), 30)]
+)
+def test_a_fault_lowers_the_optimum(damage: Damage, messages: int) -> None:
+    assert TWO_SITES.compute_most_mail({("a", "both"): 1000}, 10, damage) == pytest.approx(messages)
+
+
+def test_the_shortest_time_of_a_burst_includes_the_handshakes() -> None:
+    # The limit allows 8 at once and 80 in 10 s, and the sessions to b and to its host take 0.66 s.
+    assert TWO_SITES.compute_shortest_s({("a", "other"): 88}) == pytest.approx(10.66, abs=0.02)
+
+
+def test_the_worst_tenth_is_the_mean_of_the_lowest_scores() -> None:
+    scores = [Score(seed, "burst", share, "") for seed, share in enumerate([0.5, 0.7, *[1.0] * 10])]
+    assert summarize(scores, Counter(accepted=1)).splitlines()[2].split()[:4] == ["burst", "1.00", "0.60", "0"]
+
+
+def test_a_short_trial_scores_all_phases_and_accounts_for_its_mail() -> None:
+    trial = Trial(seed=2, route_count=2, timing=Timing((2, 4), (4, 6), (7, 9), burst_s=4), late_gossip=True)
+    (phases, overload), (burst, counts) = play_overload(trial), play_burst(trial)
+    assert [score.phase for score in phases + burst if score.share > 0] == ["calm", "fault", "healed", "burst"]
+    assert "lost 0, bounced 0, stranded 0" in summarize(phases + burst, overload + counts)
