@@ -26,7 +26,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -69,6 +69,8 @@ password_file = "password"
 {limit}
 """
 
+Connect = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
+
 
 @dataclass(frozen=True)
 class Run:
@@ -104,13 +106,13 @@ def build_smtpmesh(connections: int) -> Contender:
     return Contender("smtpmesh", lambda: "", prepare)
 
 
-def build_postfix(connections: int) -> Contender:
-    """Return Postfix with as many connections in all, which it keeps open under TLS and opens quickly."""
+def build_postfix(connections: int, relayhost: str = POOL) -> Contender:
+    """Return Postfix with this many connections in all, which it keeps open under TLS and opens quickly."""
     parameters = {
         **postfix.TUNED,
-        "relayhost": f"[{POOL}]:{{sink}}",
-        "default_destination_concurrency_limit": str(connections * len(ROUND_TRIPS_S)),
-        "default_process_limit": str(max(200, connections * len(ROUND_TRIPS_S))),
+        "relayhost": f"[{relayhost}]:{{sink}}",
+        "default_destination_concurrency_limit": str(connections),
+        "default_process_limit": str(max(200, connections)),
         "smtp_connection_cache_destinations": "static:all",
         "smtp_connection_cache_time_limit": "30s",
         "connection_cache_ttl_limit": "30s",
@@ -132,12 +134,12 @@ def plan_times(load: str, connections: int, seed: int) -> list[float]:
     return list(itertools.accumulate(rng.expovariate(STEADY_MPS) for _ in range(STEADY_MPS * STEADY_S)))
 
 
-async def submit(due: Sequence[float]) -> None:
-    """Submit one message for each monotonic time in `due`, not before that time. Its recipient is its index."""
-    numbers = iter(range(len(due)))
+async def submit(connect: Connect, due: Mapping[int, float], sender: str = "app", clients: int = CLIENTS) -> None:
+    """Submit a message for each item of `due`: the number that is its recipient, and its earliest monotonic time."""
+    waiting = iter(due.items())
 
     async def run_client() -> None:
-        reader, writer = await asyncio.open_connection("127.0.0.1", PORT)
+        reader, writer = await connect()
 
         async def say(data: bytes, replies: int = 1) -> None:
             writer.write(data)
@@ -150,12 +152,12 @@ async def submit(due: Sequence[float]) -> None:
         with contextlib.closing(writer):
             await say(b"")
             await say(b"EHLO client.example.net\r\n")
-            for number in numbers:
-                await asyncio.sleep(due[number] - time.monotonic())
-                await say(b"MAIL FROM:<app@example.org>\r\nRCPT TO:<%d@example.net>\r\nDATA\r\n" % number, 3)
+            for number, at in waiting:
+                await asyncio.sleep(at - time.monotonic())
+                await say(f"MAIL FROM:<{sender}@example.org>\r\nRCPT TO:<{number}@example.net>\r\nDATA\r\n".encode(), 3)
                 await say(BODY)
 
-    await asyncio.gather(*(run_client() for _ in range(CLIENTS)))
+    await asyncio.gather(*(run_client() for _ in range(clients)))
 
 
 async def measure(contender: Contender, load: str, connections: int, seed: int, folder: Path) -> Run:
@@ -174,7 +176,7 @@ async def measure(contender: Contender, load: str, connections: int, seed: int, 
         await asyncio.sleep(SETTLE_S)
         began = time.monotonic()
         due = [began + after_s for after_s in plan_times(load, connections, seed)]
-        await submit(due)
+        await submit(lambda: asyncio.open_connection("127.0.0.1", PORT), dict(enumerate(due)))
         while sum(len(item.arrivals) for item in providers) < len(due) and time.monotonic() < began + PATIENCE_S:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
     return evaluate(providers, due, connections)
@@ -239,7 +241,8 @@ def main() -> int:
         hosts.write_text("127.0.0.1 localhost\n" + "".join(f"{address} {POOL}\n" for address in ROUND_TRIPS_S))
         subprocess.run(["mount", "--bind", hosts, "/etc/hosts"], check=True)  # only in this command's mount namespace
         for load, connections in arguments.cases:
-            contenders = [build_smtpmesh(connections), *([] if left_out else [build_postfix(connections)])]
+            rivals = [] if left_out else [build_postfix(connections * len(ROUND_TRIPS_S))]
+            contenders = [build_smtpmesh(connections), *rivals]
             runs: dict[str, list[Run]] = {contender.name: [] for contender in contenders}
             for seed, contender in itertools.product(range(arguments.rounds), contenders):
                 runs[contender.name].append(asyncio.run(measure(contender, load, connections, seed, folders.disk)))

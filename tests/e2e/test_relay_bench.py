@@ -14,6 +14,7 @@ import pytest
 from smtp_edge.tools.demo.cluster import SOURCE_ROOT, find_port
 from smtp_edge.tools.demo.ledger import Kill
 from tests.bench.lab.namespaces import unavailable
+from tests.bench.lab.wire import TUN
 from tests.bench.relays.accounting import RELAY, Sent, classes_of_doubles, draw_up, receiving, sending
 from tests.bench.relays.load import Mix, Pulse, parse_mix
 from tests.bench.relays.scores import Scores, build_bars, find_failures
@@ -122,6 +123,13 @@ def test_a_short_round_in_memory_counts(tmp_path: Path) -> None:
 @pytest.mark.peer("unshare")
 def test_a_relay_killed_at_full_speed_loses_nothing() -> None:
     assert "3 of 3 met" in run_bench("relay_kill", "--kills", "1", "--between", "0.1", "--queue", "memory")
+
+
+@pytest.mark.peer("unshare", "nsenter")
+@pytest.mark.skipif(not TUN.exists(), reason=f"needs {TUN}")
+def test_a_burst_and_password_resets_arrive_from_two_sites() -> None:
+    shown = run_bench("cluster_burst", "--rounds", "1", "--seconds", "2", "--alone")
+    assert re.search(r"^smtpmesh( +[\d.]+){3} +0 +0$", shown, re.MULTILINE), shown
 
 
 @pytest.mark.peer("unshare")

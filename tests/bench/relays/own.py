@@ -61,11 +61,12 @@ def init(folder: Path, name: str, *more: str) -> None:
     call("init", str(folder), "--name", name, *more)
 
 
-def call(*words: str) -> None:
-    """A command of ours that must succeed. RelayError with its last line."""
+def call(*words: str) -> str:
+    """Run a command of smtpmesh and return its output. Raises RelayError if it fails."""
     done = subprocess.run([*COMMAND, *words], check=False, capture_output=True, text=True, env=environment())
     if done.returncode != 0:
         raise RelayError(f"smtpmesh {words[0]}: {done.stderr.strip().rpartition(chr(10))[2]}")
+    return done.stdout
 
 
 def run_command(folder: Path) -> list[str]:

@@ -19,8 +19,7 @@ from dataclasses import dataclass, field
 MEDIAN_S, SIGMA = 0.35, 0.45
 """The time from the final dot to its reply is lognormal, so that 90 % of the replies take 0.17 to 0.73 s."""
 SLOW_SHARE, SLOW_S = 0.005, 5.0
-"""The share of messages whose reply takes `SLOW_S` instead."""
-MEAN_S = SLOW_SHARE * SLOW_S + (1 - SLOW_SHARE) * MEDIAN_S * math.exp(SIGMA**2 / 2)
+"""By default, this share of the replies takes `SLOW_S` instead."""
 LOGIN_S = 0.05
 EHLO = "250-provider.example.org\r\n250-PIPELINING\r\n250-8BITMIME\r\n250 {}"
 
@@ -36,6 +35,7 @@ class Provider:
     tls: ssl.SSLContext
     rng: random.Random
     workers: int = 0
+    slow_share: float = SLOW_SHARE
     arrivals: list[tuple[float, str]] = field(default_factory=list)
     """The monotonic time and the recipient's local part of each accepted message."""
     waits_s: list[float] = field(default_factory=list)
@@ -44,7 +44,8 @@ class Provider:
 
     def limit_mps(self, connections: int) -> float:
         """Return the most messages a second that this many connections can carry, at one round trip for each."""
-        return min(connections / (MEAN_S + self.round_trip_s), (self.workers or math.inf) / MEAN_S)
+        mean_s = self.slow_share * SLOW_S + (1 - self.slow_share) * MEDIAN_S * math.exp(SIGMA**2 / 2)
+        return min(connections / (mean_s + self.round_trip_s), (self.workers or math.inf) / mean_s)
 
     @contextlib.asynccontextmanager
     async def serving(self, port: int) -> AsyncIterator[None]:
@@ -106,7 +107,7 @@ class Provider:
         came = time.monotonic()
         async with self._free_workers:
             self.waits_s.append(time.monotonic() - came)
-            slow = self.rng.random() < SLOW_SHARE
+            slow = self.rng.random() < self.slow_share
             await asyncio.sleep(SLOW_S if slow else MEDIAN_S * self.rng.lognormvariate(0, SIGMA))
         self.arrivals.append((time.monotonic(), recipient))
 
