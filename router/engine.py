@@ -20,7 +20,7 @@ membership, policy, or the state, weight or fullness of a link has changed.
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from gossip.linkstate import LinkState, Load, NodeId, Snapshot
@@ -164,7 +164,7 @@ class RoutingEngine:
         """Take in a new state of the gossip database: add links to new peers, and read the peers' backlogs and link
         reports.
         """
-        reranked = self.views.update_topology(snapshot)
+        reranked = self.views.update_topology(snapshot, now)
         self._forwarding.count_nodes(len(snapshot.nodes))
         others = [node for node in snapshot.nodes if node.node_id != self._node_id]
         met = self._adjacency.meet(self._node_id, snapshot, now)
@@ -570,11 +570,8 @@ class RoutingEngine:
         """Return the whole routing table."""
         return tuple(self.row(class_id, now) for class_id in self.class_ids)
 
-    def explain(self, query: RouteQuery, now: float) -> Explanation:
-        """Return the routing decision for a query, with the cluster's maximum flow, its bottleneck and the best paths.
-
-        This is too slow to call for every message.
-        """
+    def explain(self, query: RouteQuery, now: float) -> Callable[[], Explanation]:
+        """Return a function, for any thread, that gives a decision with the maximum flow, its bottleneck and paths."""
         return self._explanations.explain(self.decide(query, now), now)
 
     def graph(self, class_id: str, now: float) -> MeshGraph:
@@ -589,8 +586,8 @@ class RoutingEngine:
         load_mps: float | None = None,
         at: Sequence[str] = (),
         offered_mps: Mapping[str, Mapping[str, float]] | None = None,
-    ) -> tuple[WhatIfAnswer, ...]:
-        """Forecast where the mail of each class goes, now and under a hypothesis. This is too slow for every message.
+    ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
+        """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
 
         `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
         node ids in `at`, by default over all relays that are not draining. `offered_mps` replaces both: it gives the

@@ -8,20 +8,21 @@ the classes that use it are affected, because there can be thousands of exits an
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 
 from gossip.linkstate import NodeId, Snapshot
 from router.choice.backlog import Backlogs
-from router.choice.class_view import ClassView, Way
+from router.choice.class_paths import ClassPaths
+from router.choice.class_view import ClassView
 from router.choice.forwarding import ForwardingRule
 from router.choice.held_exits import HeldExits
-from router.decision import BACKUP_COST, Hop, HopKind, Pin
+from router.decision import Hop, HopKind, Pin
 from router.links.adjacency import PER_LINK_S, Adjacency
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Arc, Topology, by_ends, measured_arcs
-from router.planning.ways import Search, find_behind, find_next_lengths
+from router.planning.ways import Search
 from router.policy import ANY_WAY, DIRECT_PREFIX, DestinationClass, PolicyRefusal, RoutePolicy, RouteTable
 from router.reading import About
 
@@ -36,7 +37,9 @@ CLASSES_MAX = 10_000
 When there are more, the classes for direct delivery to single domains are forgotten if they have no mail.
 """
 SEARCHES_MAX = 256
-"""Most searches for paths that are remembered, and most lists of ways for each class. Each trace may need its own."""
+"""Most searches for paths that are remembered. Each trace may need its own."""
+FULL_PER_MEMBER_S = 0.01
+"""Paths follow the full links of other relays at most once in this time multiplied by the number of members."""
 WEIGHTS_SPARE = 100
 """Removed links are purged from the cache of link weights when it exceeds twice the number of links by this many."""
 
@@ -68,6 +71,9 @@ class ClassViews:
         self._reweigh_at = -math.inf
         self._peers: tuple[list[MeasuredLink], list[Arc]] | None = None
         """A cache of this node's links to other relays, and of the usable ones as `Arc` values; None if outdated."""
+        self._peers_by_id: dict[str, MeasuredLink] = {}
+        self._widened_at = -math.inf
+        """When the paths last followed the full links of other relays."""
         self._views: dict[str, ClassView] = {}
         self._leaving_by: dict[Hop, set[str]] = {}
         """For each exit, the ids of the classes whose cached `ClassView` must be discarded when that exit changes."""
@@ -93,13 +99,22 @@ class ClassViews:
         """The link-state database from which the graph of the cluster was last updated."""
         return self.topology.snapshot
 
-    def update_topology(self, snapshot: Snapshot) -> bool:
+    def update_topology(self, snapshot: Snapshot, now: float) -> bool:
         """Update the graph of the cluster from a new link-state database.
 
-        Return True if any relay's distance from an exit may have changed. The caller must then call `forget`.
+        Return True if any path may have changed. The caller must then call `forget`.
         """
-        self._peers = None
-        return bool(self.topology.update(snapshot) - {self._node_id})
+        return bool(self.topology.update(snapshot) - {self._node_id}) or self._follows_full_links(now)
+
+    def _follows_full_links(self, now: float) -> bool:
+        """Return True if links of other relays have become full or ceased to be, and it is time to act on that."""
+        filled = self.topology.filled
+        filled.discard(self._node_id)
+        if not filled or now < self._widened_at + FULL_PER_MEMBER_S * len(self.topology.members):
+            return False
+        filled.clear()
+        self._widened_at = now
+        return True
 
     def forget(self) -> None:
         """Discard the cached `ClassView` of every class, because any distance from an exit may have changed."""
@@ -192,6 +207,9 @@ class ClassViews:
         if now < self._reweigh_at:
             return False
         changed = self.reweigh(now)
+        if self._follows_full_links(now):
+            self.forget()
+            changed = True
         self._reweigh_at = now + PER_LINK_S * len(self._weights)
         return changed
 
@@ -209,6 +227,7 @@ class ClassViews:
         if self._peers is None:
             links = sorted((edge for edge in self._adjacency.all() if not edge.exit), key=_by_id)
             self._peers = links, measured_arcs(self._node_id, links, now)
+            self._peers_by_id = {edge.hop.name: edge for edge in links}
         return self._peers
 
     def closed_to(self, policy: RoutePolicy = ANY_WAY) -> frozenset[str]:
@@ -218,11 +237,16 @@ class ClassViews:
     def _exits_elsewhere(self, wanted: DestinationClass) -> list[Arc]:
         return [arc for arc in self.topology.exits_of(wanted) if arc.origin != self._node_id]
 
-    def arcs(self, wanted: DestinationClass, now: float) -> Sequence[Arc]:
-        """Return the links that may carry mail of a class: this node's as measured, the others as advertised."""
-        advertised = self.topology.arcs_of(wanted, self.closed_to(wanted.policy))
-        others = [arc for arc in advertised if arc.origin != self._node_id]
-        return sorted([*others, *self.own_arcs(wanted, now)], key=by_ends)
+    def arcs(self, wanted: DestinationClass, now: float) -> Callable[[], Sequence[Arc]]:
+        """Return a function that lists the links that may carry mail of a class now. Any thread may call it.
+
+        This node's links are as it measures them, and the others as they are advertised.
+        """
+        closed, members = self.closed_to(wanted.policy), self.topology.members
+        between = [arcs for relay, arcs in self.topology.peer_arcs.items() if relay != self._node_id]
+        rest = [*self._exits_elsewhere(wanted), *self.own_arcs(wanted, now)]
+        open_ = members - closed
+        return lambda: sorted([*(arcs[head] for arcs in between for head in open_ & arcs.keys()), *rest], key=by_ends)
 
     def own_arcs(self, wanted: DestinationClass, now: float) -> list[Arc]:
         """Return this node's usable links for the mail of a class.
@@ -263,16 +287,20 @@ class ClassViews:
         if class_id in self.refusals.held_classes and not self._forwarding.draining:
             futile = {(a.origin, a.hop.id) for a in elsewhere if self.refusals.is_futile(a.origin, a.hop, class_id)}
             elsewhere = [arc for arc in elsewhere if (arc.origin, arc.hop.id) not in futile]
-        search = self._search(peer_arcs, closed)
-        reached = [arc for arc in elsewhere if search.reaches(arc.origin)]
-        refusing = self._refusing(exits, elsewhere if reached else (), class_id)
+        search = partial(self._search, peer_arcs)
+
+        def reaches_exit() -> bool:
+            return any(search(closed).reaches(arc.origin) for arc in elsewhere)
+
+        is_held = bool(self.refusals.find_closed(class_id))
+        refusing = self._refusing(exits, elsewhere if reaches_exit() else (), class_id) if is_held else {}
         exits = sorted((edge for edge in exits if edge.hop not in refusing), key=_by_id)
         own = measured_arcs(self._node_id, exits, now)
         blocked = ""
         if wanted.policy.judges_relays:
             relays = topology.refused_relays(wanted.policy)
             refused |= {edge.hop: relays[edge.hop.name] for edge in peers if edge.hop.name in relays}
-        if refused and not own and not reached:
+        if refused and not own and not reaches_exit():
             lifted = topology.compute_ranks(wanted, without=self._node_id, closed=self.closed_to())
             blocked = self._blocked(refused, lifted)
 
@@ -281,14 +309,15 @@ class ClassViews:
             ranks = topology.compute_ranks(wanted, without=self._node_id, closed=closed, ignored=futile)
             return {node: rank for node, rank in ranks.items() if node not in closed}
 
-        find_ways = lru_cache(SEARCHES_MAX)(partial(self._find_ways, own, reached, peer_arcs, closed))
+        by_id, draining = self._peers_by_id, self._forwarding.draining
+        paths = ClassPaths(self._node_id, topology, search, by_id, tuple(exits), own, elsewhere, closed, draining)
         view = ClassView(
             wanted,
-            tuple(exits),
-            tuple([edge for edge in peers if edge.hop.name not in closed]),
-            lru_cache(SEARCHES_MAX)(lambda trace: find_ways(find_behind(topology, trace))),
-            lambda trace: find_ways(frozenset(trace), detour=True),
-            lru_cache(SEARCHES_MAX)(partial(self._find_exits, tuple(exits), own, elsewhere, closed)),
+            paths.exits,
+            tuple([edge for edge in peers if edge.hop.name not in closed] if closed else peers),
+            paths.find_ways,
+            partial(paths.find_ways, detour=True),
+            paths.find_exits,
             find_ranks,
             refused,
             blocked,
@@ -310,66 +339,6 @@ class ClassViews:
             self._searches[barred] = Search(self.topology, self._node_id, peers, barred)
         return self._searches[barred]
 
-    def _find_exits(
-        self,
-        exits: tuple[MeasuredLink, ...],
-        own: Sequence[Arc],
-        elsewhere: Sequence[Arc],
-        closed: frozenset[str],
-        trace: tuple[str, ...],
-    ) -> tuple[MeasuredLink, ...]:
-        """Return `exits` without those that the previous relay feeds by a shorter path, unless none would be left."""
-        lengths = find_next_lengths(self.topology, trace[-1], closed)
-        here = lengths.get(self._node_id, math.inf)
-        mine = {arc.hop: (here + arc.weight, self._node_id) for arc in own}
-        fed = {
-            arc.hop
-            for arc in elsewhere
-            if arc.hop in mine
-            and not arc.full
-            and (lengths.get(arc.origin, math.inf) + arc.weight, arc.origin) < mine[arc.hop]
-        }
-        is_needed = any(arc.hop not in fed and arc.weight < BACKUP_COST for arc in own)
-        return tuple([edge for edge in exits if edge.hop not in fed]) if is_needed and here < math.inf else exits
-
-    def _find_ways(
-        self,
-        own: Sequence[Arc],
-        elsewhere: Sequence[Arc],
-        peers: Sequence[Arc],
-        closed: frozenset[str],
-        behind: frozenset[str],
-        *,
-        detour: bool = False,
-    ) -> tuple[Way, ...]:
-        """Return the ways that avoid the relays `behind` a message. `own` and `elsewhere` are the links to its exits.
-
-        Exits that those relays feed are left out, except for a `detour`.
-        """
-        feeding = frozenset() if detour else behind - closed
-        search, links = self._search(peers, (closed | behind) - {self._node_id}), dict[Hop, list[Arc]]()
-        has_regular = any(arc.weight < BACKUP_COST for arc in (*own, *elsewhere))
-        served = {
-            arc.hop for arc in elsewhere if arc.origin in feeding and not arc.full and arc.hop.kind is not HopKind.MX
-        }
-        # Each relay has its own connections to MX hosts, and a draining relay must not count on its own exits.
-        mine = () if self._forwarding.draining else [arc for arc in own if arc.hop.kind is not HopKind.MX]
-        if self._forwarding.draining:  # it does not wait for room, so its mail is spread over all relays with exits
-            elsewhere = [replace(arc, full=True) for arc in elsewhere]
-        for arc in (*mine, *elsewhere):
-            if arc.hop not in served and (arc.weight < BACKUP_COST or not has_regular):
-                links.setdefault(arc.hop, []).append(arc)
-        found: dict[str, dict[Hop, float]] = {}
-        for hop, arcs in links.items():
-            for path in reversed(search.choose_paths(arcs)):
-                found.setdefault(path.first, {})[hop] = path.length
-        ways = [
-            Way(edge, min(lengths.values()), frozenset(lengths))
-            for first, lengths in found.items()
-            if (edge := self._adjacency.peer(NodeId(first))) is not None
-        ]
-        return tuple(sorted(ways, key=lambda way: (way.length, way.edge.hop.id)))
-
     def _refusing(self, exits: Sequence[MeasuredLink], elsewhere: Sequence[Arc], class_id: str) -> dict[Hop, str]:
         """Return the exits that are held for all mail of a class, each with its last reply and what that is about.
 
@@ -377,8 +346,6 @@ class ClassViews:
         are still used. The same host by another relay counts only if it has blamed this relay's address.
         """
         closed = self.refusals.find_closed(class_id)
-        if not closed:
-            return {}
         everywhere = {hop for hop, run in closed.items() if run.cause and run.cause.reading.about is not About.ADDRESS}
         others = any(edge.open and edge.hop not in closed for edge in exits) or any(
             arc.hop not in everywhere for arc in elsewhere

@@ -1,11 +1,12 @@
 """Answers operators' questions about routing: why a hop was chosen, what limits the flow, and what a failure would do.
 
-The answers use the same data as the forwarding rule. They take milliseconds, which is too slow for every message.
+The answers use the same data as the forwarding rule. Flows take seconds in a large cluster, so they are returned as
+functions that another thread can call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
@@ -20,7 +21,7 @@ from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
-from router.planning.topology import without_backups
+from router.planning.topology import Arc, without_backups
 from router.policy import DIRECT_PREFIX
 from router.waiting import WaitReason, find_reason
 
@@ -99,19 +100,23 @@ class Explanations:
         limits = self.limits.describe(candidate.hop)
         return replace(candidate, reason=f"{candidate.reason}; {limits}") if limits else candidate
 
-    def explain(self, decision: Decision, now: float) -> Explanation:
-        """Add the maximum flow, its bottleneck and the best paths to a decision."""
-        wanted = self.views.find_class(decision.class_id)
-        arcs, closed = self.views.arcs(wanted, now), self.views.closed_to(wanted.policy)
-        bound = compute_bound(without_backups(arcs), self.node_id, no_transit=closed)
-        paths = find_paths(arcs, self.node_id, no_transit=closed)
-        names = self._names()
-        return Explanation(
-            decision=decision,
-            bound_mps=bound.flow_mmps / 1000,
-            bottleneck=tuple(f"{names.get(u, u)} -> {names.get(v, v)}" for u, v in bound.cut),
-            paths=tuple(" -> ".join(names.get(step, step) for step in path) for path in paths),
-        )
+    def explain(self, decision: Decision, now: float) -> Callable[[], Explanation]:
+        """Return a function that adds the maximum flow, its bottleneck and the best paths to a decision."""
+        wanted, names = self.views.find_class(decision.class_id), self._names()
+        list_arcs, closed = self.views.arcs(wanted, now), self.views.closed_to(wanted.policy)
+
+        def compute() -> Explanation:
+            arcs = list_arcs()
+            bound = compute_bound(without_backups(arcs), self.node_id, no_transit=closed)
+            paths = find_paths(arcs, self.node_id, no_transit=closed)
+            return Explanation(
+                decision=decision,
+                bound_mps=bound.flow_mmps / 1000,
+                bottleneck=tuple(f"{names.get(u, u)} -> {names.get(v, v)}" for u, v in bound.cut),
+                paths=tuple(" -> ".join(names.get(step, step) for step in path) for path in paths),
+            )
+
+        return compute
 
     def what_if(
         self,
@@ -121,23 +126,25 @@ class Explanations:
         load_mps: float | None,
         at: Sequence[str],
         offered_mps: Mapping[str, Mapping[str, float]] | None,
-    ) -> tuple[WhatIfAnswer, ...]:
-        """Forecast each class now and under a hypothesis. `RoutingEngine.what_if` describes the arguments."""
-        draining = self.forwarding.draining
+    ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
+        """Return a function that forecasts each class. `RoutingEngine.what_if` describes the arguments."""
+        drained = {self.node_id} if self.forwarding.draining else set()
         relays = sorted(at) or sorted(self._names().keys() - self._leaving())
-        found = []
-        for class_id, wanted in sorted(self.views.classes.items()):
-            if class_id.startswith(DIRECT_PREFIX):
-                continue
-            arcs, closed = self.views.arcs(wanted, now), self.views.closed_to(wanted.policy)
-            closed |= {self.node_id} if draining else set()
+        classes = [
+            (class_id, self.views.arcs(wanted, now), self.views.closed_to(wanted.policy) | drained)
+            for class_id, wanted in sorted(self.views.classes.items())
+            if not class_id.startswith(DIRECT_PREFIX)
+        ]
+
+        def compute(class_id: str, arcs: Sequence[Arc], closed: frozenset[str]) -> WhatIfAnswer:
             load = sum(exit_capacities(arcs).values()) if load_mps is None else load_mps
             demand: Mapping[str, float] = {relay: load / len(relays) for relay in relays}
             if offered_mps is not None:
                 demand = offered_mps.get(class_id, {})
             today, then = (forecast(arcs, demand, changes, no_transit=closed) for changes in (Hypothesis(), hypothesis))
-            found.append(WhatIfAnswer(class_id, today, then))
-        return tuple(found)
+            return WhatIfAnswer(class_id, today, then)
+
+        return lambda: tuple(compute(class_id, list_arcs(), closed) for class_id, list_arcs, closed in classes)
 
     def _names(self) -> dict[str, str]:
         """Return the names of all relays by node id."""

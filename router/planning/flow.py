@@ -1,6 +1,6 @@
 """Computes the maximum flow of mail through the cluster, its bottleneck, and the best paths, for display to operators.
 
-The input is the list of links that one destination class may use (`Topology.arcs_of`). The list is sorted, because
+The input is the list of links that one destination class may use (`ClassViews.arcs`). The list is sorted, because
 networkx breaks ties by insertion order. Capacities are integers (thousandths of a message per second), because floats
 can hang the flow algorithms of networkx. On sparse meshes `shortest_augmenting_path` takes a twentieth of the time of
 the default algorithm. This module does no I/O.

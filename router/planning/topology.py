@@ -14,9 +14,9 @@ leaves this module is sorted. Ranks are distances, which do not depend on ties.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import networkx as nx
 
@@ -43,6 +43,8 @@ CLOSED = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN, LinkStatus.DRAINING})
 
 They include links that are being retried, since those are advertised as up within a second if they work.
 """
+LINKS_PER_UPDATE = 1500
+"""One update of the graph reads about this many links at most, so that it takes only milliseconds."""
 RANKINGS_MAX = 64
 """The size of the cache of `Topology.compute_ranks`, in results. The cache is cleared when it is full."""
 
@@ -89,9 +91,15 @@ class Topology:
 
         A relay vertex without attributes is one to which a link leads, but which is not a member of the cluster.
         """
-        self._reversed = self.graph.reverse(copy=False)
         self.snapshot = Snapshot("")
         self.members = frozenset[str]()
+        self.behind = set[str]()
+        """The relays whose links the last update has left for the next one."""
+        self.filled = set[str]()
+        """The relays with links that have become full or ceased to be. Whoever acts on that empties the set."""
+        self.peer_arcs: dict[str, Mapping[str, Arc]] = {}
+        """Each member's usable links to other relays, by their ends. A value is replaced, but never changed."""
+        self._refusing_transit = frozenset[str]()
         self.routes_digest = ""
         """A hash of this node's configured routes.
 
@@ -105,40 +113,47 @@ class Topology:
         """
         if snapshot is not None:
             self.update(snapshot)
+        while self.behind:
+            self.update(self.snapshot)
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def update(self, snapshot: Snapshot) -> set[str]:
         """Update the graph from a new link-state database. Return the relays whose changes may affect paths.
 
-        Changes of membership, policy, and a link's state, weight or fullness can affect them. Backlogs cannot.
+        Changes of membership, policy, and a link's state or weight can affect them. Call again while relays are
+        `behind`.
         """
         before: dict[str, NodeRecord] = {node.node_id: node for node in self.snapshot.nodes}
+        links_left = LINKS_PER_UPDATE
         self.snapshot, self.members = snapshot, frozenset(node.node_id for node in snapshot.nodes)
         changed, touched = set[str](), set[str]()
+        behind, self.behind = self.behind, set()
         for node in snapshot.nodes:
             old = before.pop(node.node_id, None)
-            if (
-                old is not None
-                and old.info is node.info
-                and old.links is node.links
-                and old.load.full == node.load.full
-            ):
+            if old is not None and node.node_id not in behind and _has_same_links(old, node):
                 continue  # most advertisements change only the load
             self.graph.add_node(node.node_id, info=node.info)
+            if old is None or _rank_terms_of_relay(old.info) != _rank_terms_of_relay(node.info):
+                changed.add(node.node_id)
+            if links_left <= 0:
+                self.behind.add(node.node_id)
+                continue
             links = [link for link in node.links if link.hop != ANY_DOMAIN]
             links += [ASSUMED_DIRECT_LINK] if node.info.direct_mx else []
-            links_changed = self._set_links(node.node_id, links, frozenset(node.load.full), touched)
-            if links_changed or old is None or _rank_terms_of_relay(old.info) != _rank_terms_of_relay(node.info):
+            links_left -= len(links)
+            if self._set_links(node.node_id, links, frozenset(node.load.full), touched):
                 changed.add(node.node_id)
         for relay in before:
             self._set_links(relay, (), (), touched)
             self.graph.nodes[relay].clear()
+            del self.peer_arcs[relay]
             touched.add(relay)
         for vertex in touched:
             self._tidy(vertex)
         changed.update(before)
         if changed:
+            self._refusing_transit = frozenset(node.node_id for node in snapshot.nodes if refuses_transit(node.info))
             self._rankings.clear()
         return changed
 
@@ -158,6 +173,8 @@ class Topology:
             same_use = old is not None and graph.succ[relay][head]["full"] == is_full
             if same_use and (old is link or old == link):
                 continue
+            if old is not None and not same_use:
+                self.filled.add(relay)
             weight = weight_of(link)
             arc = Arc(relay, hop, weight, link.capacity_mmps, link.classes, link.sustained_mmps, link.distance, is_full)
             graph.add_edge(
@@ -172,11 +189,13 @@ class Topology:
                 full=is_full,
                 arc=None if link.status in CLOSED else arc,
             )
-            changed = changed or old is None or not same_use or _rank_terms_of_link(old) != _rank_terms_of_link(link)
+            changed = changed or old is None or _rank_terms_of_link(old) != _rank_terms_of_link(link)
             if hop.kind is HopKind.SMART_HOST and (old is None or old.classes != link.classes):
                 touched.add(head)
         graph.remove_edges_from((relay, head) for head in old_links)
         touched.update(old_links)
+        edges = graph.succ[relay].items()
+        self.peer_arcs[relay] = {head: edge["arc"] for head, edge in edges if edge["arc"] and not is_exit(head)}
         return changed or bool(old_links)
 
     def _tidy(self, vertex: str) -> None:
@@ -198,7 +217,7 @@ class Topology:
         """Return the node ids of the relays to which other relays may not forward mail that has the route policy
         `policy`.
         """
-        busy = frozenset[str](node.node_id for node in self.snapshot.nodes if refuses_transit(node.info))
+        busy = self._refusing_transit
         return busy.union(self.refused_relays(policy)) if policy.judges_relays else busy
 
     def refused_relays(self, policy: RoutePolicy) -> dict[str, PolicyRefusal]:
@@ -245,14 +264,6 @@ class Topology:
 
         view: nx.DiGraph[str] = nx.subgraph_view(graph, filter_edge=may_carry)
         return view
-
-    def arcs_of(self, wanted: DestinationClass, closed: Collection[str] = ()) -> list[Arc]:
-        """Return the links that may carry mail of the class `wanted` now, sorted.
-
-        Links into the relays in `closed` are left out.
-        """
-        peers = [edge["arc"] for _, head, edge in self.view(wanted, closed).edges(data=True) if not is_exit(head)]
-        return sorted([*peers, *self.exits_of(wanted)], key=by_ends)
 
     def _exit_edges(self, wanted: DestinationClass) -> list[tuple[str, str]]:
         """Return (relay, exit) for each open link to an exit that the policy of a class allows."""
@@ -311,15 +322,20 @@ class Topology:
 
     def _search(self, allowed: set[tuple[str, str]], without: str, closed: frozenset[str]) -> dict[str, float]:
         """Run Dijkstra's algorithm backwards from the exits, which are entered only by the `allowed` edges."""
-        exits = {head for _, head in allowed}
-
-        # This hides the same edges as `view`, by the weight None. A search through the view is many times slower.
-        def weigh(head: str, relay: str, edge: dict[str, Any]) -> float | None:
-            if edge["arc"] is None or relay == without or head in closed:
-                return None
-            return None if head in exits and (relay, head) not in allowed else edge["weight"]
-
-        distances = nx.multi_source_dijkstra_path_length(self._reversed, exits, weight=weigh)
+        reverse: nx.DiGraph[str] = nx.DiGraph()
+        exits, own = {head for _, head in allowed}, dict[str, float]()
+        for relay, head in allowed:
+            if relay != without:
+                reverse.add_edge(head, relay, weight=(weight := self.graph[relay][head]["weight"]))
+                own[relay] = min(weight, own.get(relay, weight))
+        outer = own.keys() - closed
+        best = min(outer, key=own.__getitem__, default="")
+        for relay, arcs in self.peer_arcs.items():
+            # Each transfer adds 1 or more, so most links of a large cluster cannot be on a shortest path.
+            if relay != without and best and own.get(relay, math.inf) > own[best] + 1:
+                heads = outer & arcs.keys() if best in arcs and arcs[best].weight <= 2 else arcs.keys() - closed
+                reverse.add_weighted_edges_from((head, relay, arcs[head].weight) for head in heads)
+        distances = nx.multi_source_dijkstra_path_length(reverse, exits & reverse.nodes) if own else {}
         return {vertex: distance for vertex, distance in distances.items() if vertex not in exits}
 
 
@@ -374,6 +390,10 @@ def weight_of(link: LinkState) -> float:
     """Return an advertised link's length for shortest paths: expected attempts per delivery, plus cost and distance."""
     attempts = min(ATTEMPTS_MAX, 1e6 / max(1, link.availability_permille * link.reliability_permille))
     return max(1.0, round(attempts / WEIGHT_STEP) * WEIGHT_STEP) + link.cost + link.distance
+
+
+def _has_same_links(old: NodeRecord, new: NodeRecord) -> bool:
+    return old.info is new.info and old.links is new.links and old.load.full == new.load.full
 
 
 def _rank_terms_of_relay(info: NodeInfo) -> tuple[object, ...]:

@@ -81,15 +81,14 @@ class Search:
 
 def find_behind(topology: Topology, trace: Sequence[str]) -> frozenset[str]:
     """Return the relays that a message has visited, and those that these could have reached without a detour."""
-    known = [relay for relay in trace if relay in topology.graph]
-    arcs = (edge["arc"] for relay in known for edge in topology.graph.succ[relay].values())
-    return frozenset([*trace, *(arc.head for arc in arcs if arc is not None and arc.needs_no_detour)])
+    arcs = (arc for relay in trace for arc in topology.peer_arcs.get(relay, {}).values())
+    return frozenset([*trace, *(arc.head for arc in arcs if arc.needs_no_detour)])
 
 
 def find_next_lengths(topology: Topology, relay: str, closed: Collection[str]) -> dict[str, float]:
     """Return the distances from a relay to itself, and to the neighbours to which it has a link that is not full."""
-    arcs = (edge["arc"] for edge in topology.graph.succ.get(relay, {}).values())
-    return {arc.head: arc.weight for arc in arcs if arc and not arc.full and arc.head not in closed} | {relay: 0.0}
+    arcs = topology.peer_arcs.get(relay, {}).values()
+    return {arc.head: arc.weight for arc in arcs if not arc.full and arc.head not in closed} | {relay: 0.0}
 
 
 def _keep_useful_links(

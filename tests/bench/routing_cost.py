@@ -6,7 +6,8 @@ Decisions are asked as the dispatcher asks them (no explanation), of an engine w
 dictionary lookup beside them is the yardstick for this machine. A recomputation is what follows a withdrawal that
 arrives by gossip: `apply` of the new database, and the first decision after it; each node of the mesh has links to a
 few others, one in ten has an exit. The last table has the steps that block the event loop in a cluster of 200 relays
-and 100 routes, each with three smart hosts at two relays each. Medians, smallest and largest.
+and 100 routes, each with three smart hosts at two relays each. It leaves out garbage collection. Medians, smallest and
+largest.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, OutcomeKind, 
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
+from smtp_edge.core.dispatch.schedule.scheduler import QUEUES_PER_TURN
 from tests.bench.lab.bars import Row, bar
 from tests.bench.lab.figures import table
 
 CLASS = "default"
 DEGREE = 8
 DECISIONS = 20_000
-RELAYS, ROUTES, BATCH = 200, 100, 10
+RELAYS, ROUTES = 200, 100
 SHAPES = ("one network", "three sites with gateways", "eight neighbours each")
 
 
@@ -156,7 +158,7 @@ def recompute(size: int, repeats: int) -> tuple[list[float], list[float], list[f
         snapshot = Snapshot(str(turn), tuple(nodes))
         applied.append(timed(lambda snapshot=snapshot: engine.apply(snapshot, 2.0)))
         decided.append(timed(lambda: engine.pick(RouteQuery(CLASS), 2.0)))
-        explained.append(timed(lambda: engine.explain(RouteQuery(CLASS), 2.0)))
+        explained.append(timed(lambda: engine.explain(RouteQuery(CLASS), 2.0)()))
     return applied, decided, explained
 
 
@@ -181,20 +183,31 @@ def time_large_cluster(shape: str, repeats: int) -> dict[str, list[float]]:
         steps[name].append(time.perf_counter() - began)
         return result
 
-    for count in range(BATCH, RELAYS + 1, BATCH):
-        step(f"{BATCH} relays join", engine.apply, Snapshot(str(count), tuple(nodes[:count])), 0.0)
+    def apply(name: str, now: float) -> None:
+        snapshot = Snapshot(name, tuple(nodes))
+        step(name, engine.apply, snapshot, now)
+        while engine.views.topology.behind:
+            step(name, engine.apply, snapshot, now)
+
+    def decide(names: Sequence[str], now: float) -> bool:
+        return all(engine.pick(RouteQuery(name), now)[0] for name in names)
+
+    gc.disable()  # a full collection of this heap takes longer than any step, whatever causes it
+    apply("a step of the first database", 0.0)
     for other in set(range(1, RELAYS)).difference(find_neighbours(shape, 0, random.Random(1))):
         engine.peer_session(node_id(other), False, 0.0)
-    gc.freeze()  # as a node does after its start
     for turn in range(repeats):
         for number in rng.sample(range(1, RELAYS), 20):
             full = sorted(link.hop for link in rng.sample(links[number], 2))
             nodes[number] = replace(nodes[number], load=replace(load, full=tuple(full)))
-        step("40 links become full", engine.apply, Snapshot(f"turn {turn}", tuple(nodes)), 0.1)
-        hops = step("a decision for every route", lambda: [engine.pick(RouteQuery(name), 0.1)[0] for name in routes])
-        assert all(hops), "every route has a next hop"
-        step("a decision for mail of a peer", engine.pick, RouteQuery(routes[turn], (node_id(9 + turn),)), 0.1)
-        step("a row of `smtpmesh routes`", engine.row, routes[turn], 0.1)
+        apply("a step after 40 links have filled", now := 10.0 * turn)
+        for first in range(0, ROUTES, QUEUES_PER_TURN):
+            covered = step("a turn of the scheduler after that", decide, routes[first : first + QUEUES_PER_TURN], now)
+            assert covered, "every route has a next hop"
+        step("a decision for mail of a peer", engine.pick, RouteQuery(routes[turn], (node_id(9 + turn),)), now)
+        step("a row of `smtpmesh routes`", engine.row, routes[turn], now)
+        step("`smtpmesh explain`, without its thread", engine.explain, RouteQuery(routes[-1 - turn]), now)
+    gc.enable()
     return steps
 
 

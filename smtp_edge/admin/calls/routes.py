@@ -77,7 +77,9 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
         text = f"no [[route]] accepts mail for {domain}: clients get 550 for {request.address}"
         raise CallError(text, NOT_FOUND)
     trace = [_find_node(node, step) for step in request.trace]
-    explanation = node.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), node.context.now())
+    explanation = await asyncio.to_thread(
+        node.engine.explain(RouteQuery(wanted.class_id, tuple(trace)), node.context.now())
+    )
     answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
     answer.route.backlog = node.store.backlog_counts().get(wanted.class_id, 0)
     answer.expanded_by.extend(expanders)
@@ -98,9 +100,10 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
     except HypothesisError as error:
         raise CallError(str(error), INVALID_ARGUMENT) from error
     offered = read_load(snapshot, at) if request.current_load and not request.load_mps else {}
-    answers = node.engine.what_if(
+    forecast = node.engine.what_if(
         hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered or None
     )
+    answers = await asyncio.to_thread(forecast)
     chosen = [answer for answer in answers if request.class_id in ("", answer.class_id)]
     if not chosen:
         known = (

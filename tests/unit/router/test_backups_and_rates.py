@@ -48,11 +48,13 @@ def test_an_idle_backup_has_no_share_and_is_no_part_of_the_bound() -> None:
         succeed(engine, host(name))
     shares = {item.hop: item.share for item in engine.decide(RouteQuery(CLASS), 1.0).candidates}
     assert shares == {host("a"): 1.0, host("b"): 0.0}
-    assert engine.explain(RouteQuery(CLASS), 1.0).paths == ("r1 -> host:a", "r1 -> host:b")
-    bound = engine.explain(RouteQuery(CLASS), 1.0).bound_mps
+    assert engine.explain(RouteQuery(CLASS), 1.0)().paths == ("r1 -> host:a", "r1 -> host:b")
+    bound = engine.explain(RouteQuery(CLASS), 1.0)().bound_mps
     fail(engine, host("a"), 2.0)
     assert {item.hop: item.share for item in engine.decide(RouteQuery(CLASS), 2.0).candidates}[host("b")] == 1.0
-    assert engine.explain(RouteQuery(CLASS), 2.0).bound_mps == pytest.approx(bound, rel=0.1), "of one host, not of two"
+    assert engine.explain(RouteQuery(CLASS), 2.0)().bound_mps == pytest.approx(bound, rel=0.1), (
+        "of one host, not of two"
+    )
 
 
 def test_mail_beyond_the_rate_says_so_although_a_backup_is_idle() -> None:

@@ -223,7 +223,7 @@ def test_explain_knows_bound_bottleneck_and_paths() -> None:
     engine = with_peers(record(2, [link(host("b"), capacity_mmps=30_000)]), hosts=("a",), via=("a", "b"))
     for now in range(3):
         succeed(engine, host("a"), float(now))
-    explanation = engine.explain(RouteQuery(CLASS), 3.0)
+    explanation = engine.explain(RouteQuery(CLASS), 3.0)()
     assert explanation.bound_mps > 0
     assert "r1 -> host:a" in explanation.paths
     assert "r1 -> r2 -> host:b" in explanation.paths

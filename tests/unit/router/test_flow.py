@@ -12,11 +12,16 @@ import pytest
 from gossip.linkstate import ClassLoad, LinkState, LinkStatus, Load, NodeId, NodeInfo, NodeRecord, Snapshot
 from router.decision import Hop, HopKind
 from router.planning.flow import Bound, compute_bound, compute_joint_bound, find_paths
-from router.planning.topology import Arc, Topology
+from router.planning.topology import Arc, Topology, by_ends
 from router.policy import DestinationClass
 from tests.unit.router.example_meshes import CLASS, host, link, node_id, peer, record
 
 A = DestinationClass(CLASS, ("host:a",))
+
+
+def arcs_of(topology: Topology, wanted: DestinationClass) -> list[Arc]:
+    between = [arc for arcs in topology.peer_arcs.values() for arc in arcs.values() if arc.head in topology.members]
+    return sorted([*between, *topology.exits_of(wanted)], key=by_ends)
 
 
 def arc(origin: str, hop: str, weight: float = 1, capacity_mmps: int = 10_000) -> Arc:
@@ -95,14 +100,14 @@ def test_closed_links_and_links_to_strangers_are_no_arcs() -> None:
     links: list[LinkState] = [link(host(status.name), status) for status in LinkStatus] + [link(peer(9))]
     topology = graph_of(record(1), record(2, links))
     opened = {status.name for status in LinkStatus if status not in closed}
-    assert {arc.hop.name for arc in topology.arcs_of(A)} == opened
+    assert {arc.hop.name for arc in arcs_of(topology, A)} == opened
 
 
 def test_a_relay_that_reports_a_domain_down_is_no_way_to_it() -> None:
     wanted = DestinationClass("mx:example.org", ("mx:example.org",))
     down = link(Hop.parse("mx:example.org"), LinkStatus.DOWN)
     topology = graph_of(record(1), record(2, [down], direct_mx=True), record(3, direct_mx=True))
-    assert [arc.origin for arc in topology.arcs_of(wanted)] == [node_id(3)]
+    assert [arc.origin for arc in arcs_of(topology, wanted)] == [node_id(3)]
 
 
 def test_capacity_and_latency_never_move_a_rank() -> None:
@@ -121,7 +126,7 @@ def test_an_advertisement_changes_only_the_edges_that_differ() -> None:
     assert topology.update(Snapshot("r", (replace(first, load=Load(classes=(ClassLoad(CLASS, 7, 1),))),))) == set()
     topology.update(Snapshot("r", (record(2, [link(host("a")), link(host("b"), LinkStatus.DOWN)]),)))
     assert topology.graph[node_id(2)]["host:a"]["arc"] is kept
-    assert topology.arcs_of(A) == [kept]
+    assert arcs_of(topology, A) == [kept]
 
 
 def test_domains_that_leave_from_the_same_relays_need_one_search() -> None:
@@ -153,7 +158,7 @@ def test_the_graph_depends_on_the_database_and_not_on_its_history(seed: int) -> 
         assert topology.graph.adj == fresh.graph.adj
         assert topology.graph.nodes == fresh.graph.nodes
         for wanted in (A, DestinationClass("mx:example.org", ("mx:example.org",))):
-            assert topology.arcs_of(wanted) == fresh.arcs_of(wanted)
+            assert arcs_of(topology, wanted) == arcs_of(fresh, wanted)
             assert topology.compute_ranks(wanted) == fresh.compute_ranks(wanted)
     topology.update(Snapshot("empty"))
     assert len(topology.graph) == 0
@@ -161,7 +166,7 @@ def test_the_graph_depends_on_the_database_and_not_on_its_history(seed: int) -> 
 
 def test_a_link_that_never_works_has_a_finite_weight() -> None:
     hopeless = LinkState("host:a", LinkStatus.UP, 0, 0, 0, 0, 0, 2, (CLASS,))
-    (only,) = graph_of(record(2, [hopeless])).arcs_of(A)
+    (only,) = arcs_of(graph_of(record(2, [hopeless])), A)
     assert only.weight == 22
 
 

@@ -193,9 +193,9 @@ def test_what_an_exit_serves_and_promises_is_advertised() -> None:
 def test_bound_and_what_if_keep_to_the_policy() -> None:
     engine = build(RoutePolicy(require_tags=("eu",)), a=EU, b=US)
     meet(engine, relay(2, "a", EU), relay(3, "b", US, ("eu",)))
-    explanation = engine.explain(RouteQuery(CLASS), 0.0)
+    explanation = engine.explain(RouteQuery(CLASS), 0.0)()
     assert explanation.paths == ("r1 -> host:a",)
-    (answer,) = engine.what_if(Hypothesis(exits_down=frozenset({host("a")})), 0.0, load_mps=10, at=[node_id(1)])
+    (answer,) = engine.what_if(Hypothesis(exits_down=frozenset({host("a")})), 0.0, load_mps=10, at=[node_id(1)])()
     assert {item.hop for item in answer.now.exits} == {host("a")}
     assert answer.then.delivered_mps == 0
     assert answer.then.stranded == (node_id(1),)
@@ -204,8 +204,8 @@ def test_bound_and_what_if_keep_to_the_policy() -> None:
 def test_a_reserve_is_left_alone_by_plans_and_told_to_others() -> None:
     whole, half = build(RoutePolicy(), a=NO_TERMS), build(RoutePolicy(), a=NO_TERMS, reserve=0.5)
     assert half.links(0.0)[0].capacity_mmps == pytest.approx(whole.links(0.0)[0].capacity_mmps / 2, abs=1)
-    assert half.explain(RouteQuery(CLASS), 0.0).bound_mps == pytest.approx(
-        whole.explain(RouteQuery(CLASS), 0.0).bound_mps / 2
+    assert half.explain(RouteQuery(CLASS), 0.0)().bound_mps == pytest.approx(
+        whole.explain(RouteQuery(CLASS), 0.0)().bound_mps / 2
     )
     assert half.decide(RouteQuery(CLASS), 0.0).chosen == host("a")
 

@@ -102,3 +102,24 @@ def test_while_no_link_is_full_each_way_is_a_shortest_path_and_each_exit_has_one
         for target in (int(hop.name[1]) for hop in way.exits):
             first = int(way.edge.hop.name[0])
             assert nx.shortest_path_length(graph, first, target) == nx.shortest_path_length(graph, 1, target) - 1
+
+
+@settings(max_examples=100, deadline=None, derandomize=True)
+@given(
+    PAIRS, st.sets(st.integers(2, 8), min_size=1, max_size=4), st.sets(st.tuples(st.integers(2, 8), st.integers(1, 8)))
+)
+def test_ranks_are_the_distances_in_the_whole_graph(pairs: set, outer: set, poor: set) -> None:
+    links = {n: [b for a, b in sorted(pairs) if a == n] + ["a"] * (n in outer) for n in range(1, 9)}
+    poor = {(n, "a" if n == other else other) for n, other in poor}
+    graph = nx.DiGraph((it, n, {"weight": 5 if (n, it) in poor else 1}) for n in range(2, 9) for it in links[n])
+    expected = {node_id(n): rank for n, rank in nx.single_source_dijkstra_path_length(graph, "a").items() if n != "a"}
+    assert build(1, links, poor=tuple(poor)).view(CLASS, 0).find_ranks() == expected
+
+
+def test_a_large_database_is_read_in_steps(monkeypatch) -> None:
+    monkeypatch.setattr("router.planning.topology.LINKS_PER_UPDATE", 1)
+    engine = build(1, {1: [2], 2: [3], 3: [4], 4: ["a"]})
+    assert ways(engine) == []
+    for _ in range(3):
+        engine.apply(engine.views.snapshot, 0)
+    assert (ways(engine), engine.views.topology.behind) == ([2], set())

@@ -424,6 +424,8 @@ class RoutingShell:
         self._targets.learn(snapshot)
         self._has_neighbours = len(snapshot.nodes) > 1
         self.act(self._engine.apply(snapshot, self._now()))
+        if self._engine.views.topology.behind:
+            self._rearm.set()
 
     def on_session(self, node_id: NodeId, up: bool, reason: str) -> None:
         """Tell the engine that a gossip session with a neighbour has begun or ended."""
@@ -476,8 +478,10 @@ class RoutingShell:
             self._advertiser.publish_load(self._engine.load(self._now()))
 
     def _look(self) -> None:
-        """Handle due timers of links, and start due probes."""
+        """Read more of a large gossip database, handle due timers of links, and start due probes."""
         now = self._now()
+        if self._engine.views.topology.behind:
+            self.on_snapshot(self._engine.views.snapshot)
         self.act(self._engine.on_timer(now))
         for hop in self._engine.probes_due(now):
             task = asyncio.create_task(self._probe(hop))

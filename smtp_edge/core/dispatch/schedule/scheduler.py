@@ -49,6 +49,8 @@ The deliveries of a class differ only in the relays that they have visited and t
 """
 PARK_AFTER_S = 5.0
 """Blocked mail with `Patience.SHORT` is moved to disk when its queue has made no progress for this long."""
+QUEUES_PER_TURN = 25
+"""Most queues that are served in one turn of the event loop. Each may have to find its paths anew."""
 SWEEP_S = 1.0
 NOT_SURE = Blocked(
     "the queue's database does not confirm that the mail is still this relay's", patience=Patience.UNLIMITED
@@ -145,9 +147,14 @@ class Scheduler:
         self._turns.add(queues)
         if self._serving:
             return
-        self._serving = True
+        self._serving, served = True, set[ClassQueue]()
         try:
             while (queue := self._turns.pop()) is not None:
+                served.add(queue)
+                if len(served) > QUEUES_PER_TURN:
+                    self._turns.add([queue], last=queue.stepped_back)
+                    asyncio.get_running_loop().call_soon(self.serve)
+                    break
                 if queue.scanning:
                     queue.changed = True
                 else:

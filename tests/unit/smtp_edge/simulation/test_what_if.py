@@ -38,7 +38,7 @@ def mesh() -> Iterator[Mesh]:
 
 def ask(mesh: Mesh, hypothesis: Hypothesis) -> WhatIfAnswer:
     asked = mesh.relays["a"]
-    (answer,) = asked.engine.what_if(hypothesis, asked.now(), load_mps=sum(LOAD.values()))
+    (answer,) = asked.engine.what_if(hypothesis, asked.now(), load_mps=sum(LOAD.values()))()
     return answer
 
 
