@@ -117,6 +117,9 @@ class PeerSessions:
         elif peer in self._neighbourhood.neighbours or peer in self.advertised.listed:
             grace_until = self._detector.grace_until
             self._contacts.record_reset(peer, now, reason, grace_until=grace_until, was_up_s=now - session.since)
+        elif peer not in self._neighbourhood.reached:
+            # The peer was reported as up, but neither a redial nor the search for reachable members will withdraw that.
+            effects.peers.append(PeerChange(peer, False, reason))
         self.expire_lingering(effects, now)
         self.advertise(now)
         return True

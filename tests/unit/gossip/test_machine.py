@@ -321,3 +321,24 @@ def test_frames_without_a_session_are_ignored(world: World) -> None:
 
 def _links(*hops: str) -> Links:
     return Links(tuple(link(hop) for hop in hops))
+
+
+@pytest.mark.parametrize("lasts_s", [0, 0.005, 0.015, 0.03, 0.2])
+def test_a_new_peer_that_goes_at_once_is_reported_as_down(lasts_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The session ends before, while or after the peer becomes a neighbour and counts as reachable."""
+    world = World(3)
+    a, b, c = world.nodes
+    reports, act = [], world.act
+
+    def record(node, effects):
+        reports.extend(change.up for change in effects.peers if (node, change.node_id) == (a, c))
+        act(node, effects)
+
+    monkeypatch.setattr(world, "act", record)
+    world.connect(a, b)
+    world.connect(a, c)
+    world.run(lasts_s)
+    world.disconnect(a, c)
+    world.paused.add(c)
+    world.run(5)
+    assert (reports[0], reports[-1]) == (True, False)
