@@ -100,6 +100,7 @@ def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
     assert ledger["submitted"] == ledger["accepted"] == ledger["delivered"]
     assert all(double["reason"] for double in ledger["doubled"])
     assert (ledger["reroutes"][0]["last_use_s"] or 0.0) <= REROUTE_MAX_S
+    assert ledger["burst_share"] is not None
     shares = {host: item["share"] for host, item in ledger["hosts"].items()}
     assert shares == {host: pytest.approx(share, abs=SHARE_OFF_MAX) for host, share in SHARES.items()}
 

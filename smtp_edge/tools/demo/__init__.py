@@ -1,6 +1,6 @@
 """The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
 
-    failover        the default scene: a smart host and a relay are killed while mail flows
+    failover        the default scene: a smart host and a relay are killed while mail flows; then comes a burst
     replication     the second scene: a database table is copied by mail, over `cuttable_links`
     cluster         creates, starts, kills and restarts the processes of relays and smart hosts
     smart_host      an SMTP server, throttled by `service_rate`, that records each message before its 250
@@ -17,14 +17,7 @@ from __future__ import annotations
 from pathlib import Path
 
 
-def run_demo(
-    *,
-    json_output: bool = False,
-    keep: bool = False,
-    directory: Path | None = None,
-    seconds_scale: float = 1.0,
-    scene: str = "mail",
-) -> int:
+def run_demo(*, json_output: bool, keep: bool, directory: Path | None, scene: str) -> int:
     """Run a scene of the demo and return the exit code, which is 0 if every message is accounted for.
 
     With `keep`, the cluster stays up until Ctrl-C.
@@ -35,4 +28,4 @@ def run_demo(
         return replication.run(json_output=json_output, keep=keep, directory=directory)
     from smtp_edge.tools.demo.failover import run
 
-    return run(json_output=json_output, keep=keep, directory=directory, seconds_scale=seconds_scale)
+    return run(json_output=json_output, keep=keep, directory=directory)

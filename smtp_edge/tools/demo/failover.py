@@ -3,7 +3,7 @@
      0 s   three relays and three smart hosts of 20, 40 and 80 msg/s, as separate processes on loopback
     12 s   kill -9 of the fastest smart host under full load; it comes back 8 s later
     25 s   kill -9 of a relay that has mail in its queue; it comes back 4 s later
-    35 s   the clients stop, the queues drain, and the ledger is printed
+    35 s   the clients stop and the queues drain; then one relay gets a burst, and the ledger is printed
 
 While the fastest smart host is dead, the demo lowers the load and says so, because the others take only 60 msg/s.
 """
@@ -57,6 +57,8 @@ The measurement ends when the first process is killed.
 KILL_HOST_S, SLOW_DOWN_S, HOST_BACK_S, SPEED_UP_S = 12.0, 14.0, 20.0, 22.0
 KILL_RELAY_S, RELAY_BACK_S = 25.0, 29.0
 STOP_S, DRAIN_MAX_S = 35.0, 15.0
+BURST_RELAY, BURST_COUNT, BURST_MPS = "relay A", 840, 1000.0
+"""The burst at the end, for which the smart hosts together need six seconds."""
 REROUTE_WAIT_S = 5.0
 QUIET_S = 0.5
 """How long all queues must stay empty before they count as drained."""
@@ -64,14 +66,14 @@ QUIET_S = 0.5
 EXIT_BALANCED, EXIT_UNBALANCED, EXIT_INTERRUPTED = 0, 1, 130
 
 
-def run(*, json_output: bool, keep: bool, directory: Path | None, seconds_scale: float) -> int:
+def run(*, json_output: bool, keep: bool, directory: Path | None) -> int:
     """Run the failover scene and return the command's exit code."""
     folder = directory or Path(tempfile.mkdtemp(prefix="smtpmesh-demo-"))
     screen = choose_screen(json_output)
     balanced = False
     try:
         with terminate_as_interrupt(), Cluster(folder, hosts=HOSTS) as cluster:
-            story = Story(cluster, screen, seconds_scale)
+            story = Story(cluster, screen)
             ledger = story.tell()
             balanced = ledger.balanced
             screen.close()
@@ -96,10 +98,10 @@ def run(*, json_output: bool, keep: bool, directory: Path | None, seconds_scale:
 
 
 class Story:
-    """One run of the failover scene. Its times count from the first message and are multiplied by `scale`."""
+    """One run of the failover scene. Its times count from the first message."""
 
-    def __init__(self, cluster: Cluster, screen: Screen, scale: float) -> None:
-        self._cluster, self._screen, self._scale = cluster, screen, scale
+    def __init__(self, cluster: Cluster, screen: Screen) -> None:
+        self._cluster, self._screen = cluster, screen
         self._rate_mps = FULL_MPS
         self._began = time.monotonic()
         self._began_at = time.time()
@@ -121,14 +123,17 @@ class Story:
             say(f"ready after {time.monotonic() - started:.1f} s: every relay sees {len(self._cluster.relays)} members")
             say(f"watch it in your browser: {self._cluster.open_page()}")
             self._say_routes("relay A")
-            self._submitter = Submitter(self._cluster.submission_targets(), rate_mps=self._rate_mps)
+            self._submitter = Submitter(targets := self._cluster.submission_targets(), rate_mps=self._rate_mps)
+            self._burst = Submitter(
+                {BURST_RELAY: targets[BURST_RELAY]}, rate_mps=BURST_MPS, count_max=BURST_COUNT, prefix="burst"
+            )
             self._began, self._began_at = time.monotonic(), time.time()
             self._shown_at = self._began
             self._submitter.start()
             say(f"clients (smtplib) submit {FULL_MPS:.0f} msg/s to all relays in turn; no weights are configured")
             self._host_dies()
             self._relay_dies()
-            self._drain()
+            self._burst_arrives()
             return self._account()
         finally:
             self._calls.close()
@@ -173,10 +178,20 @@ class Story:
         say(f"{self._elapsed_s():5.1f} s  {VICTIM_RELAY} is back with its queue, and delivers what it had accepted")
         self._until(STOP_S)
 
-    def _drain(self) -> None:
+    def _burst_arrives(self) -> None:
+        say = self._screen.say
         self._submitter.stop()
         self._rate_mps = 0.0
-        self._screen.say(f"{self._elapsed_s():5.1f} s  the clients stop; waiting for the queues to drain")
+        say(f"{self._elapsed_s():5.1f} s  the clients stop; waiting for the queues to drain")
+        self._drain()
+        say(f"{self._elapsed_s():5.1f} s  a newsletter: {BURST_RELAY} gets {BURST_COUNT} messages at once")
+        self._burst.start()
+        while not self._burst.join(0.2):
+            self._show_if_due()
+        self._say_routes(BURST_RELAY)
+        self._drain()
+
+    def _drain(self) -> None:
         deadline = time.monotonic() + DRAIN_MAX_S
         empty_since: float | None = None
         while time.monotonic() < deadline:
@@ -189,7 +204,6 @@ class Story:
             elif time.monotonic() - empty_since >= QUIET_S:
                 break
             time.sleep(0.1)
-        self._say_routes("relay A")
 
     def _account(self) -> Ledger:
         cluster = self._cluster
@@ -201,11 +215,12 @@ class Story:
         return build_ledger(
             self._submitter.submissions(),
             cluster.arrivals(),
+            burst=self._burst.submissions(),
             kills=cluster.kills,
             doubts=find_doubts(attempts, host_names),
             reroutes=[measure_reroute(VICTIM_HOST, hop, killed_at, watch.seen_at, attempts)],
             rates={name: host.plan.rate_mps for name, host in cluster.hosts.items()},
-            window=(self._began_at + WARM_UP_S * self._scale, kill_host_at),
+            window=(self._began_at + WARM_UP_S, kill_host_at),
             waiting=None if None in waiting else sum(count or 0 for count in waiting),
         )
 
@@ -232,7 +247,7 @@ class Story:
 
     def _until(self, second: float) -> None:
         """Keep the display up to date until the scene reaches `second`."""
-        until = self._began + second * self._scale
+        until = self._began + second
         while (left_s := until - time.monotonic()) > 0:
             self._show_if_due()
             time.sleep(min(0.2, max(0.0, left_s)))
@@ -252,7 +267,7 @@ class Story:
             DemoSnapshot(
                 elapsed_s=self._elapsed_s(),
                 offered_mps=self._rate_mps,
-                accepted=self._submitter.counts().accepted,
+                accepted=self._submitter.counts().accepted + self._burst.counts().accepted,
                 delivered=len(self._delivered),
                 recent_shares={host: count / max(1, recent.total()) for host, count in sorted(recent.items())},
                 recent_mps=recent.total() / since_s,

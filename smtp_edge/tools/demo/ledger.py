@@ -134,6 +134,8 @@ class Ledger:
 
     These messages have not arrived, so they are also listed in `lost`.
     """
+    burst_share: float | None = None
+    """The least time that the hosts' rates allow for a burst, divided by the time until its last message arrived."""
 
     @property
     def balanced(self) -> bool:
@@ -150,6 +152,7 @@ def build_ledger(
     submissions: Iterable[Submission],
     arrivals: Iterable[Arrival],
     *,
+    burst: Sequence[Submission] = (),
     kills: Sequence[Kill] = (),
     doubts: Sequence[Doubt] = (),
     reroutes: Sequence[Reroute] = (),
@@ -157,13 +160,20 @@ def build_ledger(
     window: tuple[float, float] | None = None,
     waiting: int | None = 0,
 ) -> Ledger:
-    """Compare submissions with arrivals. Shares count the arrivals within `window`, or all if it is None."""
-    sent = {submission.message_id: submission for submission in submissions}
+    """Compare submissions with arrivals. Shares count the arrivals within `window`, or all if it is None.
+
+    `burst` has further submissions. Their share of the optimum is measured if all of them have arrived.
+    """
+    sent = {submission.message_id: submission for submission in (*submissions, *burst)}
     came: dict[str, list[Arrival]] = defaultdict(list)
     for arrival in sorted(arrivals, key=lambda arrival: arrival.at):
         came[arrival.message_id].append(arrival)
     accepted = {name for name, submission in sent.items() if submission.accepted_at is not None}
     copies = [arrival for group in came.values() for arrival in group]
+    burst_share = None
+    if burst and rates and all(item.message_id in came for item in burst):
+        took_s = max(came[item.message_id][0].at for item in burst) - min(item.submitted_at for item in burst)
+        burst_share = len(burst) / sum(rates.values()) / took_s
     return Ledger(
         submitted=len(sent),
         accepted=len(accepted),
@@ -183,6 +193,7 @@ def build_ledger(
         reroutes=tuple(reroutes),
         kills=tuple(kills),
         waiting=waiting,
+        burst_share=burst_share,
     )
 
 
@@ -314,6 +325,7 @@ def to_json(ledger: Ledger) -> dict[str, object]:
             }
             for reroute in ledger.reroutes
         ],
+        "burst_share": _rounded(ledger.burst_share),
         "kills": [asdict(kill) for kill in ledger.kills],
     }
 
@@ -335,6 +347,8 @@ def to_text(ledger: Ledger) -> str:
     lines += _double_lines(ledger)
     lines += [_share_line(ledger, host) for host in sorted({*ledger.hosts, *ledger.rates})]
     lines += [line for reroute in ledger.reroutes for line in _reroute_lines(reroute)]
+    if ledger.burst_share is not None:
+        lines.append(f"burst: delivered at {ledger.burst_share:.0%} of the optimum, the capacity of all smart hosts")
     lines.append("the ledger balances" if ledger.balanced else "THE LEDGER DOES NOT BALANCE")
     return "\n".join(lines)
 

@@ -42,6 +42,15 @@ def test_everything_that_arrived_once_balances() -> None:
     assert ledger.hosts == {"smart host A": 1, "smart host B": 1}
 
 
+def test_a_burst_is_compared_with_the_capacity_of_all_hosts() -> None:
+    burst, rates = [sent("b1"), sent("b2")], {"smart host A": 0.75, "smart host B": 0.25}
+    ledger = build_ledger([], [came("b1"), came("b2", at=102.5)], burst=burst, rates=rates)
+    assert (ledger.balanced, ledger.burst_share) == (True, 0.8)
+    assert "burst: delivered at 80% of the optimum" in to_text(ledger)
+    unfinished = build_ledger([], [came("b1")], burst=burst, rates=rates)
+    assert (unfinished.lost, unfinished.burst_share) == (("b2",), None)
+
+
 def test_an_accepted_message_that_did_not_arrive_is_lost() -> None:
     ledger = build_ledger([sent("m1"), sent("m2")], [came("m1")])
     assert ledger.lost == ("m2",)
@@ -188,6 +197,7 @@ def test_json_keeps_its_keys() -> None:
         "delivered": 1,
         "unanswered": 0,
         "waiting": 0,
+        "burst_share": None,
         "lost": [],
         "changed": [],
         "strangers": [],
