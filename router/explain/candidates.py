@@ -177,7 +177,7 @@ def _judge_moment(case: Case, edge: MeasuredLink, room: float) -> tuple[Candidat
     if edge.free_slots(case.now) <= 0:
         return CandidateVerdict.NO_SLOT, f"it is busy with {edge.open_count} messages, the most that it gets at once"
     if edge.exit and room <= 0:
-        return CandidateVerdict.NO_ROOM, f"it has {edge.inflight} messages, and other exits would finish more sooner"
+        return CandidateVerdict.NO_ROOM, f"it has {edge.inflight} messages, as many as it can finish soon"
     if not edge.exit and edge.hop not in case.ways:
         return CandidateVerdict.NO_GAIN, "it brings the mail no nearer to an exit"
     if room <= 0:

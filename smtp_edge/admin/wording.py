@@ -23,7 +23,7 @@ RULES = {
     "shortest path with room": "it is on the shortest path to an exit that has room",
     "hold: no room": "the relays on its paths have as much mail as they can soon pass on",
     "hold: no path": "no next hop can take it now",
-    "hold: no slot": "no next hop has a free connection",
+    "hold: no slot": "all its next hops are busy",
     "hold: backing off": "its next hops have just failed, and are tried again after a pause",
     "hold: no gain": "no other relay would deliver it sooner",
     "hold: every way leads back": "every relay that could deliver it has had it before",
@@ -37,6 +37,10 @@ _RULE = re.compile(rf"(?:^|(?<=^no next hop has accepted it: ))(?:(?:{'|'.join(R
 _HOP_ID = re.compile(r"(?<![\w.-])(?:host|peer):\w+")
 _REPLY = re.compile(r"(?:^|(?<=: ))[245]\d\d[ -].*", re.DOTALL)
 """Matches a remote server's reply, which runs to the end of a reason."""
+ESTIMATE_MIN_MPS = 1.0
+"""A lower rate gives no estimate: it is an average over 1.5 seconds, in which a single message makes it 0.67."""
+BACKLOG_MIN_S = 10.0
+"""If new mail need not wait, a backlog is mentioned only when the cluster needs at least this long for it."""
 
 
 def duration(seconds: float) -> str:
@@ -94,6 +98,27 @@ def find_share(hop: Any) -> float:
     if not hop.HasField("plan_share"):
         return float(hop.share)
     return float(hop.plan_share if hop.hop.startswith("peer:") else hop.plan_share * hop.share)
+
+
+def describe_backlog(route: Any) -> str:
+    """Say at which exits the mail of a class waits for room, and when it will be through. The text may be empty."""
+    count, mps, exits = route.cluster_backlog, route.cluster_mps, ", ".join(map(name_hop, route.awaited))
+    if not count:
+        return exits and f"new mail would wait for room at {exits}"
+    if mps < ESTIMATE_MIN_MPS:
+        return exits and f"mail waits for room at {exits}; too little is being delivered for an estimate"
+    when = f"the cluster's present backlog of {count} will be through in {round_duration(count / mps)}"
+    if exits:
+        return f"mail waits for room at {exits}; {when}"
+    return when if count >= BACKLOG_MIN_S * mps and any(hop.verdict == "chosen" for hop in route.next_hops) else ""
+
+
+def round_duration(seconds: float) -> str:
+    """Format an estimate in steps so coarse that it seldom changes: `less than a minute`, `about 5 minutes`."""
+    for unit_s, unit in ((86_400, "day"), (3600, "hour"), (60, "minute")):
+        if (units := seconds / unit_s) >= 0.75:
+            return "about " + count_of(min((1, 2, 3, 5, 10, 15, 20, 30), key=lambda step: abs(step - units)), unit)
+    return "less than a minute"
 
 
 def describe_need(need: Any, delivery: Any) -> str:

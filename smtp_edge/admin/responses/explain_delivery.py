@@ -13,7 +13,7 @@ from datetime import datetime
 from router.decision import Candidate, CandidateVerdict, Decision, HopKind, HopState, RouteRow
 from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
-from smtp_edge.admin.wording import duration, reword_hold
+from smtp_edge.admin.wording import describe_backlog, duration, reword_hold
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.class_queues import QueuePosition
 from smtp_edge.core.dispatch.settle.settlement import label_fate
@@ -80,6 +80,9 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.site = context.decision.site
         reason.route.CopyFrom(convert.convert_row(row))
         reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)
+        in_line = delivery.state is DeliveryState.QUEUED or (context.position and context.position.stage == "waiting")
+        if in_line and (backlog := describe_backlog(reason.route)):
+            reason.next += f"; {backlog}"
     return reason
 
 
@@ -213,7 +216,7 @@ def _explain_claim(context: DeliveryContext) -> tuple[str, str]:
         case "resting":
             return position.reason, "it is routed again in a moment"
         case _:
-            return position.reason, "it is sent as soon as a hop below accepts it; after some seconds it waits on disk"
+            return position.reason, "it is sent as soon as a next hop can take it"
 
 
 def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:

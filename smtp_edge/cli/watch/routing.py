@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from smtp_edge.admin.wording import find_share, name_hop, reword_routing
+from smtp_edge.admin.wording import describe_backlog, find_share, name_hop, reword_routing
 from smtp_edge.cli.shared.all_nodes import NODE, show_one
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, JSON
 from smtp_edge.cli.shared.tables import duration, latency, percent, table, wrap
@@ -17,7 +17,7 @@ from smtp_edge.cli.watch.what_if import Rate, Slow, show_what_if
 
 ASSUMED = "? assumed, not measured yet"
 VERDICTS = {
-    "outranked": "could take the next message, but another hop is further behind its share",
+    "outranked": "could take the next message, but another hop is nearer to an exit or behind its share",
     "no-gain": "mail would not leave the cluster sooner through this node",
     "no-slot": "has no free connection",
     "no-room": "has as much mail as it can finish soon",
@@ -161,21 +161,20 @@ def what_if(
 
 def show_routes(answer: Any, *, wide: bool = False) -> str:
     """Format the routing table, with one table for each class."""
-    versions = f", database {answer.database_root}{_plan(answer)}" if wide else ""
+    versions = f", database {answer.database_root}" if wide else ""
+    if wide and answer.HasField("plan"):  # only nodes of earlier releases have one
+        versions += f", plan {answer.plan.digest} of {answer.plan.age_s:.0f} s ago"
     parts = [f"routing table of {answer.node_name}{versions}"]
     for route in answer.routes:
         is_open = any(hop.verdict == "chosen" for hop in route.next_hops)
-        cause = "" if is_open else f"; new mail would wait: {reword_routing(route.rule)}"
-        parts.append(wrap(f"\nclass {route.class_id}: {route.backlog} waiting{cause}{_pinned(route)}"))
+        cause = "" if is_open or route.awaited else f"; new mail would wait: {reword_routing(route.rule)}"
+        head = f"\nclass {route.class_id}: {route.backlog} waiting{cause}{_pinned(route)}"
+        parts.append(wrap(f"{head}\n{describe_backlog(route)}".rstrip()))
         parts.append(_hop_table(route.next_hops, wide=wide))
     if not answer.routes:
         parts.append("\nno class yet: a domain that is delivered directly appears with its first mail")
     parts += _footnote([hop for route in answer.routes for hop in route.next_hops])
     return "\n".join(parts)
-
-
-def _plan(answer: Any) -> str:
-    return f", plan {answer.plan.digest} of {answer.plan.age_s:.0f} s ago" if answer.HasField("plan") else ""
 
 
 def _pinned(route: Any) -> str:
@@ -198,6 +197,7 @@ def show_explanation(answer: Any) -> str:
         f"{answer.address} belongs to class {answer.class_id} (route {answer.matched_rule})",
         *([f"its MX hosts belong to the site {answer.site}"] if answer.site else []),
         f"next hop: {where}, because {reword_routing(answer.route.rule)}{_pinned(answer.route)}",
+        *filter(None, [describe_backlog(answer.route)]),
         "",
         _hop_table(answer.route.next_hops),
         *_footnote(answer.route.next_hops),
@@ -264,7 +264,7 @@ def _hop_table(hops: Iterable[Any], *, wide: bool = False) -> str:
         )
         for hop in hops
     ]
-    more = ("available", "reliable", "backlog", "gain") if wide else ()
+    more = ("available", "reliable", "backlog", "room") if wide else ()
     head = ("next hop", "kind", "verdict", "state", "share", "capacity", "latency", "in use", *more, "reason")
     return table(head, rows, fit=not wide)
 
@@ -276,7 +276,7 @@ def _list_terms(hop: Any) -> tuple[str, ...]:
         percent(hop.availability) + _mark(used),
         percent(hop.reliability) + _mark(used),
         "-" if hop.backlog_source == "exit" else str(hop.backlog_there),
-        f"{hop.gain:.1f}",
+        f"{hop.gain:.0f}",
     )
 
 

@@ -19,7 +19,7 @@ from smtp_edge.admin.client.merge import find_delay_s
 from smtp_edge.admin.client.queue_pages import list_queue
 from smtp_edge.admin.client.search import Findings, find_mail, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
-from smtp_edge.admin.wording import describe_need, find_share, name_hop, reword_routing
+from smtp_edge.admin.wording import describe_backlog, describe_need, find_share, name_hop, reword_routing
 from smtp_edge.core.queue.query import split_words
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
@@ -247,7 +247,11 @@ def _convert_why(why: Any, names: Mapping[str, str]) -> Json:
 def _convert_route(route: Any, names: Mapping[str, str]) -> Json:
     hops = [_reword(convert_message(hop), ["reason"], names) | {"share": find_share(hop)} for hop in route.next_hops]
     shown = _reword(convert_message(route), ["rule"], names)
-    return shown | {"next_hops": hops, "pinned_to": name_hop(route.pinned_to, names)}
+    return shown | {
+        "next_hops": hops,
+        "pinned_to": name_hop(route.pinned_to, names),
+        "outlook": describe_backlog(route),
+    }
 
 
 def _convert_forecast(forecast: Any) -> Json:

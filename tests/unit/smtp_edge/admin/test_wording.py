@@ -6,7 +6,8 @@ import pytest
 
 from router.choice import forwarding
 from router.waiting import Obstacle
-from smtp_edge.admin.wording import RULES, reword_routing
+from smtp_edge.admin.wording import RULES, describe_backlog, reword_routing, round_duration
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 @pytest.mark.parametrize(
@@ -14,7 +15,7 @@ from smtp_edge.admin.wording import RULES, reword_routing
     [
         ("largest gain", "mail leaves the cluster soonest through it"),
         ("planned share of a relay; 14/second", "it is next in turn for its share of the mail; 14/second"),
-        ("hold: no slot, 3 before it", "no next hop has a free connection, 3 before it"),
+        ("hold: no slot, 3 before it", "all its next hops are busy, 3 before it"),
         ("hold: its MX hosts throttle this relay", "its MX hosts throttle this relay"),
         ("backs off from host:a.example for 3 s, peer:12ab for 1 s", "backs off from a.example for 3 s, mx2 for 1 s"),
         ("trial of a new campaign", "trial of a new campaign"),
@@ -31,3 +32,44 @@ def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> N
     rules = {value for name, value in vars(forwarding).items() if name.isupper() and type(value) in (str, Obstacle)}
     assert rules - RULES.keys() == {forwarding.OVER_RATE, forwarding.TOO_MANY_HOPS}  # these are plain already
     assert RULES.keys() - rules == {"planned share of a relay", "largest gain", "hold: no gain"}  # of earlier releases
+
+
+@pytest.mark.parametrize(
+    ("seconds", "shown"),
+    [
+        (0, "less than a minute"),
+        (44, "less than a minute"),
+        (45, "about 1 minute"),
+        (500, "about 10 minutes"),
+        (700, "about 10 minutes"),
+        (2600, "about 30 minutes"),
+        (2800, "about 1 hour"),
+        (17_000, "about 5 hours"),
+        (200_000, "about 2 days"),
+    ],
+)
+def test_an_estimate_is_rounded_to_a_coarse_step(seconds: float, shown: str) -> None:
+    assert round_duration(seconds) == shown
+
+
+WAITS = "mail waits for room at a, example.org; "
+THROUGH = "the cluster's present backlog of 6000 will be through in about 5 minutes"
+
+
+@pytest.mark.parametrize(
+    ("verdict", "count", "mps", "shown"),
+    [
+        ("no-room", 6000, 20, WAITS + THROUGH),
+        ("no-room", 6000, 0, WAITS + "too little is being delivered for an estimate"),
+        ("no-room", 6000, 0.67, WAITS + "too little is being delivered for an estimate"),
+        ("no-room", 0, 20, "new mail would wait for room at a, example.org"),
+        ("chosen", 6000, 20, THROUGH),
+        ("chosen", 30, 20, ""),
+        ("chosen", 6000, 0, ""),
+        ("edge-down", 6000, 20, ""),  # the average outlasts the host by some seconds
+    ],
+)
+def test_a_backlog_has_an_estimate_only_while_it_moves(verdict: str, count: int, mps: float, shown: str) -> None:
+    awaited = ["host:a", "mx:example.org"] if verdict == "no-room" else []
+    route = pb.RouteEntry(awaited=awaited, cluster_backlog=count, cluster_mps=mps, next_hops=[{"verdict": verdict}])
+    assert describe_backlog(route) == shown

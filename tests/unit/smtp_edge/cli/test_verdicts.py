@@ -1,4 +1,4 @@
-"""The legend below the routing table."""
+"""The routing table and its legend."""
 
 from __future__ import annotations
 
@@ -15,3 +15,12 @@ def test_only_the_verdicts_in_the_table_are_explained() -> None:
     answer = pb.GetRoutesResponse()
     answer.routes.add(class_id="default").next_hops.add(hop="peer:b", verdict="no-gain", capacity_proven=True)
     assert show_routes(answer).endswith("\n\nno-gain: mail would not leave the cluster sooner through this node")
+
+
+def test_the_wide_table_has_the_room_and_names_a_plan_only_if_the_node_sends_one() -> None:
+    answer = pb.GetRoutesResponse(node_name="mx1", database_root="12ab")
+    answer.routes.add(class_id="default").next_hops.add(hop="peer:b", label="b", verdict="chosen", gain=7)
+    title, _, _, head, row = show_routes(answer, wide=True).splitlines()[:5]
+    assert (title, head.split()[-2], row.split()[-1]) == ("routing table of mx1, database 12ab", "room", "7")
+    answer.plan.digest, answer.plan.age_s = "34cd", 2
+    assert show_routes(answer, wide=True).startswith("routing table of mx1, database 12ab, plan 34cd of 2 s ago\n")

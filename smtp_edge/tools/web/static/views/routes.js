@@ -2,7 +2,7 @@
 
 import { address, get } from "../api.js";
 import { h } from "../dom.js";
-import { duration, latency, number, percent } from "../format.js";
+import { duration, latency, number, percent, sentence } from "../format.js";
 import { badge, card, detail, empty, filters, link, meter, notice, table, tabs, textField } from "../widgets.js";
 
 export const title = "Routes";
@@ -35,6 +35,7 @@ function showRoute(node, route) {
   const capacity = hop => [`${number(hop.capacity_mps)}/s`, detail(!hop.capacity_proven && "assumed")];
   const chosen = route.next_hops.find(hop => hop.verdict === "chosen");
   return card(`Route ${route.class_id}`, [pin, waiting],
+    route.outlook && h("p.padded", `${sentence(route.outlook)}.`),
     table(route.next_hops, hop => hop.hop, [
       ["Next hop", hop => [hop.label, detail(KINDS[hop.hop.split(":")[0]])], "name"],
       ["State", hop => badge(hop.state === "unknown" ? "not tried yet" : hop.state)],

@@ -1,0 +1,62 @@
+"""What the commands and the console say about a backlog, from the answers of real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from smtp_edge.admin.calls.table import Calls
+from smtp_edge.cli.watch.routing import show_explanation, show_routes
+from smtp_edge.simulation import Mesh
+from smtp_edge.tools.web.queries import _convert_route
+from smtpmesh.admin.v1 import admin_pb2 as pb
+
+WAITS = "mail waits for room at far, near; the cluster's present backlog of "
+THROUGH = " will be through in about 1 minute"
+
+
+@pytest.fixture
+def burst() -> Iterator[Mesh]:
+    """Two relays whose hosts need another 65 seconds for the mail at the first one."""
+    with Mesh(sample_s=0) as mesh:
+        mesh.host("near", capacity_mps=2, reply_spread=0)
+        mesh.host("far", capacity_mps=1, reply_spread=0)
+        mesh.relay("a", exits=["near"])
+        mesh.relay("b", exits=["far"])
+        mesh.load("a", rate_mps=230, until=1, even=True)
+        yield mesh.run(12)
+
+
+def ask(mesh: Mesh, call: str, request: object) -> Any:
+    """Make an admin call at the relay `a`."""
+    relay, answers = mesh.relays["a"], list[Any]()
+
+    async def answer() -> None:
+        answers.append(await Calls(relay.node).answer(call, request))
+
+    relay.process.spawn(answer())
+    assert mesh.run_until(lambda: bool(answers), 1)
+    return answers[0]
+
+
+def test_routes_explain_why_and_the_console_name_the_exits_and_the_time(burst: Mesh) -> None:
+    routes = ask(burst, "GetRoutes", pb.GetRoutesRequest())
+    explained = ask(burst, "Explain", pb.ExplainRequest(address="ann@example.org"))
+    last = max(claim.entry.queue_id for claim in burst.relays["a"].unfinished())
+    (why,) = ask(burst, "Why", pb.WhyRequest(queue_id=last)).deliveries
+    assert why.next.startswith(f"it is sent as soon as a next hop can take it; {WAITS}")
+    for text in show_routes(routes), show_explanation(explained), why.next, str(_convert_route(routes.routes[0], {})):
+        assert WAITS in " ".join(text.split())
+        assert THROUGH in " ".join(text.split())
+
+
+@pytest.mark.slow
+def test_no_time_is_promised_when_the_exits_are_down(burst: Mesh) -> None:
+    burst.kill("near")
+    burst.kill("far")
+    burst.run(2)
+    text = show_routes(ask(burst, "GetRoutes", pb.GetRoutesRequest()))
+    assert "new mail would wait: no next hop can take it now" in text
+    assert "will be through" not in text
