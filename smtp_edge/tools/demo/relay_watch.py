@@ -33,30 +33,19 @@ class HopView:
     label: str
     state: str
     verdict: str
-    share: float
     capacity_mps: float
     latency_s: float | None
     window: int
     inflight: int
-    backlog_there: int
-    reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class RelayView:
-    """A snapshot of one relay: its counters, and the next hops of its first route, from the admin service."""
+    """A snapshot of one relay: the backlog and the next hops of its first route, from the admin service."""
 
     relay: str
     backlog: int
-    accepted: int
-    relayed: int
-    duplicates_dropped: int
     hops: tuple[HopView, ...]
-    node_count: int = 0
-
-    def hop(self, hop: str) -> HopView | None:
-        """Return the next hop with the id `hop`, or None."""
-        return next((view for view in self.hops if view.hop == hop), None)
 
 
 class AdminCalls:
@@ -86,22 +75,18 @@ class AdminCalls:
             return None
 
     def view(self, relay: str) -> RelayView | None:
-        """Return the status and routing table of a relay, or None if it does not answer."""
-        status, routes = self.call(relay, "GetStatus"), self.call(relay, "GetRoutes")
-        if status is None or routes is None:
+        """Return the routing table of a relay, or None if it does not answer."""
+        if (routes := self.call(relay, "GetRoutes")) is None:
             return None
         entry = routes.routes[0] if routes.routes else None
         return RelayView(
             relay=relay,
             backlog=entry.backlog if entry else 0,
-            accepted=status.accepted,
-            relayed=status.relayed,
-            duplicates_dropped=status.duplicates_dropped,
             hops=tuple(_hop_view(hop) for hop in entry.next_hops) if entry else (),
         )
 
     def views(self) -> dict[str, RelayView | None]:
-        """Return the status and routing table of every relay by name, with None for those that do not answer."""
+        """Return the routing table of every relay by name, with None for those that do not answer."""
         return {relay: self.view(relay) for relay in self._addresses}
 
     def state(self, relay: str, hop: str) -> str | None:
@@ -131,13 +116,10 @@ def _hop_view(hop: Any) -> HopView:
         label=hop.label,
         state=hop.state,
         verdict=hop.verdict,
-        share=hop.share,
         capacity_mps=hop.capacity_mps,
         latency_s=hop.latency_s if hop.HasField("latency_s") else None,
         window=hop.window,
         inflight=hop.inflight,
-        backlog_there=hop.backlog_there,
-        reason=hop.reason,
     )
 
 

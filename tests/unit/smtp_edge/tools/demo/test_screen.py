@@ -5,9 +5,9 @@ import io
 from smtp_edge.tools.demo.relay_watch import HopView, RelayView
 from smtp_edge.tools.demo.screen import DemoSnapshot, PlainScreen, build_table, describe_moment, describe_routes
 
-HOP = HopView("host:c", "c", "up", "chosen", 0.5, 80.0, 0.052, 8, 5, 0, "")
-DOWN = HopView("host:a", "a", "down", "edge-down", 0.0, 20.0, None, 4, 0, 0, "connection refused")
-VIEW = RelayView("relay A", 3, 100, 97, 0, (HOP, DOWN))
+HOP = HopView("host:c", "c", "up", "chosen", 80.0, 0.052, 8, 5)
+DOWN = HopView("host:a", "a", "down", "edge-down", 20.0, None, 4, 0)
+VIEW = RelayView("relay A", 3, (HOP, DOWN))
 MOMENT = DemoSnapshot(
     elapsed_s=6.0,
     offered_mps=110.0,
