@@ -602,7 +602,7 @@ class Mesh:
             raise MeshError(f"mail of {class_id} does not leave by {hop}")
         if self._topology.link(relay, hop).missing:
             raise MeshError(f"{relay} cannot send mail to {hop}: they are apart")
-        if hop in self._topology.relays and not self._topology.find_way(hop, found, avoided=relay):
+        if not self._topology.find_exits(hop, found, lambda a, b: b != relay and not self._topology.link(a, b).missing):
             raise MeshError(f"mail of {class_id} that is pinned to {hop} can reach no exit from there")
 
     # -- running -------------------------------------------------------------------------------------------------------
@@ -645,7 +645,7 @@ class Mesh:
         kinds: Iterable[str] = (),
         only: Collection[int] | None = None,
     ) -> Mesh:
-        """Run under `count` random faults that the seed chooses, and check that no mail is lost, stuck or doubled.
+        """Run under `count` random faults that the seed chooses, and check that no mail is lost, stranded or doubled.
 
         The faults begin within `duration_s` and overlap. When the last one has ended, the loads stop and the mesh runs
         until its queues are empty. `kinds` names the kinds of faults to use; by default the seed chooses a few. `only`

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
@@ -182,20 +182,13 @@ class Topology:
         """Return the ends of all links that are blocked."""
         return [ends for ends, link in self._links.items() if link.blocked]
 
-    def find_way(self, start: str, wanted: DestinationClass, avoided: str) -> bool:
-        """Return True if mail of a class can get from a relay to one of its exits without passing `avoided`."""
+    def find_exits(self, start: str, wanted: DestinationClass, is_usable: Callable[[str, str], bool]) -> list[str]:
+        """Return the exits that mail of a class can reach from a relay, over links whose ends `is_usable` accepts."""
         reached = [start]
         for here in reached:
-            if any(self.allows(wanted, host) for host in self.relays[here].exits):
-                return True
-            reached += [
-                there
-                for there in self.relays
-                if there not in (*reached, avoided)
-                and not self.link(here, there).missing
-                and self.allows(wanted, there)
-            ]
-        return False
+            hops = (*self.relays[here].exits, *self.relays) if here in self.relays else ()
+            reached += [hop for hop in hops if hop not in reached and self.allows(wanted, hop) and is_usable(here, hop)]
+        return [name for name in reached if name in self.hosts]
 
     def allows(self, wanted: DestinationClass, name: str) -> bool:
         """Return True if the route of a class lets its mail go to a relay or host."""

@@ -7,6 +7,7 @@
 4. Only mail that was in flight at a fault arrives twice, or arrives although it was refused or removed.
    The exceptions are those that docs/delivery-guarantees.md lists, and each has a `record_` method here.
 5. No decision compares wall clocks. This has no check of its own: the others have to hold when clocks are set.
+6. Mail never strands. `stranding.py` checks this.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Audit:
     """
 
     def __init__(self, relays: Mapping[str, SimulatedRelay], ledger: Ledger, now: Callable[[], float]) -> None:
-        self._relays, self._ledger, self._now = relays, ledger, now
+        self._relays, self.ledger, self._now = relays, ledger, now
         self._by_id: dict[str, SimulatedRelay] = {}
         self.open: set[Parcel] = set()
         """The parcels (a message and one recipient) that got 250 and are not yet delivered, bounced or removed."""
@@ -103,7 +104,7 @@ class Audit:
     def record_order(self, parcels: list[Parcel]) -> None:
         """Record that an operator has asked to remove this mail, so that it does not count as lost if it disappears."""
         self._forfeit.update(parcels)
-        self._ledger.removed.update(parcel.name for parcel in parcels)
+        self.ledger.removed.update(parcel.name for parcel in parcels)
 
     def record_doubtful(self, parcels: list[Parcel]) -> None:
         """Record that moving this mail between relays was interrupted, so that it may be delivered twice."""
@@ -117,14 +118,14 @@ class Audit:
 
     def count_attempt(self) -> None:
         """Count an attempt that begins."""
-        self._ledger.attempts += 1
+        self.ledger.attempts += 1
 
     def record_reply(self, client: str, hop: Hop, job: DeliveryJob, reply: Reply) -> None:
         """Record that a next hop has accepted a message."""
         parcels, sender = read_parcels(job.envelope, job.data), self._find_relay(client)
         self._note_handed_on(sender, parcels)
         if job.transfer is not None:
-            self._ledger.transferred(job.transfer.trace, hop.name)
+            self.ledger.transferred(job.transfer.trace, hop.name)
             if REPEAT in reply.text:
                 self._check_repeat(sender, self._find_relay(hop.name), job.queue_id, parcels)
             return
@@ -155,7 +156,7 @@ class Audit:
         parcels = read_parcels(job.envelope, job.data)
         self._in_flight.update(parcels)
         if hop.kind is not HopKind.PEER and parcels:
-            self._ledger.unanswered[parcels[0].name] += 1
+            self.ledger.unanswered[parcels[0].name] += 1
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
@@ -188,7 +189,7 @@ class Audit:
     def record_lost_disk(self, relay: SimulatedRelay) -> None:
         """Record that the disk of a relay is about to be replaced."""
         queue, copies = {item.parcel for item in relay.read_queue()}, relay.read_copies()
-        self._ledger.destroyed.update(parcel.name for parcel in queue | copies)
+        self.ledger.destroyed.update(parcel.name for parcel in queue | copies)
         self._forfeit |= (queue | copies) & self._on_lost_disk
         if not relay.has_keeper:
             self._forfeit |= queue

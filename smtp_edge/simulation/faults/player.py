@@ -27,6 +27,7 @@ from smtp_edge.node.node import Node
 from smtp_edge.simulation.faults.audit import MEMO_S, Audit
 from smtp_edge.simulation.faults.injector import FaultInjector
 from smtp_edge.simulation.faults.schedule import Fault, FaultKind
+from smtp_edge.simulation.faults.stranding import STRANDED_S, StrandWatch
 from smtp_edge.simulation.machine.disk import Backup, DiskFault
 from smtp_edge.simulation.relay import SimulatedRelay
 from smtp_edge.simulation.topology import Topology
@@ -64,6 +65,7 @@ class FaultPlayer:
     ) -> None:
         self._topology, self._relays, self._injector, self._audit = topology, relays, injector, audit
         self._now, self._note = now, note
+        self._strands = StrandWatch(topology, relays, audit.ledger.by_host)
         self._active = Counter[tuple[object, ...]]()
         """For each condition, such as a certain relay being down, the number of overlapping faults that cause it."""
         self._originals: dict[tuple[object, ...], Callable[[], None]] = {}
@@ -75,7 +77,7 @@ class FaultPlayer:
     async def play(self, faults: Sequence[Fault], until: float) -> None:
         """Inject `faults` at their times, and return when all have ended and the time `until` has come.
 
-        Raises InvariantError if mail is lost or duplicated meanwhile.
+        Raises InvariantError if mail is lost, duplicated or stranded meanwhile.
         """
         pending = tasks = [asyncio.create_task(self._play(fault)) for fault in faults]
         tasks.append(asyncio.create_task(asyncio.sleep(until - self._now())))
@@ -84,6 +86,7 @@ class FaultPlayer:
                 await asyncio.wait(pending, timeout=CHECK_S, return_when=asyncio.FIRST_COMPLETED)
                 pending = [task for task in tasks if not task.done() or task.result()]
                 self._audit.check()
+                self._strands.check(self._now())
         finally:
             for task in tasks:
                 task.cancel()
@@ -91,7 +94,7 @@ class FaultPlayer:
     async def settle(self) -> None:
         """Wait until all mail is delivered, held, or deferred again by its host. Raises InvariantError."""
         audit, fewest, since = self._audit, float("inf"), self._now()
-        flush_at = since
+        flush_at = since + STRANDED_S + 2 * CHECK_S  # an earlier flush would hide stranded mail
         while waiting := audit.list_waiting():
             if len(waiting) < fewest:
                 fewest, since = len(waiting), self._now()
@@ -104,6 +107,7 @@ class FaultPlayer:
                 await self._retry_if_due_late()
             await asyncio.sleep(CHECK_S)
             audit.check()
+            self._strands.check(self._now())
 
     async def _retry_if_due_late(self) -> None:
         """Flush a relay's queue if long retry pauses or a changed clock could make deferred mail look stuck."""

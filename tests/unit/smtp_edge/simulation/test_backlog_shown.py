@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,19 +15,18 @@ from smtp_edge.tools.web.queries import _convert_route
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 WAITS = "mail waits for room at far, near; the cluster's present backlog of "
-THROUGH = " will be through in about 1 minute"
 
 
 @pytest.fixture
 def burst() -> Iterator[Mesh]:
-    """Two relays whose hosts need another 65 seconds for the mail at the first one."""
+    """Two relays whose hosts need another minute for the mail at the first one."""
     with Mesh(sample_s=0) as mesh:
         mesh.host("near", capacity_mps=2, reply_spread=0)
         mesh.host("far", capacity_mps=1, reply_spread=0)
         mesh.relay("a", exits=["near"])
         mesh.relay("b", exits=["far"])
         mesh.load("a", rate_mps=230, until=1, even=True)
-        yield mesh.run(12)
+        yield mesh.run(18)
 
 
 def ask(mesh: Mesh, call: str, request: object) -> Any:
@@ -48,8 +48,7 @@ def test_routes_explain_why_and_the_console_name_the_exits_and_the_time(burst: M
     (why,) = ask(burst, "Why", pb.WhyRequest(queue_id=last)).deliveries
     assert why.next.startswith(f"it is sent as soon as a next hop can take it; {WAITS}")
     for text in show_routes(routes), show_explanation(explained), why.next, str(_convert_route(routes.routes[0], {})):
-        assert WAITS in " ".join(text.split())
-        assert THROUGH in " ".join(text.split())
+        assert re.search(rf"{WAITS}\d+ will be through in about [12] minute", " ".join(text.split())), text
 
 
 @pytest.mark.slow

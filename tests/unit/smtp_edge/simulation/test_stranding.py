@@ -1,0 +1,85 @@
+"""The simulation notices mail that waits beside an idle exit, and accepts the waits that the manual describes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from router.choice.forwarding import ForwardingRule
+from smtp_edge.simulation import HostReply, InvariantError, Mesh
+
+
+def watch(mesh: Mesh, duration_s: float = 20) -> None:
+    """Check the invariants without any random fault."""
+    mesh.play_faults(1, duration_s, only=[])
+
+
+def test_mail_at_a_dead_end_goes_back_the_way_it_came(mesh: Mesh) -> None:
+    lead_into_a_dead_end(mesh)
+    watch(mesh)
+    assert (mesh.delivered, mesh.taken("a", "b"), mesh.taken("b", "a")) == (1, 1, 1)
+
+
+def test_a_router_that_never_sends_mail_back_is_noticed(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    lead_into_a_dead_end(mesh)
+    assert mesh.run_until(lambda: mesh.taken("a", "b") == 1, 2)
+    monkeypatch.setattr(ForwardingRule, "find_ways", lambda *_: ((), "never"))
+    with pytest.raises(InvariantError, match=r"a-1 for ann@example.org is \w+ at b, .* the idle host near") as raised:
+        watch(mesh)
+    assert raised.value.invariant == "stranded"
+
+
+def lead_into_a_dead_end(mesh: Mesh) -> None:
+    """Send a message to a relay whose host dies before the sender knows. Then only the sender has an exit."""
+    mesh.host("near")
+    mesh.host("far")
+    mesh.relay("a", exits=["near"])
+    mesh.relay("b", exits=["far"])
+    mesh.drain("near", at=0)
+    mesh.kill("far", at=1)
+    mesh.send("a", ["ann@example.org"], at=1)
+    mesh.undrain("near", at=2)
+
+
+def test_a_busy_exit_is_no_excuse_for_an_idle_one(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ForwardingRule, "find_ways", lambda *_: ((), "never"))
+    mesh.host("busy", capacity_mps=1)
+    mesh.host("idle")
+    mesh.relay("a", exits=["busy"])
+    mesh.relay("b", exits=["idle"])
+    mesh.load("a", rate_mps=40, until=1, even=True)
+    with pytest.raises(InvariantError, match="the idle host idle"):
+        watch(mesh)
+
+
+WAITS: dict[str, Callable[[Mesh], None]] = {
+    "a limit": lambda mesh: mesh.host("s1", limits=["2/minute"]),
+    "greylisting": lambda mesh: mesh.host("s1", greylist_s=25),
+    "a slow reply": lambda mesh: mesh.host("s1", reply_delay_s=25, reply_spread=0),
+    "an unknown limit": lambda mesh: mesh.host("s1", replies=[HostReply(450, "mail", beyond_per_minute=2)]),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", WAITS)
+def test_mail_that_a_host_makes_wait_is_not_stranded(mesh: Mesh, name: str) -> None:
+    WAITS[name](mesh)
+    mesh.relay("a", exits=["s1"])
+    mesh.load("a", rate_mps=4, until=1.1, even=True)
+    watch(mesh)
+    assert mesh.delivered == 4
+    assert mesh.now > 25
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backup", [True, False])
+def test_a_backup_or_a_pin_may_leave_a_host_idle(mesh: Mesh, backup: bool) -> None:
+    mesh.host("main", capacity_mps=1)
+    mesh.host("spare", backup=backup)
+    mesh.relay("a", exits=["main", "spare"])
+    if not backup:
+        mesh.pin("a", "default", "main", at=0)
+    mesh.load("a", rate_mps=40, since=1, until=2, even=True)
+    watch(mesh)
+    assert mesh.shares() == {"main": 1, "spare": 0}
