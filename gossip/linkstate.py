@@ -198,7 +198,7 @@ class LinkState:
     """The link's measured throughput in messages per 1000 s; 0 if there is no measurement yet.
 
     It is the average while all slots were taken, or the highest rate seen if they never were. If several nodes saturate
-    one host, these values add up to what the host accepts, whereas their `capacity_mmps` estimates add up to more.
+    one host, these values add up to what the host accepts.
     """
     revealed: RevealedLimits = NO_LIMITS
     distance: float = 0.0

@@ -11,9 +11,8 @@ A relay measures only its own part of an exit's capacity. When other relays fail
 is the sum over all relays, before any change. Peer links have no limit here: it is seldom known, as a link is measured
 by the mail that it was given.
 
-The capacity is the measured rate (`LinkState.sustained_mmps`), not the higher estimate with which the forwarding rule
-tries an exit: where several relays fill one, these estimates add up to more than it has. An exit that was never at its
-limit may carry more than the forecast says.
+The capacity is the measured rate (`LinkState.sustained_mmps`), not the estimate, which is higher while a link is not
+full. An exit that was never at its limit may carry more than the forecast says.
 """
 
 from __future__ import annotations

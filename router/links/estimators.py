@@ -24,7 +24,6 @@ BIN_S = 1.0
 BINS_KEPT = 30
 FULL_SHARE_MIN = 0.9
 """A measuring interval (bin) shows the link's capacity if all slots were taken for this share of its time."""
-PROOF_QUANTILE = 0.9
 BEST_KEPT_S = 60.0
 PROOF_KEPT_S = 300.0
 PROOF_DOUBLES_S = 10.0
@@ -202,11 +201,9 @@ class Capacity:
         self._roll(now)
         self.known_until = now + BIN_S
         self.known = bool(self.proofs) and now - self.proofs[-1][0] <= PROOF_KEPT_S
-        best = self._best(now)
-        self.known_mps = max(UNPROVEN_GROWTH * best, CAPACITY_PRIOR_MPS)
+        self.known_mps = max(UNPROVEN_GROWTH * self._best(now), CAPACITY_PRIOR_MPS)
         if self.known:
-            rates = sorted(rate for _, rate in self.proofs)
-            proven = max(rates[min(len(rates) - 1, int(len(rates) * PROOF_QUANTILE))], best)
+            proven = self.sustained(now)
             limit = proven * 2 ** ((now - self.proofs[-1][0]) / PROOF_DOUBLES_S)
             self.known_mps = max(proven, min(limit, self.known_mps))
 

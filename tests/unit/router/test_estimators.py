@@ -77,7 +77,7 @@ def test_what_was_seen_is_the_mean_at_the_limit_and_before_that_the_best_second(
     feed(capacity, 10, 4, 5, full=True)
     feed(capacity, 30, 9, 5, full=True)
     assert capacity.sustained(14) == pytest.approx(20, rel=0.1)
-    assert capacity.at(14) > 28
+    assert capacity.at(14) == capacity.sustained(14)
 
 
 def test_little_demand_does_not_lower_a_proven_capacity() -> None:
