@@ -321,7 +321,7 @@ class Feed:
     # -- sessions ------------------------------------------------------------------------------------------------------
 
     async def _ask_former(self, node: NodeId, connection: Connection) -> None:
-        (await self._open(node, connection)).cancel()
+        (await self._ask_taken(node, connection)).cancel()
 
     async def _release(self, node: NodeId, connection: Connection) -> None:
         """Tell a relay that kept copies of this relay's mail to discard them."""
@@ -332,10 +332,20 @@ class Feed:
             self._owner.keepers.remove(node)
 
     async def _open(self, node: NodeId, connection: Connection) -> Stream:
-        """Begin a session with a keeper of copies, and end the local messages that it reports as taken over."""
+        """Begin a session in which changes can be sent. Raises OSError if its number cannot be saved."""
+        stream = await self._ask_taken(node, connection)
+        try:
+            await self._save()
+        except OSError:
+            stream.cancel()
+            await asyncio.sleep(AGAIN_S)  # another keeper would not help
+            raise
+        return stream
+
+    async def _ask_taken(self, node: NodeId, connection: Connection) -> Stream:
+        """Ask a keeper of copies what it has taken over, and end those messages here. This needs no new file."""
         asked_at = self._now()
         session = self.record.session = self.record.session + 1
-        await self._save()
         stream = connection.keep()
         opening = pb.Opening(queue=self.record.queue, session=session, owner_name=self._name)
         opening.lineage.extend(encode_mark(mark) for mark in self._lineage)

@@ -5,6 +5,7 @@ The only smart host defers all mail until a test calls `deliver`, so the mail of
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -19,6 +20,7 @@ from smtp_edge.core.queue.selection import Selection
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster
 from smtp_edge.features.copies.kept_queue import SUFFIX, KeptQueue
+from smtp_edge.features.copies.record import CopiesRecord
 from smtp_edge.features.copies.second_copies import FOLDER, SecondCopies
 from smtp_edge.node.node import Node
 from smtp_edge.simulation import Mesh
@@ -195,6 +197,21 @@ def test_an_heir_with_a_full_disk_still_tells_the_returning_owner_what_it_has_ta
     site.mesh.kill("a")
     site.until(lambda: site.relays[heir].counters.takeovers)
     site.relays[heir].disk.fault = DiskFault.FULL
+    site.mesh.restart("a")
+    assert site.deliver() == [1]
+
+
+def test_an_owner_that_cannot_save_its_record_still_asks_what_was_taken_over(build, monkeypatch) -> None:
+    site = build()
+    heir = site.keeper_of("a")
+    site.send()
+    site.mesh.kill("a")
+    site.until(lambda: site.relays[heir].counters.takeovers)
+
+    def fail(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(CopiesRecord, "save", fail)
     site.mesh.restart("a")
     assert site.deliver() == [1]
 
