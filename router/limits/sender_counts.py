@@ -67,9 +67,9 @@ class SenderCounts:
         largest = heapq.nlargest(count, self._accounts.items(), key=lambda item: item[1].used)
         return [(sender, used) for sender, _ in largest if (used := self.find_used(sender, wall))]
 
-    def add(self, sender: str, run: str, cost: int, wall: float) -> tuple[Cell, int]:
-        """Count mail that the relay `run` takes now. Return the cell and its new count."""
-        cell = run, self.limit.slot(wall)
+    def add(self, sender: str, run: str, cost: int, wall: float, at: float | None = None) -> tuple[Cell, int]:
+        """Count mail that the relay `run` takes now, or took at the time `at`. Return the cell and its new count."""
+        cell = run, self.limit.slot(wall if at is None else at)
         counted = cell, self.find_cells(sender, wall).get(cell, 0) + cost
         self.merge(sender, [counted], wall)
         return counted

@@ -42,6 +42,15 @@ class Hook(list[T]):
             self.remove(feature)
 
 
+@dataclass(slots=True)
+class Ticket:
+    """What the hook `admit` has decided about one arriving message."""
+
+    holds: tuple[Hold, ...] = ()
+    undo: tuple[Callable[[], None], ...] = ()
+    """Functions that give back what was reserved for the message. They are called if it is certainly not kept."""
+
+
 class Admission(Protocol):
     """A check that may refuse or hold a message as it arrives."""
 
@@ -49,8 +58,8 @@ class Admission(Protocol):
         """Return a refusal for RCPT if the message would be refused anyway."""
         ...
 
-    def check(self, message: ReceivedMessage) -> Awaitable[Reply | Hold | None] | None:
-        """Return None if the message may pass at once. Otherwise the result is a refusal, a hold, or None."""
+    def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply | None] | None:
+        """Fill in `ticket`. Return None if that is done, or else an awaitable whose result is a refusal or None."""
         ...
 
 

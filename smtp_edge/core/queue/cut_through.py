@@ -319,7 +319,8 @@ class CutThrough:
         message = self._open.get(settlement.queue_id)
         if message is None:
             return False
-        passes = settlement.state is DeliveryState.RELAYED and not settlement.reports
+        relayed = settlement.state is IS_RELAYED and all(fate.state is IS_RELAYED for fate in settlement.fates)
+        passes = settlement.state is IS_RELAYED and not settlement.reports
         refused = settlement.state is DeliveryState.FAILED and message.answers_refusals
         if message.stage is _PASSING and refused:
             self._refuse(message, NextHopRefusal(settlement.reply))
@@ -330,7 +331,9 @@ class CutThrough:
             await _wait_stored(message.kept)
         if message.stage is CutThroughStage.STORED:
             return False
-        if passes:
+        if passes or relayed:  # a client that got 4yz would send the message again
+            if settlement.reports:
+                log.error("queue.reports_lost", queue_id=settlement.queue_id, reason=str(message.error))
             self._relay(message, settlement)
         else:
             assert message.error is not None

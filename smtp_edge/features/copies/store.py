@@ -167,6 +167,10 @@ class CopiedStore(SQLiteStore):
         except StoreError:
             return False
 
+    @property
+    def takes_mail(self) -> bool:
+        return super().takes_mail and not self.feed.refuses()
+
     def owns(self, queue_id: str) -> bool:
         return not self.feed.asks or self._is_passing(queue_id)
 

@@ -213,8 +213,8 @@ class Pickup:
         for recipient in set(screened.envelope.recipients) - refused.keys() - dict(screened.held).keys():
             if not can_exist(recipient.domain):
                 refused[recipient] = NO_SUCH_DOMAIN
-            elif (refusal := acceptor.check_recipient(CLIENT, recipient, 0, submission)) is not None:
-                refused[recipient] = refusal
+            elif (refusal := acceptor.check_recipient(CLIENT, recipient, 0, submission)) and refusal.permanent:
+                refused[recipient] = refusal  # a limit that only defers does so again for the whole message
         return await acceptor.accept(replace(screened, refused=tuple(refused.items())))
 
 

@@ -21,6 +21,7 @@ from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
+from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.entry import Key
 from smtp_edge.core.queue.queue_ids import encode_base62
 from smtp_edge.core.queue.wait import Hold, Holder
@@ -243,7 +244,7 @@ class SenderControl:
         if not self._in_use.is_set():
             self._in_use.set()
             self.exchange.find_peers()
-        answer = await self.gate.take([Demand((name, key), 1, count_max)])
+        answer = await self.gate.take([Demand((name, key), 1, count_max)], Ticket())
         if answer is Answer.TAKEN:
             return 0.0
         table = self._ledger.find_table(name)

@@ -23,7 +23,7 @@ from gossip.pki.identity import IdentityError
 from gossip.transport.local_member import Gossip
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.features.senders.held_mail import MailCounts
-from smtp_edge.features.senders.ledger import Key, Ledger, OtherRelay, Row
+from smtp_edge.features.senders.ledger import RETURNED, Key, Ledger, OtherRelay, Row
 from smtp_edge.features.senders.stops import Stop, Stops
 from smtpmesh.senders.v1 import senders_pb2 as pb
 from smtpmesh.senders.v1 import senders_pb2_grpc as pb_grpc
@@ -313,7 +313,9 @@ class Exchange(pb_grpc.SendersServicer):
         ledger, rows = self._ledger, list[Row]()
         for key in peer.relay.unconfirmed:
             if (table := ledger.tables.get(key[0])) is not None:
-                first, cells = table.limit.slot(min(peer.told_at, wall)), table.find_cells(key[1], wall).items()
+                # A count is given back in the time slot in which it was taken, which may be an earlier one.
+                first = 0 if key[0].startswith(RETURNED) else table.limit.slot(min(peer.told_at, wall))
+                cells = table.find_cells(key[1], wall).items()
                 rows.append(
                     (key, [(cell, count) for cell, count in cells if cell[0] == ledger.run and cell[1] >= first])
                 )

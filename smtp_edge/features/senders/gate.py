@@ -2,7 +2,7 @@
 
 The acceptor asks for every message, however it has arrived (the hook `admit`).
 Stops apply to all mail. Limits apply only at the relay that takes a message from its client, so that it is counted
-once. Mail that is not passed on is not counted.
+once, and also during a stop. A count is given back if the message is refused after all.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from router.limits.limit import Limit
 from router.policy import Submission
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.networks import ClientKeys
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
+from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.features.senders.exchange import Exchange
@@ -101,15 +103,12 @@ class Gate:
             return None
         sender = identify(client.user, submission.sender, client.address)
         above = self._find_above(self._list_demands(sender, client.listener, submission.stranger, 1))
-        if above is None or above[0].section.action == "hold" or self._stops.names.find(sender):
+        if above is None or above[0].section.action == "hold":
             return None
         return self._refuse(above[0], above[1].key[1], above[0].section.action)
 
-    def check(self, message: ReceivedMessage) -> Awaitable[Reply | Hold | None] | None:
-        """Count a message and return None if it may pass at once.
-
-        Otherwise the result gives the refusal, a hold, or None if it may pass after all.
-        """
+    def check(self, message: ReceivedMessage, ticket: Ticket) -> Awaitable[Reply | None] | None:
+        """Count a message, and add its holds to `ticket`. Return None, or a decision that has to be awaited."""
         client, envelope = message.client, message.envelope
         if client.peer_id:
             address, _, user = (message.transfer.submitter if message.transfer is not None else "").partition(" ")
@@ -117,19 +116,19 @@ class Gate:
             address, user = client.address, client.user
         sender = identify(user, envelope.sender, address)
         if self._stops.names and (name := self._stops.names.find(sender)):
-            return _give(Hold(Holder.STOP, name))
-        if client.peer_id:
-            return None
+            ticket.holds += (Hold(Holder.STOP, name),)
         recipients = len(envelope.recipients) - len(message.refused)
-        wanted = self._list_demands(sender, client.listener, message.stranger, recipients)
-        if not wanted or self._ledger.take([it for _, it in wanted], self._now(), self._wall()) is Answer.TAKEN:
+        if client.peer_id or not recipients:
             return None
-        return self._decide(wanted)
+        wanted = self._list_demands(sender, client.listener, message.stranger, recipients)
+        if not wanted or self._reserve([it for _, it in wanted], ticket) is Answer.TAKEN:
+            return None
+        return self._decide(wanted, ticket)
 
-    async def take(self, demands: Sequence[Demand]) -> Answer:
+    async def take(self, demands: Sequence[Demand], ticket: Ticket) -> Answer:
         """Count something in its limits if it fits them, and ask the other relays if that is needed to know."""
         ledger, wishes = self._ledger, Counter({demand.key: demand.cost for demand in demands})
-        answer = ledger.take(demands, self._now(), self._wall())
+        answer = self._reserve(demands, ticket)
         for number in range(ASKS_MAX):
             if answer is not Answer.ASK:
                 return answer
@@ -138,7 +137,7 @@ class Gate:
             ledger.wishes += wishes
             try:
                 await self._exchange.ask_talking()
-                answer = ledger.take(demands, self._now(), self._wall(), asked=True)
+                answer = self._reserve(demands, ticket, asked=True)
             finally:
                 ledger.wishes -= wishes
                 self._exchange.send_wishes()
@@ -149,12 +148,23 @@ class Gate:
         uses = sorted(self._find_uses(count), key=lambda use: (-use.used / use.rule.limit.count, use.name))
         return uses[:count]
 
+    def _reserve(self, demands: Sequence[Demand], ticket: Ticket, *, asked: bool = False) -> Answer:
+        wall = self._wall()
+        answer = self._ledger.take(demands, self._now(), wall, asked=asked)
+        if answer is Answer.TAKEN:
+            ticket.undo += (partial(self._give_back, demands, wall),)
+        return answer
+
+    def _give_back(self, demands: Sequence[Demand], taken_at: float) -> None:
+        self._ledger.give_back(demands, taken_at, self._now(), self._wall())
+        self._exchange.send_news()  # the client may try another relay next
+
     def _find_uses(self, count: int) -> Iterator[SenderUse]:
         wall = self._wall()
         for rule in self.rules:
             by, named = rule.section.by, len(rule.section.except_) + len(rule.section.only)
-            for table in filter(None, map(self._ledger.tables.get, (rule.name, STRANGERS + rule.name))):
-                for key, used in table.find_largest(count + named, wall):
+            for name in (rule.name, STRANGERS + rule.name):
+                for key, used in self._ledger.find_largest(name, count + named, wall):
                     sender = identify("", key, "") if by == "sender" else Sender(**{by: key.partition("/")[0]})
                     if rule.covers(sender):
                         yield SenderUse(f"{by}:{key}", rule, used)
@@ -171,8 +181,8 @@ class Gate:
                 wanted.append((rule, Demand((name, key), rule.limit.cost(recipients), rule.limit.count)))
         return wanted
 
-    async def _decide(self, wanted: Sequence[tuple[Rule, Demand]]) -> Reply | Hold | None:
-        if await self.take([demand for _, demand in wanted]) is Answer.TAKEN:
+    async def _decide(self, wanted: Sequence[tuple[Rule, Demand]], ticket: Ticket) -> Reply | None:
+        if await self.take([demand for _, demand in wanted], ticket) is Answer.TAKEN:
             return None
         above = self._find_above(wanted)
         if above is None:
@@ -181,9 +191,10 @@ class Gate:
         action = rule.section.action
         if action == "hold":
             room = Demand((HELD + name, key), min(cost, count_max), HELD_TIMES * count_max)
-            if await self.take([room]) is Answer.TAKEN:
+            if await self.take([room], ticket) is Answer.TAKEN:
                 self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
-                return Hold(Holder.LIMIT, f"{rule.section.by}:{key}")
+                ticket.holds += (Hold(Holder.LIMIT, f"{rule.section.by}:{key}"),)
+                return None
             action = "defer"
         return self._refuse(rule, key, action)
 
@@ -196,7 +207,3 @@ class Gate:
         self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
         text = f"the sending limit of {rule.limit} for this {rule.section.by} is reached"
         return Reply(550, text, "5.7.1") if action == "refuse" else Reply(450, f"{text}, try again later", "4.7.1")
-
-
-async def _give(hold: Hold) -> Hold:
-    return hold

@@ -10,6 +10,9 @@ withdrawn and repeated.
 A relay that does not answer may be taking mail on the other side of a partition. Its equal share of the room that was
 free before it fell silent is set aside.
 
+A message is counted before it is stored. If it is refused after all, the count is given back. Counts can only grow, so
+what is given back has counts of its own, which are subtracted. Earlier releases pass them on, but ignore them.
+
 This module does no I/O. `now` arguments are monotonic seconds, and `wall` arguments Unix seconds.
 """
 
@@ -24,7 +27,9 @@ from typing import NamedTuple
 from router.limits.limit import Limit, parse_limit
 from router.limits.sender_counts import SENDERS_MAX, Cell, SenderCounts
 
-TABLES_MAX = 100
+RETURNED = "returned "
+"""Marks the counts of mail that was refused after it had been counted."""
+TABLES_MAX = 200
 """The most limits that are counted. Counts that other relays send for further ones are ignored."""
 SET_ASIDE_S = 3600.0
 """For how long room is set aside for a silent relay. After that it is considered dead rather than cut off."""
@@ -104,8 +109,16 @@ class Ledger:
 
     def find_used(self, key: Key, wall: float) -> int:
         """Return what a sender is known to have sent through all relays."""
-        table = self.tables.get(key[0])
-        return table.find_used(key[1], wall) if table is not None else 0
+        table, returned = self.tables.get(key[0]), self.tables.get(RETURNED + key[0])
+        used = table.find_used(key[1], wall) if table is not None else 0
+        return used if returned is None else max(0, used - returned.find_used(key[1], wall))
+
+    def find_largest(self, name: str, count: int, wall: float) -> list[tuple[str, int]]:
+        """Return senders with their amounts in a limit, among them the `count` that have sent most."""
+        table, returned = self.tables.get(name), self.tables.get(RETURNED + name)
+        count += len(returned.list_senders()) if returned is not None else 0
+        largest = table.find_largest(count, wall) if table is not None else []
+        return [(sender, used) for sender, _ in largest if (used := self.find_used((name, sender), wall))]
 
     def find_row(self, key: Key, wall: float) -> Row:
         """Return all counts of a sender in a limit."""
@@ -141,8 +154,12 @@ class Ledger:
             if cost > free:
                 answer = Answer.ASK
         if answer is Answer.TAKEN:
-            self._record({key: cost for key, cost, _ in demands}, talking, now, wall)
+            self._record({key: cost for key, cost, _ in demands}, wall, now, wall)
         return answer
+
+    def give_back(self, demands: Sequence[Demand], taken_at: float, now: float, wall: float) -> None:
+        """Undo the `take` at the Unix time `taken_at`, because its message was refused."""
+        self._record({(RETURNED + name, sender): cost for (name, sender), cost, _ in demands}, taken_at, now, wall)
 
     def merge(self, rows: Iterable[Row], now: float, wall: float) -> None:
         """Take over the counts that another relay has sent."""
@@ -164,14 +181,15 @@ class Ledger:
             other.silent_since, other.has_told_all = since, False
             other.unconfirmed, other.wishes = Counter(), Counter()
 
-    def _record(self, costs: dict[Key, int], talking: Sequence[OtherRelay], now: float, wall: float) -> None:
+    def _record(self, costs: dict[Key, int], at: float, now: float, wall: float) -> None:
         rows = []
         for key, cost in costs.items():
             if (table := self.find_table(key[0])) is not None:
-                rows.append((key, [table.add(key[1], self.run, cost, wall)]))
+                rows.append((key, [table.add(key[1], self.run, cost, wall, at)]))
                 self._note_growth(key, cost, now, wall)
-                for other in talking:
-                    other.unconfirmed[key] += cost
+                for other in self.others.values():
+                    if other.silent_since is None:
+                        other.unconfirmed[key] += cost
         self.on_change(rows)
 
     def _note_growth(self, key: Key, added: int, now: float, wall: float) -> None:

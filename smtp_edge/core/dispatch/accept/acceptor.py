@@ -2,7 +2,7 @@
 
 The client gets 250 only when somebody else has the message: either the next hop has accepted it (cut-through), or
 `DatabaseStore.put` has returned, which means that the entry is on stable storage. After any other reply the client is
-still responsible.
+still responsible, and what the hook `admit` has reserved for the message is given back.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.dispatch.expand.originator import Originator, group
 from smtp_edge.core.dispatch.transfer import NO_RECORD, Record, read_record
+from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.classify import Classifier, Groups, choose_priority, routed_bytes
 from smtp_edge.core.queue.entry import (
     IS_CLAIMED,
@@ -38,7 +39,7 @@ from smtp_edge.core.queue.entry import (
 )
 from smtp_edge.core.queue.fair_share import find_lane
 from smtp_edge.core.queue.wait import Hold
-from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
+from smtp_edge.envelope import NOTIFY_DEFAULT, Client, Notify, ReceivedMessage, Recipient, Transfer
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.chain import SinkFailure
@@ -135,12 +136,13 @@ class QueueAcceptor:
 
         `on_reply` is called exactly once, and never from inside this call. If our own code fails, the client gets 451.
         """
+        ticket = Ticket()
         try:
-            self._receive(message, on_reply)
+            self._receive(message, ticket, on_reply)
         except Exception as error:
-            self._answer_later(self._refuse_for(error, message), on_reply)
+            self._answer_later(self._refuse_for(error, message, ticket), on_reply)
 
-    def _receive(self, message: ReceivedMessage, on_reply: Callable[[Reply], None]) -> None:
+    def _receive(self, message: ReceivedMessage, ticket: Ticket, on_reply: Callable[[Reply], None]) -> None:
         submission = self._read_submission(message)
         record = read_record(message.transfer) if message.transfer and message.transfer.record else NO_RECORD
         classifier = self._configuration.classifier
@@ -150,14 +152,15 @@ class QueueAcceptor:
         if refusal is None and message.transfer is None and MARK in message.data.header:
             refusal = self._returned.check(message, groups)
         if refusal is not None:
-            self._answer_later(self._give_up(message, refusal), on_reply)
+            self._answer_later(self._give_up(message, ticket, refusal), on_reply)
             return
         verdicts = []
         for admission in self._admissions:
-            if (verdict := admission.check(message)) is not None:
+            if (verdict := admission.check(message, ticket)) is not None:
                 verdicts.append(verdict)  # noqa: PERF401  (a comprehension is a call, also for an empty hook)
-        if verdicts:
-            self._answer_later(self._keep_after(verdicts, message, groups, submission, record, classifier), on_reply)
+        if verdicts or ticket.holds:
+            work = self._keep_after(verdicts, message, ticket, groups, submission, record, classifier)
+            self._answer_later(work, on_reply)
             return
         at_once = self._may_be_claimed(message, groups)
         new = self._build(message, groups, submission, record, claimed=at_once)
@@ -165,14 +168,14 @@ class QueueAcceptor:
         if at_once and self._may_pass(new, message):
             cut_through = self._store.begin(new, _token(message.transfer))
         if cut_through is None:
-            self._answer_later(self._keep(message, new, classifier, claim=at_once), on_reply)
+            self._answer_later(self._keep(message, ticket, new, classifier, claim=at_once), on_reply)
             return
 
         def answer(outcome: bool | StoreError) -> None:
             if self._configuration.classifier is not classifier:
                 self._context.reclassify()
             if isinstance(outcome, StoreError):
-                self._answer_later(self._refuse_for(outcome, message), on_reply)
+                self._answer_later(self._refuse_for(outcome, message, ticket), on_reply)
                 return
             self._context.counters.accepted += 1
             self._context.counters.passed += outcome
@@ -198,41 +201,42 @@ class QueueAcceptor:
 
     async def _keep_after(
         self,
-        verdicts: Sequence[Awaitable[Reply | Hold | None]],
+        verdicts: Sequence[Awaitable[Reply | None]],
         message: ReceivedMessage,
+        ticket: Ticket,
         groups: Groups,
         submission: Submission,
         record: Record,
         classifier: Classifier,
     ) -> Reply:
         """Wait for the verdicts of the hook `admit`, and then refuse, hold or store the message."""
-        holds = []
-        for verdict in await asyncio.gather(*verdicts):
-            if isinstance(verdict, Reply):
-                return await self._give_up(message, verdict)
-            holds += [verdict] if verdict is not None else []
-        at_once = not holds and self._may_be_claimed(message, groups)
-        new = self._build(message, groups, submission, record, claimed=at_once, holds=holds)
-        return await self._keep(message, new, classifier, claim=at_once)
+        for refusal in await asyncio.gather(*verdicts):
+            if refusal is not None:
+                return await self._give_up(message, ticket, refusal)
+        at_once = not ticket.holds and self._may_be_claimed(message, groups)
+        new = self._build(message, groups, submission, record, claimed=at_once, holds=ticket.holds)
+        return await self._keep(message, ticket, new, classifier, claim=at_once)
 
-    async def _keep(self, message: ReceivedMessage, new: NewEntry, classifier: Classifier, *, claim: bool) -> Reply:
+    async def _keep(
+        self, message: ReceivedMessage, ticket: Ticket, new: NewEntry, classifier: Classifier, *, claim: bool
+    ) -> Reply:
         """Store a message, hand it to the dispatcher, and return the reply for its client."""
         try:
             closed = self._close_to_peers(message) if message.client.peer_id else None
             if closed is not None and not await self._is_repeat(new, message.transfer):
-                return await self._give_up(message, closed)
+                return await self._give_up(message, ticket, closed)
             token = message.request_token or _token(message.transfer)
             stored = await self._store.put(new, accept_token=token, claim=claim)
         except StoreError as error:
-            return await self._refuse_for(error, message)
+            return await self._refuse_for(error, message, ticket)
         finally:
             if self._configuration.classifier is not classifier:
                 self._context.reclassify()
         if stored.duplicate_of:
-            await self._context.spool.discard(message.data)
             self._context.counters.duplicates_dropped += 1
             log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
-            return self._reply(message, new, "already have it as", stored.duplicate_of)
+            reply = self._reply(message, new, "already have it as", stored.duplicate_of)
+            return await self._give_up(message, ticket, reply)
         self._context.counters.accepted += 1
         if not claim and self._context.hooks.settling:
             await self._report_held(new)
@@ -251,15 +255,17 @@ class QueueAcceptor:
         except StoreError as error:
             log.warning("events.dropped", queue_id=new.entry.queue_id, reason=str(error))
 
-    async def _give_up(self, message: ReceivedMessage, refusal: Reply) -> Reply:
+    async def _give_up(self, message: ReceivedMessage, ticket: Ticket, reply: Reply) -> Reply:
+        """Give back the reservations and the file of a message that is not kept, and return `reply`."""
+        for undo in ticket.undo:
+            undo()
         await self._context.spool.discard(message.data)
-        return refusal
+        return reply
 
-    async def _refuse_for(self, error: Exception, message: ReceivedMessage) -> Reply:
-        """Return the reply after an error, and remove the message's file unless a stored entry may refer to it."""
-        if not isinstance(error, StoreDoubt):
-            await self._context.spool.discard(message.data)
-        return _explain(error)
+    async def _refuse_for(self, error: Exception, message: ReceivedMessage, ticket: Ticket) -> Reply:
+        """Return the reply after an error, and give the message up unless it may have been stored nevertheless."""
+        reply = _explain(error)
+        return reply if isinstance(error, StoreDoubt) else await self._give_up(message, ticket, reply)
 
     def _may_be_claimed(self, message: ReceivedMessage, groups: Groups) -> bool:
         """Return True if the message is neither held nor deferred, and there is room for it in memory."""
@@ -274,10 +280,24 @@ class QueueAcceptor:
         )
 
     def _may_pass(self, new: NewEntry, message: ReceivedMessage) -> bool:
-        """Return True if the message may be relayed while its client waits, without being stored first."""
+        """Return True if the message may be relayed while its client waits, without being stored first.
+
+        Once a next hop has the message, the client must get 250. So a message whose success has to be stored, as an
+        event or a notice, is stored first. A stranger's is not, because its refusal must not become a bounce. It needs
+        a store that works, as does a message that the next hop may accept for only some of its recipients.
+        """
         if message.client.peer_id and (message.transfer is None or self._close_to_peers(message) is not None):
             return False
-        return new.deliveries[0].class_id not in OWN_CLASSES and not message.request_token
+        if new.deliveries[0].class_id in OWN_CLASSES or message.request_token:
+            return False
+        recipients = message.envelope.recipients
+        is_reported = bool(self._context.hooks.settling)
+        for recipient in recipients:
+            if recipient.notify is not NOTIFY_DEFAULT and Notify.SUCCESS in recipient.notify:  # `in` is slow
+                is_reported = True
+        if is_reported and not message.stranger:
+            return False
+        return not (is_reported or len(recipients) > 1) or self._store.takes_mail
 
     async def originate(self, mail: Mail, client: str) -> str:
         """Store a message that a sink has written, and return its queue id. Raises StoreError."""

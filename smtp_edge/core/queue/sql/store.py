@@ -303,6 +303,11 @@ class DatabaseStore:
             return None
         return cut.begin(new, accept_token)
 
+    @property
+    def takes_mail(self) -> bool:
+        """False while it is known that a new message could not be stored."""
+        return self.trouble is None
+
     def end_cut_through(self, queue_id: str) -> None:
         """Store a cut-through message now, because no next hop can take it soon. Does nothing for other messages."""
         if self._cut is not None:

@@ -162,7 +162,7 @@ async def test_no_attempt_of_a_burst_begins_without_the_lease(lane: Lane, monkey
 
 
 async def test_a_passing_message_gets_the_success_report_that_its_sender_asked_for(lane: Lane) -> None:
-    given = message()
+    given = replace(message(), stranger=True)
     envelope = Envelope("sue@o.test", (Recipient("ann@example.org", notify=Notify.SUCCESS),))
     lane.acceptor.receive(replace(given, envelope=envelope), lambda reply: lane.replies.append(reply.line[-1]))
     await asyncio.sleep(0)

@@ -18,6 +18,7 @@ from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
 from smtp_edge.config.sections.senders import SenderLimitSettings, find_problems
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.values.sender_names import SenderNames, identify, parse_name
+from smtp_edge.core.hooks import Ticket
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient, Transfer
 from smtp_edge.features.senders.gate import Gate
 from smtp_edge.features.senders.ledger import Ledger
@@ -42,9 +43,10 @@ async def submit(
     envelope = Envelope(sender, tuple(Recipient(f"r{number}@y.test") for number in range(count)))
     who = Client(**{"address": "192.0.2.1", "listener": "smtp", "peer_id": via and "peer", **client})  # type: ignore[arg-type]
     transfer = Transfer(TOKEN, submitter=via) if via else None
-    waiting = gate.check(ReceivedMessage(who, envelope, MailData(0, b""), transfer, stranger=stranger))
-    verdict = waiting and await waiting
-    return str(getattr(verdict, "code", verdict or ""))
+    ticket = Ticket()
+    waiting = gate.check(ReceivedMessage(who, envelope, MailData(0, b""), transfer, stranger=stranger), ticket)
+    refusal = waiting and await waiting
+    return str(refusal.code) if refusal else "; ".join(map(str, ticket.holds))
 
 
 @pytest.mark.parametrize(

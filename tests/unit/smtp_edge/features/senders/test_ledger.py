@@ -91,6 +91,17 @@ def test_a_message_that_exceeds_one_limit_counts_in_none() -> None:
     assert relay.find_used(KEY, WALL) == 0
 
 
+def test_a_count_that_is_given_back_is_free_at_all_relays_and_expires_with_its_reservation() -> None:
+    a, b = build_relays(2)
+    assert take(a, 400) is Answer.TAKEN
+    exchange(a, b)
+    later = WALL + DAY_S / 2
+    a.give_back([Demand(KEY, 400, 1000)], WALL, 0.0, later)
+    b.merge([a.find_row(key, later) for key in a.others[b.run].unconfirmed], 0.0, later)
+    assert b.take([Demand(KEY, 1000, 1000)], 0.0, later, asked=True) is Answer.TAKEN
+    assert [b.find_used(KEY, WALL + days * DAY_S) for days in (1, 1.1)] == [1000, 1000]
+
+
 def test_counts_expire_with_their_period() -> None:
     counts = SenderCounts(parse_limit("1/day"))
     counts.add("alice", "run", 3, WALL)

@@ -18,9 +18,10 @@ from smtp_edge.config.routes import TRACE_ROOM_BYTES
 from smtp_edge.core.queue.classify import split_token
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.envelope import Client, Recipient, Transfer
+from smtp_edge.envelope import Client, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.queue.builders import build_new
 
 PEER = "b" * 32
 LATER, NO = Reply(450, "later", "4.2.0"), Reply(550, "no", "5.1.1")
@@ -88,6 +89,40 @@ async def test_a_bug_while_storing_is_answered_once_with_451(tmp_path: Path, ste
         assert replies == []
         await until(lambda: bool(replies))
     assert [reply.code for reply in replies] == [451]
+
+
+@pytest.mark.parametrize("stranger", [False, True])
+@pytest.mark.parametrize("known", [False, True])
+@pytest.mark.parametrize("needs", ["an event", "a notice"])
+async def test_a_client_gets_250_exactly_if_the_next_hop_has_its_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, needs: str, known: bool, stranger: bool
+) -> None:
+    given = replace(message(), stranger=stranger)
+    async with Bench(tmp_path, Ordered("host:a"), cut_through=True) as bench:
+        if needs == "an event":
+            bench.context.hooks.settling.attach(lambda _claim, ending, _at: replace(ending, reports=(build_new(),)))
+        else:
+            recipients = (Recipient("ann@example.org", notify=Notify.SUCCESS),)
+            given = replace(given, envelope=replace(given.envelope, recipients=recipients))
+        break_store(bench, monkeypatch, known=known)
+        reply = await bench.acceptor.accept(given)
+        assert (reply.code, len(bench.client.attempts)) == ((250, 1) if stranger and not known else (451, 0))
+
+
+async def test_no_recipient_gets_a_message_that_could_not_be_stored_for_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Bench(tmp_path, Ordered("host:a"), cut_through=True) as bench:
+        break_store(bench, monkeypatch, known=True)
+        assert (await bench.acceptor.accept(message("ann@example.org", "bob@example.org"))).code == 451
+        assert not bench.client.attempts
+        assert (await bench.acceptor.accept(message())).code == 250
+
+
+def break_store(bench: Bench, monkeypatch: pytest.MonkeyPatch, *, known: bool) -> None:
+    """Let the store refuse all new mail. With `known`, it says so beforehand."""
+    monkeypatch.setattr(bench.store, "_keep", Failing(StoreError("no keeper")).put)
+    monkeypatch.setattr(type(bench.store), "takes_mail", not known)
 
 
 class Failing:
