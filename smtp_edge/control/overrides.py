@@ -252,7 +252,9 @@ class Overrides:
         If `until_restart` is True, the drain of this node is left out of the file. None repeats the previous choice.
         """
         brief = self._until_restart if until_restart is None else until_restart
-        await asyncio.to_thread(save_orders, self._path, orders.with_drain(None) if brief else orders)
+        saved = orders.with_drain(None) if brief else orders
+        if not until_restart or saved != self.orders:  # a drain until the restart works on a full disk
+            await asyncio.to_thread(save_orders, self._path, saved)
         self.orders, self._until_restart = orders, brief
         self._news.set()
 

@@ -4,6 +4,7 @@ been delivered.
     what the neighbours know about a delivery    what happens
     it had ended                                 it is not sent again
     it still waited                              it is delivered, or held with `run --hold`
+    an operator held it                          it is held
     nothing, or no neighbour answers             it is held, if the backup was recognised or with `run --hold`
 
 A restored queue is recognised by a memo that continues its history (`sql.queue_memo`). `run --hold` leaves a file in
@@ -23,6 +24,7 @@ from pathlib import Path
 import structlog
 
 from gossip.transport.recall import Recalled
+from smtp_edge.base.storage.errors import StoreFull
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import (
     Claim,
@@ -36,7 +38,7 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.queue_memo import MemoError, QueueMemo, decode_memo
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.wait import AFTER_RESTORE
+from smtp_edge.core.queue.wait import AFTER_RESTORE, BY_OPERATOR
 from smtp_edge.envelope import Recipient
 
 log = structlog.get_logger()
@@ -46,6 +48,7 @@ FILE = "hold-all"
 PAGE = 500
 """How many deliveries are changed in one transaction."""
 ENDED = "it had ended before this backup was restored, says {}"
+WAS_HELD = "an operator held it before this backup was restored"
 UNKNOWN = "a backup was restored, and nobody knows whether this was delivered since"
 ORDERED = "it was in the queue when the node was started with --hold"
 
@@ -102,7 +105,10 @@ async def begin_run(
         counts = {"ended": restored.ended, "waiting": restored.waiting, "held": restored.held}
         log.warning("queue.restored", **counts, known_by=[item.keeper for item in memos])
     if runs is not None:
-        await runs.begin(run, restored)
+        try:
+            await runs.begin(run, restored)
+        except StoreFull as error:  # after a restore, the mail that this run accepts is then held
+            log.warning("queue.run_not_recorded", reason=str(error))
     order.unlink(missing_ok=True)
 
 
@@ -150,6 +156,9 @@ def decide(
         ended = plan_state(claim, DeliveryState.RELAYED, HistoryNote(at, "ended", detail=text))
         return Fate.ENDED, OperatorDecision(delivery.state, replace(ended, reply=text))
     wait = delivery.wait.hold([AFTER_RESTORE]) if hold or left is None else delivery.wait
+    was_held = any(item.memo.holds(delivery.queue_id, delivery.recipients) for item in memos)
+    if was_held and AFTER_RESTORE not in delivery.wait.holds:
+        wait = wait.hold([BY_OPERATOR])
     fate = Fate.HELD if wait.holds else Fate.WAITING
     if left is not None and len(left) < len(delivery.recipients):
         count = len(delivery.recipients) - len(left)
@@ -159,7 +168,7 @@ def decide(
         return fate, OperatorDecision(delivery.state, rest)
     if wait == delivery.wait:
         return fate, None
-    note = HistoryNote(at, "held", detail=ORDERED if hold else UNKNOWN)
+    note = HistoryNote(at, "held", detail=ORDERED if hold else WAS_HELD if was_held else UNKNOWN)
     return fate, OperatorDecision(delivery.state, plan_state(claim, DeliveryState.HELD, note, wait))
 
 

@@ -21,7 +21,7 @@ from smtp_edge.base.runtime.busy_loop import end_if_busy
 from smtp_edge.base.runtime.descriptors import raise_limit
 from smtp_edge.base.runtime.python_build import NOT_OPTIMISED, has_slow_python
 from smtp_edge.base.runtime.service_manager import notify, report_alive
-from smtp_edge.base.storage.errors import StoreAway
+from smtp_edge.base.storage.errors import StoreAway, StoreFull
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.workers import ONLY_WORKER, Worker
 from smtp_edge.daemon.machine_node import MachineNode
@@ -60,7 +60,7 @@ def run_node(settings: Settings, config_path: Path, worker: Worker = ONLY_WORKER
         return _run_loop(_serve(settings, config_path, worker))
     except NodeError as error:
         print(f"smtpmesh: {config_path}: {error}", file=sys.stderr)  # noqa: T201
-        return EXIT_TRY_AGAIN if isinstance(error.__cause__, StoreAway) else EXIT_BAD_CONFIGURATION
+        return EXIT_TRY_AGAIN if isinstance(error.__cause__, StoreAway | StoreFull) else EXIT_BAD_CONFIGURATION
     finally:
         flush_logs()
 

@@ -1,7 +1,8 @@
-"""Delays the start of a node until its listen addresses exist and its database can be reached.
+"""Delays the start of a node until its listen addresses exist and its queue can be opened.
 
-Both may appear only after the node during a boot. Exiting instead would look like a configuration error, after which a
-service manager does not start the node again.
+An address or the database may appear only after the node during a boot, and a disk may be full beyond the queue's
+reserve. Exiting instead would look like a configuration error, after which a service manager does not start the node
+again.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from smtp_edge.base.runtime.service_manager import notify
-from smtp_edge.base.storage.errors import StoreAway
+from smtp_edge.base.storage.errors import StoreAway, StoreFull
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.receive.listeners.listen_address import is_missing
@@ -61,6 +62,6 @@ def _find_missing_address(settings: Settings) -> str:
 async def _try_to_open(store: DatabaseStore) -> str:
     try:
         await store.open()
-    except StoreAway as error:
+    except (StoreAway, StoreFull) as error:
         return str(error)
     return ""

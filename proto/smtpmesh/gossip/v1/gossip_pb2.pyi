@@ -539,6 +539,7 @@ class QueueMemo(_message.Message):
     RECIPIENTS_FIELD_NUMBER: _builtins.int
     RECIPIENT_DIGESTS_FIELD_NUMBER: _builtins.int
     LAST_ID_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
     recipient_digests: _builtins.bytes
     """three bytes for each"""
     last_id: _builtins.str
@@ -559,6 +560,10 @@ class QueueMemo(_message.Message):
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """how many of each message still wait; 0: more than are named"""
 
+    @_builtins.property
+    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """for each delivery that an operator holds, a digest of its first recipient"""
+
     def __init__(
         self,
         *,
@@ -568,10 +573,11 @@ class QueueMemo(_message.Message):
         recipients: _abc.Iterable[_builtins.int] | None = ...,
         recipient_digests: _builtins.bytes = ...,
         last_id: _builtins.str = ...,
+        held: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_id", b"last_id", "memos", b"memos", "messages", b"messages", "recipient_digests", b"recipient_digests", "recipients", b"recipients", "runs", b"runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "last_id", b"last_id", "memos", b"memos", "messages", b"messages", "recipient_digests", b"recipient_digests", "recipients", b"recipients", "runs", b"runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ Other files are ignored and left alone."""
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 from pathlib import Path
@@ -89,8 +90,9 @@ class DirectoryLock:
                 "stop the other one or give this one its own node.data_dir"
             ) from error
         self._number = number
-        os.ftruncate(number, 0)
-        os.write(number, f"{os.getpid()} {incarnation}\n".encode())
+        with contextlib.suppress(OSError):  # the lock holds on a full disk too
+            os.ftruncate(number, 0)
+            os.write(number, f"{os.getpid()} {incarnation}\n".encode())
 
     def release(self) -> None:
         """Release the lock; harmless if it is not held."""

@@ -29,8 +29,10 @@ class RemoteQueue:
     """The name of the relay's schema."""
 
     def save(self, directory: Path) -> None:
-        """Write this record to the queue directory. Raises OSError."""
-        replace_file(directory / FILE, json.dumps(asdict(self)).encode(), mode=0o644)
+        """Write this record to the queue directory, unless it is there already. Raises OSError."""
+        path, content = directory / FILE, json.dumps(asdict(self)).encode()
+        if not path.exists() or path.read_bytes() != content:
+            replace_file(path, content, mode=0o644)
 
 
 def find_remote(directory: Path) -> RemoteQueue | None:

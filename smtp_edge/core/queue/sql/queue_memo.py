@@ -1,10 +1,11 @@
 """Builds and compares memos: compact lists of a node's waiting mail, which neighbouring nodes keep for it.
 
 After its queue was restored from a backup, a node uses a memo to find the messages that it has delivered since, and
-does not send them again. A memo lists the waiting messages as short digests, oldest first. It also names the runs
-(starts) of the node on this queue. A memo that continues the runs of a restored queue was written after the backup, so
-a message of the backup that it does not list had ended by then. No clocks are compared. A digest that matches by chance
-only makes an ended message look as if it still waited. This module does no I/O.
+does not send them again. A memo lists the waiting messages as short digests, oldest first, and marks those that an
+operator holds. It also names the runs (starts) of the node on this queue. A memo that continues the runs of a restored
+queue was written after the backup, so a message of the backup that it does not list had ended by then. No clocks are
+compared. A digest that matches by chance only makes an ended message look as if it still waited, or a waiting one as if
+it were held. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ MESSAGES_BYTES_MAX = 16 * 1024
 """The space for the digests in a memo: enough for about 2,000 messages with one recipient each."""
 RECIPIENTS_MAX = 1000
 """The most recipients that are listed for one message."""
-MESSAGE_BYTES, RECIPIENT_BYTES = 5, 3
+MESSAGE_BYTES, RECIPIENT_BYTES, HELD_BYTES = 5, 3, 4
 
 
 class MemoError(ValueError):
@@ -50,6 +51,8 @@ class WaitingList:
     messages: Mapping[int, frozenset[int] | None]
     last_id: str = ""
     """The last queue id that fitted into the size-limited list; empty if all waiting messages are listed."""
+    held: frozenset[int] = frozenset()
+    """For each delivery that an operator holds, the `digest_hold` of its first recipient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,15 @@ class QueueMemo:
             return None
         return tuple(item for item in recipients if digest_recipient(queue_id, item) in listed)
 
+    def holds(self, queue_id: str, recipients: Sequence[Recipient]) -> bool:
+        """Return True if an operator held the message for one of `recipients` when this memo was written."""
+        return any(digest_hold(queue_id, item) in self.waiting.held for item in recipients)
+
+
+def digest_hold(queue_id: str, recipient: Recipient) -> int:
+    """Return a 32-bit digest of one recipient of a message."""
+    return int.from_bytes(_hash_recipient(queue_id, recipient)[:HELD_BYTES])
+
 
 def digest_message(queue_id: str) -> int:
     """Return a 32-bit digest of a queue id."""
@@ -97,33 +109,39 @@ def digest_message(queue_id: str) -> int:
 
 def digest_recipient(queue_id: str, recipient: Recipient) -> int:
     """Return a 24-bit digest of one recipient of a message."""
-    text = f"{queue_id} {recipient.address}"
-    return int.from_bytes(hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()[:RECIPIENT_BYTES])
+    return int.from_bytes(_hash_recipient(queue_id, recipient)[:RECIPIENT_BYTES])
 
 
-def list_waiting(deliveries: Iterable[tuple[str, Sequence[Recipient] | None]]) -> WaitingList:
+def _hash_recipient(queue_id: str, recipient: Recipient) -> bytes:
+    return hashlib.sha256(f"{queue_id} {recipient.address}".encode("utf-8", "surrogatepass")).digest()
+
+
+def list_waiting(deliveries: Iterable[tuple[str, Sequence[Recipient] | None, bool]]) -> WaitingList:
     """Build the list of digests of waiting mail that goes into a memo.
 
-    `deliveries` yields queue ids with their recipients (None if unreadable), sorted by id. It is read only as far as
-    the memo has room.
+    `deliveries` yields queue ids with their recipients (None if unreadable) and whether an operator holds them,
+    sorted by id. It is read only as far as the memo has room.
     """
     messages: dict[int, frozenset[int] | None] = {}
-    room, last_id = MESSAGES_BYTES_MAX, ""
+    room, last_id, held = MESSAGES_BYTES_MAX, "", set[int]()
     for queue_id, group in groupby(deliveries, key=lambda item: item[0]):
         found: set[int] = set()
         complete = True
-        for _, recipients in group:
+        for _, recipients, is_held in group:
+            if is_held and recipients and room > 0:
+                held.add(digest_hold(queue_id, recipients[0]))
+                room -= HELD_BYTES
             complete = complete and recipients is not None
             found.update(digest_recipient(queue_id, item) for item in recipients or ())
         listed = frozenset(found) if complete and len(found) <= RECIPIENTS_MAX else None
         room -= MESSAGE_BYTES + RECIPIENT_BYTES * len(listed or ())
         if room < 0:
-            return WaitingList(messages, last_id)
+            return WaitingList(messages, last_id, frozenset(held))
         digest = digest_message(queue_id)
         others = messages.get(digest, frozenset())  # another message may have the same digest
         messages[digest] = listed | others if listed is not None and others is not None else None
         last_id = queue_id
-    return WaitingList(messages)
+    return WaitingList(messages, "", frozenset(held))
 
 
 def encode_memo(memo: QueueMemo) -> bytes:
@@ -137,6 +155,7 @@ def encode_memo(memo: QueueMemo) -> bytes:
         recipients=map(len, listed),
         recipient_digests=b"".join(digests),
         last_id=memo.waiting.last_id,
+        held=sorted(memo.waiting.held),
     )
     encoded: bytes = message.SerializeToString()
     return encoded
@@ -156,4 +175,4 @@ def decode_memo(encoded: bytes) -> QueueMemo:
             messages[digest] = frozenset(map(int.from_bytes, digests)) if count else None
     except (DecodeError, ValueError) as error:
         raise MemoError(f"a memo cannot be read: {error}") from error
-    return QueueMemo(runs, WaitingList(messages, message.last_id))
+    return QueueMemo(runs, WaitingList(messages, message.last_id, frozenset(message.held)))

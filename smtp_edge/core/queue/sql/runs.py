@@ -17,8 +17,10 @@ from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.queue_memo import RUNS_MAX, QueueMemo, Run, WaitingList, list_waiting
-from smtp_edge.core.queue.sql.rows import FINAL_STATES, CorruptRow, decode_recipients
+from smtp_edge.core.queue.sql.rows import FINAL_STATES, decode_recipients
 from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import UNREADABLE, decode_holds
+from smtp_edge.core.queue.wait import Holder
 from smtp_edge.envelope import Recipient
 
 T = TypeVar("T")
@@ -27,6 +29,8 @@ TABLE = """CREATE TABLE IF NOT EXISTS run (
     ended INTEGER NOT NULL, waiting INTEGER NOT NULL, held INTEGER NOT NULL
 )"""
 _FINAL = ", ".join(f"'{state}'" for state in FINAL_STATES)
+_ORDERED = (Holder.OPERATOR, Holder.RESTORE)
+"""The holds that a memo lists. The others are in a backup from the start, or are placed again by their cause."""
 
 
 class Asking(Protocol):
@@ -130,15 +134,16 @@ def _find_restored(connection: Connection) -> RestoredMail | None:
 
 def _read_waiting(connection: Connection) -> WaitingList:
     rows = connection.execute(  # `body` has a row for each message that is not finished, and nothing else
-        "SELECT d.queue_id, d.recipients FROM body b CROSS JOIN delivery d ON d.queue_id = b.queue_id"
+        "SELECT d.queue_id, d.recipients, d.holds FROM body b CROSS JOIN delivery d ON d.queue_id = b.queue_id"
         f" WHERE d.state NOT IN ({_FINAL}) ORDER BY b.queue_id"
     )
     return list_waiting(_decode(iter(rows)))
 
 
-def _decode(rows: Iterator[Any]) -> Iterator[tuple[str, tuple[Recipient, ...] | None]]:
-    for queue_id, recipients in rows:
+def _decode(rows: Iterator[Any]) -> Iterator[tuple[str, tuple[Recipient, ...] | None, bool]]:
+    for queue_id, recipients, holds in rows:
         try:
-            yield queue_id, decode_recipients(recipients)
-        except CorruptRow:
-            yield queue_id, None
+            is_held = bool(holds) and any(hold.holder in _ORDERED for hold in decode_holds(holds))
+            yield queue_id, decode_recipients(recipients), is_held
+        except UNREADABLE:
+            yield queue_id, None, False

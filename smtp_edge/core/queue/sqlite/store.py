@@ -18,8 +18,8 @@ from typing import TypeVar
 
 import structlog
 
-from smtp_edge.base.storage.disk_faults import translate
-from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.disk_faults import FULL_ERRORS, translate
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import (
     create_directories,
     make_durable,
@@ -87,6 +87,11 @@ class SQLiteStore(DatabaseStore):
             raise StoreError(f"{self._directory} is open already")
         connection, snapshot = await self._read(self._open)
         writer = self._create_writer(connection)
+        try:
+            await self._read(self._reserve.hold)
+        except OSError as error:
+            if error.errno in FULL_ERRORS:  # the relay delivers its mail, but takes none until the space is reserved
+                writer.note_error(error)
 
         def count() -> TotalsChanges:
             try:
@@ -119,18 +124,29 @@ class SQLiteStore(DatabaseStore):
         self._reading.shutdown(wait=False)
 
     def _open(self) -> tuple[sqlite3.Connection, sqlite3.Connection]:
-        """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting."""
+        """Lock and recover the queue. Return the writer's connection, and one with a snapshot for counting.
+
+        On a full disk this uses the reserved space.
+        """
         try:
             create_directories(self._directory)
             self._lock.acquire(self._incarnation)
             _demand_no_remote_mail(self._directory, self._count_remote)
             demand_no_repair(self._directory)
             demand_whole_log(self._directory)
-            self._recover()
+            try:
+                self._recover()
+            except (sqlite3.Error, OSError) as error:
+                if not (_lacks_space(error) and self._reserve.release()):
+                    raise
+                self._close_reader()
+                self._recover()
             return self._connect(), self._take_snapshot()
         except BaseException as error:
             self._close_reader()
             self._lock.release()
+            if isinstance(error, sqlite3.Error) and _lacks_space(error):
+                raise StoreFull("no space left for the queue's database") from error
             if isinstance(error, OSError):
                 raise translate_os_error(error, self._directory) from error
             raise
@@ -160,8 +176,6 @@ class SQLiteStore(DatabaseStore):
         orphans = remove_orphans(self._directory, sql_read.find_spooled(connection))
         sync_directory(self._directory)
         sync_directory(self._directory.parent)
-        with contextlib.suppress(OSError):  # a relay must start on a full disk, to deliver its mail
-            self._reserve.hold()
         log.info("queue.open", claims_voided=voided, orphans_removed=orphans)
 
     def _connect(self) -> sqlite3.Connection:
@@ -206,6 +220,11 @@ class SQLiteStore(DatabaseStore):
             return await asyncio.get_running_loop().run_in_executor(self._reading, function)
         except (sqlite3.Error, StoreError, CorruptRow) as error:
             raise translate(error) from error
+
+
+def _lacks_space(error: Exception) -> bool:
+    """Return True if opening has failed for lack of space. SQLite reports that for its log's index as an I/O error."""
+    return isinstance(translate(error), StoreFull) or getattr(error, "sqlite_errorname", "") == "SQLITE_IOERR_SHMSIZE"
 
 
 def _demand_no_remote_mail(directory: Path, count_remote: Callable[[RemoteQueue], int]) -> None:

@@ -182,6 +182,7 @@ async def test_what_cannot_be_kept_is_not_carried_out(tmp_path: Path, monkeypatc
         with pytest.raises(OrdersError):
             await order
     assert (desk.overrides.orders, desk.drains, desk.acts, desk.told) == (StoredOverrides(), [], [], [])
+    assert await desk.overrides.drain_node("root", until_restart=True), "this order needs no file"
 
 
 async def test_a_pin_is_changed_by_another_and_taken_back(tmp_path: Path) -> None:

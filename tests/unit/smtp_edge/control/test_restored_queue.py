@@ -5,19 +5,22 @@ from __future__ import annotations
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from gossip.transport.recall import Recalled
-from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.control.memo_writer import MemoWriter
 from smtp_edge.control.restored_queue import begin_run, order_hold
-from smtp_edge.core.queue.entry import Claim, DeliveryState, RestoredMail
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, RestoredMail, plan_state
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
+from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.core.queue.wait import AFTER_RESTORE, BY_OPERATOR, NO_WAIT, Hold, Holder
 from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store
 
@@ -103,6 +106,38 @@ async def test_mail_that_ended_since_the_backup_is_not_sent_again(relay: Relay) 
         history = await store.history(sent.entry.queue_id)
         assert history is not None
         assert history.notes[-1].detail == "it had ended before this backup was restored, says mx2"
+
+
+async def test_what_an_operator_has_held_since_the_backup_is_held_again(relay: Relay) -> None:
+    holds = {"held": BY_OPERATOR, "restored": AFTER_RESTORE, "stopped": Hold(Holder.STOP, "user:ann")}
+    async with relay.run() as store:
+        for name in (*holds, "waits"):
+            await store.put(build_new(name, addresses=("ann@example.org", "bob@example.org")), claim=False)
+    relay.back_up()
+    async with relay.run() as store:
+        claims = by_class(await store.claim(10, AT))
+        for name, hold in holds.items():
+            held = plan_state(claims[name], DeliveryState.HELD, HistoryNote(AT, "held"), NO_WAIT.hold([hold]))
+            await store.settle([replace(held, recipients=claims[name].delivery.recipients[name == "held" :])])
+    relay.restore()
+    async with relay.run() as store:
+        found = by_class(list((await store.find(Selection(), 10)).found))
+        assert {name: claim.delivery.wait.holds for name, claim in found.items()} == {
+            "held": (BY_OPERATOR,),
+            "restored": (BY_OPERATOR,),
+            "stopped": (),  # the stop itself holds it again
+            "waits": (),
+        }
+        assert [claim.delivery.class_id for claim in await store.claim(10, AT)] == ["stopped", "waits"]
+
+
+async def test_a_start_goes_on_if_there_is_no_space_to_record_it(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise StoreFull("no space")
+
+    monkeypatch.setattr(QueueRuns, "begin", fail)
+    async with relay.run() as store:
+        assert await states(store) == {}
 
 
 async def test_an_ordinary_start_changes_nothing(relay: Relay) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import subprocess
 from collections.abc import Iterator
@@ -11,9 +12,12 @@ import pytest
 
 from smtp_edge.base.storage.errors import StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import Spool, SpoolWriter
+from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.folder.layout import LOCK
 from smtp_edge.core.queue.sqlite import writer as writer_module
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
+from smtp_edge.daemon.waiting import wait_for_start
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.test_sqlite_store import build_store, eventually_put
@@ -109,3 +113,46 @@ async def test_spool_commit_on_a_full_disk_leaves_nothing(small_disk: Path) -> N
     with pytest.raises(StoreFull):
         await writer.commit(HEADER)
     assert list_files(small_disk / "queue") == []
+
+
+async def test_a_queue_opens_on_a_full_disk_and_records_what_leaves(
+    small_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer_module, "TRIAL_S", 0.01)
+    monkeypatch.setattr(writer_module, "SHARE", 8)
+    store = build_store(small_disk / "queue")
+    await store.open()
+    await store.put(build_new())
+    await store.close()
+    fill_disk(small_disk / "ballast")
+    store = build_store(small_disk / "queue")
+    await store.open()
+    (claim,) = await store.claim(1, AT)
+    await store.settle([build_end(claim)])
+    with pytest.raises(StoreFull):
+        await store.put(build_new())
+    (small_disk / "ballast").unlink()
+    await eventually_put(store)
+    assert (small_disk / "queue" / writer_module.RESERVE).exists()
+    await store.close()
+
+
+async def test_a_start_waits_for_space_if_even_the_reserve_is_gone(small_disk: Path) -> None:
+    store = build_store(small_disk / "queue")
+    await store.open()
+    await store.close()
+    for name in (writer_module.RESERVE, LOCK):
+        (small_disk / "queue" / name).unlink()
+    fill_disk(small_disk / "ballast")
+    shown = []
+
+    async def show(reason: str) -> None:
+        shown.append(reason)
+        (small_disk / "ballast").unlink()
+
+    store = build_store(small_disk / "queue")
+    assert await wait_for_start(
+        Settings(node=NodeSettings(name="relay", data_dir=small_disk)), store, asyncio.Event(), show
+    )
+    assert shown == ["waiting: no space left for the queue's database"]
+    await store.close()

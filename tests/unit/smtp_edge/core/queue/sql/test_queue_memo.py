@@ -32,7 +32,7 @@ OWN = Run(IDS.run, 3)
 
 
 def memo_of(*waiting: tuple[str, Sequence[Recipient] | None], runs: tuple[Run, ...] = (OWN,)) -> QueueMemo:
-    return QueueMemo(runs, list_waiting(waiting))
+    return QueueMemo(runs, list_waiting((*item, False) for item in waiting))
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_the_oldest_messages_are_listed_as_far_as_there_is_room() -> None:
     def deliveries() -> object:
         for queue_id in ids:
             read.append(queue_id)
-            yield queue_id, [ANN]
+            yield queue_id, [ANN], False
 
     memo = QueueMemo((OWN,), list_waiting(deliveries()))  # type: ignore[arg-type]
     count = len(memo.waiting.messages)
@@ -87,6 +87,13 @@ def test_the_oldest_messages_are_listed_as_far_as_there_is_room() -> None:
     assert memo.waiting.last_id == ids[count - 1]
     assert len(read) <= count + 2
     assert len(encode_memo(memo)) < 1.1 * MESSAGES_BYTES_MAX
+
+
+def test_the_marks_of_held_mail_fit_into_a_memo_too() -> None:
+    ids = [IDS.new(AT) for _ in range(5000)]
+    encoded = encode_memo(QueueMemo((OWN,), list_waiting((queue_id, [ANN], True) for queue_id in ids)))
+    assert len(encoded) < 1.1 * MESSAGES_BYTES_MAX
+    assert [decode_memo(encoded).holds(ids[0], some) for some in ([BOB, ANN], [BOB])] == [True, False]
 
 
 def test_two_messages_with_one_digest_both_wait(monkeypatch: pytest.MonkeyPatch) -> None:
