@@ -26,11 +26,13 @@ PAUSE_MAX_S, PAUSE_RATE_MIN_MPS = 10.0, 0.5
 """The longest pause of a sender that has no room, and the lowest rate from which the pause is computed."""
 LEFT_SHARE, LEFT_MIN_S, LEFT_MAX_S = 0.8, 1.5, 3600.0
 """The share of the cluster's time for a class within which an exit must finish its mail, and its bounds."""
-INSIDE_MAX_S, INSIDE_LATENCIES = 3.0, 1.6
-"""A host gets no more than it can finish in this time, or in this multiple of its normal latency if that is longer.
+INSIDE_MIN_S, INSIDE_MAX_S, INSIDE_BASELINES = 1.0, 3.0, 2.0
+"""A host gets no more than it can finish in this multiple of its baseline latency, within these bounds.
 
-Mail that waits inside a host can take no other path. The multiple lets a link grow from one message to two.
+Mail that waits inside a host can take no other path, and urgent mail cannot overtake it.
 """
+INSIDE_LATENCIES = 1.6
+"""A slow host may always need this multiple of its least latency, so that its link can grow from one message to two."""
 BUSY_S = 5.0
 """A neighbour that needs longer than this for its waiting mail has a backlog of its own."""
 
@@ -49,7 +51,8 @@ class Rooms:
         """Return how many more messages an exit may get, whatever its free slots. The result may be infinite."""
         if not view.neighbours or len(view.wanted.exits) < 2:
             return math.inf
-        inside_s = max(INSIDE_MAX_S, INSIDE_LATENCIES * edge.latency.least_s)
+        usual_s = min(INSIDE_MAX_S, INSIDE_BASELINES * edge.window.baseline_s)
+        inside_s = max(INSIDE_MIN_S, usual_s, INSIDE_LATENCIES * edge.latency.least_s)
         within_s = min(inside_s, self.find_time_left_s(view.wanted.class_id, now))
         return max(1, round(edge.speed_mps(now) * within_s)) - edge.inflight
 

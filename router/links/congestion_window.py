@@ -100,6 +100,11 @@ class CongestionWindow:
         """Whether the window has reached the next hop's limit or `size_max`, and is not halved for a measurement."""
         return not self._size_before_check and (not self.starting or self.size >= self.size_max)
 
+    @property
+    def baseline_s(self) -> float:
+        """The typical latency at a small window, or infinity before the first reply."""
+        return math.exp(self._baseline.mean) if self._baseline.count else math.inf
+
     def note_filled(self) -> None:
         """Record that as many transactions are in flight as the window allows."""
         self._filled = True

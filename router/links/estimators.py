@@ -239,6 +239,8 @@ class Speed:
     _replies: deque[tuple[float, int]] = field(default_factory=deque)
     """The time and the number of the acceptances that the last sample has counted."""
     _count: int = 0
+    _samples: float = 0.0
+    """The number of recent samples, which fades with time. The first ones after a pause therefore count more."""
 
     def observe(self, latency_s: float, count: int, now: float) -> None:
         """Record that `count` messages were accepted after this mean latency."""
@@ -248,9 +250,8 @@ class Speed:
             self._count -= replies.popleft()[1]
         replies.append((now, count))
         self._count += count
-        self.mps += (self._count / latency_s - self.mps) * (
-            1 - (1 - SPEED_WEIGHT_MIN) * math.exp(-passed_s / SPEED_TAU_S)
-        )
+        self._samples = self._samples * math.exp(-passed_s / SPEED_TAU_S) + 1
+        self.mps += (self._count / latency_s - self.mps) * max(SPEED_WEIGHT_MIN, 1 / self._samples)
 
 
 @dataclass(slots=True)

@@ -100,10 +100,10 @@ def test_a_relay_takes_what_it_passes_on_in_a_second_from_each_neighbour() -> No
     assert engine.tell_room(RouteQuery(CLASS, (node_id(3),)), 0, 10).count == 1
 
 
-@pytest.mark.parametrize(("backlog", "most"), [(5000, 3), (30, 2)])
+@pytest.mark.parametrize(("backlog", "most"), [(5000, 2), (30, 1)])
 def test_a_slow_exit_gets_what_it_can_finish_while_the_cluster_has_mail(backlog: int, most: int) -> None:
     engine = build_sender(("a",))
-    deliver(engine, "a", 1.0, 20)
+    deliver(engine, "a", 1.5, 20)
     engine._adjacency.get(host("a")).window.size = 20
     others = replace(record(2), load=Load(classes=(ClassLoad(CLASS, backlog, 0, exit_mmps=20_000),)))
     engine.apply(Snapshot("s", (record(1), others)), 20)
@@ -115,3 +115,12 @@ def test_a_host_that_always_takes_long_is_not_left_with_one_connection() -> None
     deliver(engine, "a", 8.0, 80)
     engine.set_backlog(CLASS, 5000)
     assert send_all(engine, 80).count(host("a")) > 1
+
+
+@pytest.mark.parametrize(("latency_s", "most"), [(0.125, 8), (1, 2), (4, 2)])
+def test_an_exit_gets_what_it_finishes_in_a_second_or_in_two_reply_times(latency_s: float, most: int) -> None:
+    engine = build_sender(("a",))
+    deliver(engine, "a", latency_s, 20)
+    engine._adjacency.get(host("a")).window.size = 50
+    engine.set_backlog(CLASS, 900)
+    assert send_all(engine, 20).count(host("a")) == most
